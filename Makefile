@@ -1,7 +1,7 @@
-# `make up` and `make test` work on a bare Debian machine that has Rust, make and a C++ compiler.
+# `make up` and `make test` work on a bare Debian host that has Rust, make and a C++ compiler.
 #
 # `up`, `lab` and `soak` use the release profile. Tests, lints, `sim` and `mutants` use the dev profile, which has debug
-# assertions on. RocksDB is shared by both (scripts/rocksdb.sh). Once any target has run, plain cargo commands use it too.
+# assertions on. RocksDB is shared by both (scripts/rocksdb.sh). After any target has run, plain cargo uses it too.
 #
 # CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to every cargo command. FLAGS go to the program
 # that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
@@ -30,15 +30,15 @@ TEST := cargo test --workspace $(CARGO_FLAGS)
 .PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs deny fuzz \
 	sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
 
-help: ## this list
+help: ## list the targets
 	@echo "Flotilla: make <target>"
 	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-up: build ## build, start a three-node cluster on this machine, and print what to try
+up: build ## build, start a three-node cluster on this host, and print some commands to try
 	@$(FLOTILLA) up --detach $(FLAGS)
 
-down: ## stop that cluster gracefully; its data stays
-	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else echo "$(FLOTILLA) is not built; nothing was started from here"; fi
+down: ## stop that cluster gracefully; its data is kept
+	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
 
 build: bootstrap ## build the flotilla binary
 	@cargo build --release -p flotilla-cli $(CARGO_FLAGS)
@@ -46,23 +46,23 @@ build: bootstrap ## build the flotilla binary
 lab: bootstrap-lab ## build flotilla and flotilla-lab (bench, chaos, history check, report)
 	@cargo build --release -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 
-test-fast: bootstrap-lab ## the state machines, the storage layer and a few simulator seeds
+test-fast: bootstrap-lab ## test the state machines, the storage layer and a few simulator seeds
 	@$(TEST) --test shardkv --test shardctrler --test raft_store
 	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact random_seeds_pass
 
-test: bootstrap-tests ## the whole test suite
+test: bootstrap-tests ## run the whole test suite
 	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)
 
-test-long: bootstrap-tests ## the slow tests that `test` leaves out: larger models, a million keys, every chaos fault
+test-long: bootstrap-tests ## run the slow tests that `test` skips: larger models, a million keys, every chaos fault
 	@$(TEST) --no-fail-fast --test model --test e2e --test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
 
 test-large: bootstrap-tests ## dump 2 GB under load to a real S3 server and restore it into another cluster (long)
 	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes -- --ignored --nocapture --test-threads 1
 
-check: fmt-check clippy docs deny ## formatting, lints, documentation, licences and advisories
+check: fmt-check clippy docs deny ## check formatting, lints, documentation, licences and advisories
 	@echo "check: all passed"
 
-check-long: check ## check, then fuzz, then SIM_MINUTES (5) of sim; needs cargo-fuzz
+check-long: check ## run check and fuzz, then simulate for SIM_MINUTES (5); needs cargo-fuzz
 	@$(MAKE) --no-print-directory fuzz
 	@$(MAKE) --no-print-directory sim FLAGS="--minutes $(SIM_MINUTES)"
 	@echo "check-long: all passed"
@@ -74,7 +74,7 @@ clippy: bootstrap-lab
 	@cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 
 docs: bootstrap-lab
-	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
+	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items $(CARGO_FLAGS)
 
 deny:
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; else \
@@ -88,27 +88,27 @@ sim: bootstrap-lab ## simulate clusters with debug assertions on: for a minute, 
 	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-mutants: bootstrap-lab ## inject each known bug and count the seeds until the simulator finds it (long)
+mutants: bootstrap-lab ## inject each known bug and count the seeds that the simulator needs to detect it (long)
 	@cargo build --workspace --test sim --features flotilla-sim/mutants $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
-soak: bootstrap ## mutants, seeds over TCP and on RocksDB, faults at each step of a move, then SOAK_MINUTES (480) of seeds
+soak: bootstrap ## simulate mutants, TCP, RocksDB and faults at each move step, then random seeds for SOAK_MINUTES (480)
 	@scripts/soak-build.sh $(TARGET) $(CARGO_FLAGS)
 	@$(SOAK) --mutants --tries 3 --first-seed $$(date +%s)
-	@$(SOAK) --wire --seeds 300
-	@$(SOAK) --rocks --seeds 300
+	@$(SOAK) --tcp --seeds 300
+	@$(SOAK) --rocksdb --seeds 300
 	@$(SOAK) --matrix --from $$(date +%s)
 	@$(SOAK) --minutes $(SOAK_MINUTES) $(FLAGS)
 
 chaos: lab ## inject faults into real processes, as root in network namespaces; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: ## compare with etcd and Redis, into wiki/Performance.md; compiles RocksDB. BENCH_SECONDS (3), BENCH_ROUNDS (1)
+bench: ## compare with etcd and Redis and update wiki/Performance.md; compiles RocksDB; options: scripts/bench.sh
 	@FLOTILLA_ROCKSDB=source $(MAKE) --no-print-directory lab
 	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --bench
 	@scripts/bench.sh $(FLOTILLA)
 
-clean: ## remove what was built here; RocksDB's cache and a target directory elsewhere stay
+clean: ## remove target/ and .tools/; the RocksDB cache and any other CARGO_TARGET_DIR are kept
 	rm -rf target .tools
 
 bootstrap:

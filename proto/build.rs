@@ -26,7 +26,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Messages that a pure crate defines: what is replicated has one definition, shared with the wire.
+/// The messages that are not generated, because another crate defines them by hand. The state machines and
+/// the gRPC services thereby share one Rust type.
 const EXTERN: &[(&str, &str)] = &[
     (".flotilla.ctrl.v1.ShardConfig", "::flotilla_types::ShardConfig"),
     (".flotilla.kv.v1.Op", "::flotilla_shardkv_api::Op"),

@@ -1,16 +1,25 @@
 #!/usr/bin/env bash
-# Flotilla beside its peers on this machine, all durable, all on the same disk: three etcd members with their defaults, one
-# Redis server that syncs every write, and a three-node Flotilla with one group. Writes the figures into wiki/Performance.md
-# and the picture beside it. Then first numbers of a fresh cluster: how soon it serves, what it costs when idle, what clients see
-# while a shard moves. What was started is stopped, and its data removed, however this ends.
+# Benchmarks Flotilla against etcd and Redis. All servers run on this host, use the same disk and fsync every write.
+#
+# Part 1 compares the default Flotilla cluster (three nodes, two Raft groups) with a three-member etcd cluster and a
+# single Redis server. It writes the results into wiki/Performance.md and a plot next to it. Part 2 starts a fresh
+# Flotilla cluster with nine groups, and prints its startup time, its idle resource usage and the results of
+# `flotilla-lab bench move`. On exit, the script stops all servers and deletes their data.
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-#   BENCH_SECONDS     each run is measured so long (3)        BENCH_PEERS   whom to compare with ("etcd redis"); "" for nobody
-#   BENCH_ROUNDS      runs of each (1)                        BENCH_OPS     put,get
-#   BENCH_CLIENTS     1,16,64,256                             BENCH_DIR     where data goes: a real disk (below the target directory)
-#   BENCH_PAGE        the page to write into; "" for none     BENCH_MOVES   moves of a shard (4); 0 leaves out the second part
-#   BENCH_BASE_PORT   ports from here on are used (17100)     BENCH_SHARD_BYTES  what the moving shard holds (100000000)
+#   BENCH_SECONDS       length of each run (default: 3)
+#   BENCH_ROUNDS        runs per target and workload; the median is reported (default: 1)
+#   BENCH_OPS           workloads (default: put,get)
+#   BENCH_CLIENTS       client counts (default: 1,16,64,256)
+#   BENCH_GROUPS        Raft groups of the Flotilla cluster in part 1 (default: 2, as for `flotilla up`)
+#   BENCH_PEERS         systems to compare with; "" for none (default: "etcd redis")
+#   BENCH_PAGE          Markdown file to update; "" for none (default: wiki/Performance.md)
+#   BENCH_DIR           parent directory for data and results; must not be tmpfs (default: cargo's target directory)
+#   BENCH_BASE_PORT     start of the port range to use (default: 17100)
+#   BENCH_MOVES         shard moves in part 2; 0 skips part 2 (default: 4)
+#   BENCH_SHARD_BYTES   size of the moving shard (default: 100MB)
+#   BENCH_IDLE_SECONDS  length of the idle measurement (default: 10)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -18,15 +27,16 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/release/flotilla}
 readonly SECONDS_EACH=${BENCH_SECONDS:-3} ROUNDS=${BENCH_ROUNDS:-1}
 readonly OPS=${BENCH_OPS:-put,get} CLIENTS=${BENCH_CLIENTS:-1,16,64,256}
+readonly GROUP_COUNT=${BENCH_GROUPS:-2}
 readonly PEERS=${BENCH_PEERS-etcd redis}
 readonly PAGE=${BENCH_PAGE-wiki/Performance.md}
-readonly MOVES=${BENCH_MOVES:-4} SHARD_BYTES=${BENCH_SHARD_BYTES:-100000000} IDLE_SECONDS=${BENCH_IDLE_SECONDS:-10}
+readonly MOVES=${BENCH_MOVES:-4} SHARD_BYTES=${BENCH_SHARD_BYTES:-100MB} IDLE_SECONDS=${BENCH_IDLE_SECONDS:-10}
 readonly BASE=${BENCH_BASE_PORT:-17100}
 readonly PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 
-say() { echo "bench: $*" >&2; }
+log() { echo "bench: $*" >&2; }
 fail() {
-    say "$*"
+    log "$*"
     exit 1
 }
 
@@ -34,7 +44,7 @@ fail() {
 mkdir -p "$PARENT"
 dir=$(mktemp -d "$PARENT/bench.XXXXXX")
 case $(stat -f -c %T "$dir") in
-    tmpfs | ramfs) fail "$dir is in memory, where syncs cost nothing: name a folder on a disk in BENCH_DIR" ;;
+    tmpfs | ramfs) fail "$dir is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
 esac
 
 pids=()
@@ -50,12 +60,12 @@ cleanup() {
 trap cleanup EXIT
 trap 'exit 130' INT TERM
 
-# start_cluster NAME BASE_PORT GROUPS: a cluster; its endpoints go to FLOTILLA_ENDPOINTS.
+# start_cluster NAME BASE_PORT GROUPS: starts a three-node cluster and exports FLOTILLA_ENDPOINTS for it.
 start_cluster() {
     export FLOTILLA_ENDPOINTS=127.0.0.1:$(($2 + 1)),127.0.0.1:$(($2 + 2)),127.0.0.1:$(($2 + 3))
     "$FLOTILLA" up --detach --dir "$dir/flotilla-$1" --base-port "$2" --groups "$3" >"$dir/up" 2>&1 || {
         cat "$dir/up" >&2
-        fail "the cluster does not start"
+        fail "the cluster failed to start"
     }
 }
 
@@ -82,8 +92,8 @@ start_redis() {
     pids+=($!)
 }
 
-# answers TARGET: waits until one put succeeds.
-answers() {
+# wait_until_ready TARGET: waits until a put to TARGET succeeds.
+wait_until_ready() {
     local try
     for try in $(seq 50); do
         "$FLOTILLA-lab" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
@@ -92,30 +102,37 @@ answers() {
     done
     cat "$dir/probe" >&2
     tail -n 5 "$dir/$1"*.log >&2 || true
-    fail "$1 does not answer after $try tries"
+    fail "$1 is not ready after $try attempts"
 }
 
 targets=flotilla
-words=(--say "flotilla=$("$FLOTILLA" --version), three replicas of one group, every write synced by a majority before it is acknowledged")
+descriptions=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes with default node settings; Raft groups: \
+$GROUP_COUNT, each with 3 replicas; a quorum fsyncs every write before it is acknowledged")
 for peer in $PEERS; do
     case $peer in
         etcd) program=etcd package=etcd-server ;;
         redis) program=redis-server package=redis-server ;;
-        *) fail "BENCH_PEERS names '$peer': the peers are etcd and redis" ;;
+        *) fail "BENCH_PEERS contains '$peer'; the choices are etcd and redis" ;;
     esac
     command -v $program >/dev/null || {
-        say "LEFT OUT: $peer; as root: apt-get install -y $package"
+        log "SKIPPING $peer, which is not installed; as root, run: apt-get install -y $package"
         continue
     }
     "start_$peer"
-    answers "$peer"
+    wait_until_ready "$peer"
     targets+=,$peer
     case $peer in
-        etcd) words+=(--say "etcd=$(etcd --version | head -n 1), three members with default settings, through the crate etcd-client, connected to the leader") ;;
-        redis) words+=(--say "redis=$(redis-server --version | sed 's/ sha=.*//'), appendfsync always, *one* copy and no replicas, through the crate redis") ;;
+        etcd)
+            descriptions+=(--describe "etcd=$(etcd --version | head -n 1); one Raft group of 3 members with default \
+settings; clients use the etcd-client crate and connect to the leader")
+            ;;
+        redis)
+            descriptions+=(--describe "redis=$(redis-server --version | sed 's/ sha=.*//'); a single server with \
+**no replication** and appendfsync always; clients use the redis crate")
+            ;;
     esac
 done
-start_cluster peers "$BASE" 1
+start_cluster comparison "$BASE" "$GROUP_COUNT"
 
 arguments=()
 if [ -n "$PAGE" ]; then
@@ -123,40 +140,40 @@ if [ -n "$PAGE" ]; then
 fi
 "$FLOTILLA-lab" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
     --ops "$OPS" --clients "$CLIENTS" --duration "$SECONDS_EACH" --warm-up 1s --rounds "$ROUNDS" \
-    --figures "$PARENT/bench-figures.json" "${words[@]}" "${arguments[@]}"
-say "every figure is in $PARENT/bench-figures.json${PAGE:+, the table in $PAGE}"
+    --results "$PARENT/bench-results.json" "${descriptions[@]}" "${arguments[@]}"
+log "wrote all results to $PARENT/bench-results.json${PAGE:+ and the table to $PAGE}"
 [ "$MOVES" != 0 ] || exit 0
 
-# The second part: nobody else on the machine.
-"$FLOTILLA" down --dir "$dir/flotilla-peers" >/dev/null
+# Part 2. Stop the servers of part 1 first, so that the new cluster has the host to itself.
+"$FLOTILLA" down --dir "$dir/flotilla-comparison" >/dev/null
 for pid in "${pids[@]}"; do kill "$pid" && wait "$pid" || true; done
 pids=()
 
 report() { printf '%-52s %s\n' "$1" "$2"; }
 now_ms() { echo $(($(date +%s%N) / 1000000)); }
-# per_node FUNCTION: what it prints for each node, on one line.
+# per_node FUNCTION: calls FUNCTION PID DIRECTORY for each node, and joins the outputs into one line.
 per_node() {
     local node
-    for node in "$dir"/flotilla-alone/node-*; do "$1" "$(cat "$node/pid")" "$node"; done | tr '\n' ' '
+    for node in "$dir"/flotilla-standalone/node-*; do "$1" "$(cat "$node/pid")" "$node"; done | tr '\n' ' '
 }
 cpu_ms() { awk -v hz="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); print ($12 + $13) * 1000 / hz }' "/proc/$1/stat"; }
 resident_kb() { awk '/^VmRSS/ { print $2 }' "/proc/$1/status"; }
 written_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
 disk_kb() { du -sk "$2" | cut -f1; }
 
-began=$(now_ms)
-start_cluster alone $((BASE + 500)) 9
-report "start of 3 nodes x 9 groups until all serve" "$(($(now_ms) - began)) ms"
+started_ms=$(now_ms)
+start_cluster standalone $((BASE + 500)) 9
+report "startup until serving (3 nodes, 9 groups)" "$(($(now_ms) - started_ms)) ms"
 "$FLOTILLA" put first value >/dev/null
-report "start until the first put is acknowledged" "$(($(now_ms) - began)) ms"
+report "startup until the first put is acknowledged" "$(($(now_ms) - started_ms)) ms"
 sleep 5
 cpu=$(per_node cpu_ms) written=$(per_node written_bytes)
 sleep "$IDLE_SECONDS"
-report "idle: processor ms of each node, before" "$cpu"
+report "idle: CPU ms per node, at the start" "$cpu"
 report "  and $IDLE_SECONDS s later" "$(per_node cpu_ms)"
-report "idle: bytes written by each node, before" "$written"
+report "idle: bytes written per node, at the start" "$written"
 report "  and $IDLE_SECONDS s later" "$(per_node written_bytes)"
-report "idle: memory, resident kB of each node" "$(per_node resident_kb)"
-report "idle: disk, kB of each node" "$(per_node disk_kb)"
+report "idle: resident memory per node, kB" "$(per_node resident_kb)"
+report "idle: disk usage per node, kB" "$(per_node disk_kb)"
 "$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES"
-"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --filled --idle --peace 8s
+"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --prefilled --idle --baseline 8s

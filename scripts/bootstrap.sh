@@ -1,22 +1,23 @@
 #!/usr/bin/env bash
-# Prepares a bare Debian machine for building Flotilla: checks every tool, installs what it has the rights to, and
-# otherwise says what to install. The Makefile runs it; when nothing is missing it takes well under a second.
+# Prepares a bare Debian host for building Flotilla. Checks each required tool, installs missing ones if it has the
+# privileges, and otherwise prints how to install them. The Makefile runs it before every build; if nothing is missing,
+# it takes well under a second.
 #
-#   scripts/bootstrap.sh            what the flotilla binary needs: Rust, g++, libclang, RocksDB (scripts/rocksdb.sh)
-#   scripts/bootstrap.sh --lab      also protoc, for the etcd client of flotilla-lab. Our own .proto files do not need it
+#   scripts/bootstrap.sh            the flotilla binary's prerequisites: Rust, g++, libclang, RocksDB (rocksdb.sh)
+#   scripts/bootstrap.sh --lab      also protoc, which only the etcd client of flotilla-lab needs
 #   scripts/bootstrap.sh --tests    also a word list, chromium, iproute2, iptables, eatmydata, strace and datefudge
-#   scripts/bootstrap.sh --bench    also the peers of the benchmarks: etcd-server and redis-server
+#   scripts/bootstrap.sh --bench    also the systems that benchmarks compare with: etcd-server and redis-server
 #
-# What cargo must know about this machine is written to .tools/cargo.toml, which .cargo/config.toml includes. Apart
-# from .tools/ and RocksDB's cache, the machine is changed only through apt-get and rustup.
+# Host-specific cargo settings are written to .tools/cargo.toml, which .cargo/config.toml includes. Apart from .tools/
+# and the RocksDB cache, the host is modified only through apt-get and rustup.
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-readonly RUST_MIN=1.95.0             # rust-toolchain.toml pins the same
-readonly GXX_MIN=11                  # RocksDB 11 is C++20
+readonly RUST_MIN=1.95.0             # rust-toolchain.toml pins the same version
+readonly GXX_MIN=11                  # RocksDB 11 requires C++20
 readonly DISK_FREE_GB_MIN=6          # a first build writes about 4 GB
-readonly PROTOX=0.10.0               # understands protoc's arguments, as far as prost uses them
+readonly PROTOX=0.10.0               # a protoc replacement that supports the arguments that prost uses
 readonly LIBCLANG_WHEEL=libclang==18.1.1
 readonly WORDS=/usr/share/dict/american-english
 
@@ -33,16 +34,16 @@ problems=0
 cargo_env=()
 rpath=
 
-# for_cargo NAME VALUE: sets a variable for every cargo command in this clone, unless the caller has set it.
-for_cargo() {
+# set_cargo_env NAME VALUE: sets a variable for every cargo command in this clone, unless the caller has set it.
+set_cargo_env() {
     cargo_env+=("$1 = '$2'")
     [ -n "${!1-}" ] || export "$1=$2"
 }
 
-say() { echo "bootstrap: $*" >&2; }
+log() { echo "bootstrap: $*" >&2; }
 
-# One thing that keeps the build from working, and what to do about it.
-problem() {
+# report_missing NAME ADVICE...: reports a missing prerequisite and how to install it.
+report_missing() {
     problems=$((problems + 1))
     echo >&2
     echo "bootstrap: MISSING: $1" >&2
@@ -55,7 +56,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # version_at_least FOUND WANTED
 version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
 
-# Prints how to run apt-get without asking anybody, or fails if we may not.
+# Prints the command prefix that runs apt-get non-interactively as root. Fails without apt-get or the privileges.
 apt_prefix() {
     have apt-get || return 1
     if [ "$(id -u)" = 0 ]; then
@@ -68,36 +69,36 @@ apt_prefix() {
 }
 
 apt_updated=false
-# apt_install PACKAGE: installs a Debian package if we may; fails, having said why, if not.
+# apt_install PACKAGE: installs a Debian package. Fails if that is not permitted or apt-get fails.
 apt_install() {
     local prefix
     prefix=$(apt_prefix) || return 1
-    say "installing Debian package $1 (apt-get)"
+    log "installing Debian package $1 (apt-get)"
     if ! $apt_updated; then
-        $prefix apt-get update -qq </dev/null >&2 || say "apt-get update failed; trying with the lists that are there"
+        $prefix apt-get update -qq </dev/null >&2 || log "apt-get update failed; using the cached package lists"
         apt_updated=true
     fi
     $prefix apt-get install -y -qq --no-install-recommends "$1" </dev/null >&2 || {
-        say "apt-get could not install $1"
+        log "apt-get could not install $1"
         return 1
     }
 }
 
-# need TOOL PACKAGE WHY: a program, from the package if we may install it.
-need() {
+# require_tool TOOL PACKAGE REASON: installs PACKAGE if TOOL is missing, and reports TOOL if that fails.
+require_tool() {
     have "$1" && return
     apt_install "$2" && have "$1" && return
-    problem "$1 ($3)" "install it as root:  apt-get install -y $2"
+    report_missing "$1 ($3)" "install it as root:  apt-get install -y $2"
 }
 
 check_compiler() {
-    need g++ g++ "RocksDB is C++"
-    need make make "the Makefile is how Flotilla is built"
+    require_tool g++ g++ "RocksDB is written in C++"
+    require_tool make make "Flotilla is built with a Makefile"
     have g++ || return 0
     local version
     version=$(g++ -dumpfullversion -dumpversion)
     version_at_least "$version" "$GXX_MIN" ||
-        problem "g++ $GXX_MIN or newer (found $version; RocksDB needs C++20)" \
+        report_missing "g++ $GXX_MIN or newer (found $version; RocksDB needs C++20)" \
             "install it as root:  apt-get install -y g++    (Debian 12 has 12.2)"
 }
 
@@ -106,7 +107,7 @@ check_rust() {
         PATH="$HOME/.cargo/bin:$PATH"
     fi
     if ! have cargo; then
-        problem "cargo (Rust $RUST_MIN)" \
+        report_missing "cargo (Rust $RUST_MIN)" \
             "install Rust from https://rustup.rs :" \
             "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain $RUST_MIN"
         return
@@ -118,21 +119,22 @@ check_rust() {
     fi
     version=$(echo "$version" | cut -d' ' -f2)
     version_at_least "$version" "$RUST_MIN" ||
-        problem "Rust $RUST_MIN (found cargo $version)" "install rustup (https://rustup.rs); it reads rust-toolchain.toml"
+        report_missing "Rust $RUST_MIN (found cargo $version)" "install rustup (https://rustup.rs); it reads rust-toolchain.toml"
 }
 
-# rustup is here, but not the toolchain that rust-toolchain.toml pins.
+# Installs the toolchain that rust-toolchain.toml pins. Called when cargo exists (as a rustup proxy) but cannot run.
 install_toolchain() {
-    say "installing Rust $RUST_MIN, which rust-toolchain.toml pins (rustup)"
+    log "installing Rust $RUST_MIN, which rust-toolchain.toml pins (rustup)"
     if have rustup && rustup toolchain install "$RUST_MIN" --no-self-update --profile minimal -c rustfmt -c clippy </dev/null >&2; then
         return
     fi
-    problem "Rust $RUST_MIN (pinned by rust-toolchain.toml; cargo cannot run here without it)" \
+    report_missing "Rust $RUST_MIN (pinned by rust-toolchain.toml; cargo cannot run here without it)" \
         "rustup toolchain install $RUST_MIN --profile minimal --component rustfmt --component clippy"
     return 1
 }
 
-# Where libclang is, as bindgen's loader looks for it: the dynamic linker's list, LLVM's own folders, ours.
+# Prints the directory of libclang. Like bindgen, searches LIBCLANG_PATH, the dynamic linker's cache, and the usual LLVM
+# and system library directories.
 find_libclang() {
     local dir
     if [ -n "${LIBCLANG_PATH-}" ]; then
@@ -158,7 +160,7 @@ has_libclang() {
     return 1
 }
 
-# libclang without clang's own headers (stddef.h, stdbool.h) reads g++'s instead, if it is told where they are.
+# Succeeds if clang's builtin headers (stddef.h, stdbool.h) are installed. Otherwise libclang must use those of g++.
 has_clang_headers() {
     local dir
     for dir in /usr/lib/llvm-*/lib/clang/*/include /usr/lib/clang/*/include /usr/local/lib/clang/*/include; do
@@ -169,7 +171,7 @@ has_clang_headers() {
 
 export_gcc_headers() {
     have g++ || return 0
-    for_cargo BINDGEN_EXTRA_CLANG_ARGS "-isystem $(g++ -print-file-name=include)"
+    set_cargo_env BINDGEN_EXTRA_CLANG_ARGS "-isystem $(g++ -print-file-name=include)"
 }
 
 check_libclang() {
@@ -180,39 +182,39 @@ check_libclang() {
     fi
     dir=.tools/libclang/clang/native
     if ! has_libclang "$dir"; then
-        say "libclang is not here; RocksDB's bindings are generated with it at build time"
+        log "libclang is missing; it is needed to generate the RocksDB bindings"
         apt_install libclang-dev && find_libclang >/dev/null && return
-        wheel_libclang && has_libclang "$dir" || {
-            explain_libclang
+        install_libclang_wheel && has_libclang "$dir" || {
+            report_missing_libclang
             return 0
         }
     fi
-    for_cargo LIBCLANG_PATH "$PWD/$dir"
+    set_cargo_env LIBCLANG_PATH "$PWD/$dir"
     export_gcc_headers
 }
 
-# Without root: PyPI's libclang wheel is one shared library; it goes into .tools/ and nowhere else.
-wheel_libclang() {
+# Installs libclang without root, by unpacking PyPI's wheel (a single shared library) into .tools/.
+install_libclang_wheel() {
     local pip
     for pip in "python3 -m pip" pip3 pip; do
         $pip --version >/dev/null 2>&1 || continue
-        say "no root: fetching $LIBCLANG_WHEEL from PyPI into .tools/libclang ($pip)"
+        log "cannot use apt-get: downloading $LIBCLANG_WHEEL from PyPI into .tools/libclang ($pip)"
         $pip install --quiet --no-deps --upgrade --target .tools/libclang "$LIBCLANG_WHEEL" </dev/null >&2 && return
     done
     return 1
 }
 
-explain_libclang() {
-    problem "libclang (RocksDB's bindings are generated with it at build time)" \
+report_missing_libclang() {
+    report_missing "libclang (needed to generate the RocksDB bindings)" \
         "either, as root:  apt-get install -y libclang-dev" \
         "or, without root, with Python's pip (apt-get install -y python3-pip, or any other pip):" \
         "    pip install --no-deps --target .tools/libclang $LIBCLANG_WHEEL" \
-        "    and run this again; by hand, the two variables that the build then needs are" \
+        "    and run this script again. To build without this script, also set:" \
         "    export LIBCLANG_PATH=$PWD/.tools/libclang/clang/native" \
         "    export BINDGEN_EXTRA_CLANG_ARGS=\"-isystem \$(g++ -print-file-name=include)\""
 }
 
-# protoc as the build needs it: with google/protobuf/*.proto, which Debian keeps in a package of their own.
+# Succeeds if protoc exists and can import google/protobuf/*.proto, which Debian ships in a separate package.
 protoc_works() {
     have protoc || return 1
     local dir status=0
@@ -225,77 +227,78 @@ protoc_works() {
 
 readonly PROTOX_ROOT=.tools/protox
 
-# Where protoc is missing and cannot be installed, the protox program takes its place.
+# If protoc is missing and cannot be installed, builds protox as a replacement.
 check_protoc() {
     if [ -x "$PROTOX_ROOT/bin/protox" ] || protoc_works; then return; fi
     apt_install protobuf-compiler && apt_install libprotobuf-dev && protoc_works && return
-    say "protoc is missing: building protox $PROTOX in its place, into $PROTOX_ROOT (cargo)"
+    log "protoc is missing: building protox $PROTOX as a replacement, into $PROTOX_ROOT (cargo)"
     have cargo && CARGO_TARGET_DIR="$PROTOX_ROOT/target" cargo install --quiet --locked protox --version "$PROTOX" \
         --features bin --root "$PROTOX_ROOT" </dev/null >&2 && rm -rf "$PROTOX_ROOT/target" && return
-    problem "protoc (the etcd client's messages are generated with it)" \
+    report_missing "protoc (needed to build the etcd client)" \
         "install it as root:  apt-get install -y protobuf-compiler libprotobuf-dev"
 }
 
 provide_rocksdb() {
     local dir=${ROCKSDB_LIB_DIR-}
     if [ -n "$dir" ]; then
-        say "using the RocksDB in $dir, because ROCKSDB_LIB_DIR is set"
+        log "using the RocksDB in $dir, because ROCKSDB_LIB_DIR is set"
     else
         dir=$(scripts/rocksdb.sh)
     fi
-    for_cargo ROCKSDB_LIB_DIR "$dir"
-    if [ -e "$dir/librocksdb.so" ]; then rpath=$dir; else for_cargo ROCKSDB_STATIC 1; fi
+    set_cargo_env ROCKSDB_LIB_DIR "$dir"
+    if [ -e "$dir/librocksdb.so" ]; then rpath=$dir; else set_cargo_env ROCKSDB_STATIC 1; fi
     if [ -n "${RUSTFLAGS+set}" ] && [[ $RUSTFLAGS != *"$rpath"* ]]; then
-        say "RUSTFLAGS is set, so cargo ignores the configured flags and binaries would not find librocksdb.so."
-        say "Unset it, or add: --cfg tokio_unstable -C link-arg=-Wl,-rpath,$rpath"
+        log "RUSTFLAGS is set, so cargo ignores the configured flags and binaries would not find librocksdb.so."
+        log "Unset it, or add: --cfg tokio_unstable -C link-arg=-Wl,-rpath,$rpath"
         exit 1
     fi
 }
 
 check_disk() {
-    local target="${CARGO_TARGET_DIR:-target}" place free_gb
-    # After a first build, most of the space has been spent.
+    local target="${CARGO_TARGET_DIR:-target}" existing_dir free_gb
+# Skip the check after the first build, which takes most of the space.
     if [ -d "$target/release" ] || [ -d "$target/debug" ]; then return; fi
-    place=$target
-    while [ ! -d "$place" ]; do place=$(dirname "$place"); done
-    free_gb=$(($(df -Pk "$place" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
+    existing_dir=$target
+    while [ ! -d "$existing_dir" ]; do existing_dir=$(dirname "$existing_dir"); done
+    free_gb=$(($(df -Pk "$existing_dir" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
     [ "$free_gb" -ge "$DISK_FREE_GB_MIN" ] ||
-        problem "disk space: $free_gb GB free under $place, a first build needs $DISK_FREE_GB_MIN GB" \
-            "free some, or put the build elsewhere:  export CARGO_TARGET_DIR=/a/roomier/place"
+        report_missing "disk space: $free_gb GB free under $existing_dir, a first build needs $DISK_FREE_GB_MIN GB" \
+            "free some space, or build on another disk:  export CARGO_TARGET_DIR=/path/on/a/larger/disk"
 }
 
 check_words() {
     [ -r "$WORDS" ] && return
     apt_install wamerican && [ -r "$WORDS" ] && return
-    problem "$WORDS (the word list that a test imports)" "install it as root:  apt-get install -y wamerican"
+    report_missing "$WORDS (the word list that a test imports)" "install it as root:  apt-get install -y wamerican"
 }
 
-# Without it, the tests that open report pages say that they were skipped.
+# Optional. Without chromium, the tests that open HTML reports are skipped.
 check_chromium() {
     have chromium || have chromium-browser || apt_install chromium \
-        || say "chromium is missing: report pages are not opened by a test"
+        || log "chromium is missing: the tests that open HTML reports will be skipped"
 }
 
-# Without them, the tests that cut networks, let disks lie and fail, and set clocks wrong (as root) say that they did not run.
+# Optional. Without these tools, the tests that inject network partitions, disk faults and clock skew are skipped.
 check_fault_tools() {
     local tool
-    have ip || [ -x /usr/sbin/ip ] || apt_install iproute2 || say "ip is missing: some faults are not tested"
+    have ip || [ -x /usr/sbin/ip ] || apt_install iproute2 || log "ip is missing: some fault tests will be skipped"
     for tool in iptables eatmydata strace datefudge; do
-        have "$tool" || [ -x "/usr/sbin/$tool" ] || apt_install "$tool" || say "$tool is missing: some faults are not tested"
+        have "$tool" || [ -x "/usr/sbin/$tool" ] || apt_install "$tool" ||
+            log "$tool is missing: some fault tests will be skipped"
     done
 }
 
-# A peer that is missing is left out of the comparison, and named.
+# Optional. The benchmark skips etcd or Redis if it is missing.
 check_peers() {
     local peer
     for peer in etcd redis-server; do
-        have "$peer" || apt_install "${peer%-server}-server" || say "$peer is missing: it is left out of the benchmark"
+        have "$peer" || apt_install "${peer%-server}-server" || log "$peer is missing: the benchmark will skip it"
     done
 }
 
 write_cargo_config() {
     mkdir -p .tools
-    [ ! -x "$PROTOX_ROOT/bin/protox" ] || for_cargo PROTOC "$PWD/$PROTOX_ROOT/bin/protox"
+    [ ! -x "$PROTOX_ROOT/bin/protox" ] || set_cargo_env PROTOC "$PWD/$PROTOX_ROOT/bin/protox"
     {
         echo "# Written by scripts/bootstrap.sh and included by .cargo/config.toml."
         printf '%s\n' "[env]" "${cargo_env[@]}"
@@ -315,7 +318,7 @@ if [ "$MODE" = --bench ]; then check_peers; fi
 
 if [ "$problems" -gt 0 ]; then
     echo >&2
-    say "$problems missing; nothing was built"
+    log "missing prerequisites: $problems; nothing was built"
     exit 1
 fi
 provide_rocksdb

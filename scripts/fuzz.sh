@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Searches for inputs that break a decoder or a state machine: every target of tests/fuzz for so many seconds, from the corpus
-# of the repository and from what earlier searches found. `make test` replays the corpus without any of this.
+# Runs libFuzzer on the decoders and state machines in tests/fuzz. Each target starts from the checked-in corpus and the
+# inputs of earlier runs. `make test` only replays the checked-in corpus, and does not need this script.
 #
 #   scripts/fuzz.sh [seconds for each target, default 10] [target ...]
 #
-# An input that breaks something is left in tests/fuzz/libfuzzer/artifacts. Once the bug is fixed, it belongs
-# in tests/fuzz/corpus/<target>/, under a name that says what it was.
+# Crashing inputs are saved in tests/fuzz/libfuzzer/artifacts. After fixing the bug, add the input to
+# tests/fuzz/corpus/<target>/ under a name that describes the bug.
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -14,7 +14,7 @@ seconds=${1:-10}
 shift || true
 case $seconds in
     '' | *[!0-9]*)
-        echo "fuzz: '$seconds' is no number of seconds; usage: scripts/fuzz.sh [seconds] [target ...]" >&2
+        echo "fuzz: '$seconds' is not a number of seconds; usage: scripts/fuzz.sh [seconds] [target ...]" >&2
         exit 2
         ;;
 esac
@@ -26,14 +26,14 @@ fi
 
 root=$PWD
 target=${CARGO_TARGET_DIR:-$root/target}
-# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which makes cargo
-# ignore the rustflags of that file, so its linker arguments are passed on here.
+# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which makes
+# cargo ignore the rustflags of that file, so its linker arguments are passed on here.
 if [ -f .tools/cargo.toml ]; then
     for flag in $(grep -o 'link-arg=[^"]*' .tools/cargo.toml || true); do
         export RUSTFLAGS="${RUSTFLAGS-} -C $flag"
     done
 fi
-# Small files come and go a thousand times a second.
+# Some targets create and delete thousands of small files per second, so prefer tmpfs.
 [ ! -w /dev/shm ] || export TMPDIR=${TMPDIR:-/dev/shm}
 
 export CARGO_TARGET_DIR=$target/fuzz
@@ -42,24 +42,24 @@ fuzz_dir=$root/tests/fuzz/libfuzzer
 cp Cargo.lock "$fuzz_dir/Cargo.lock"
 cd tests/fuzz
 cargo fuzz build --fuzz-dir "$fuzz_dir" -s none
-[ $# -gt 0 ] || read -r -a known <<<"$(cargo fuzz list --fuzz-dir "$fuzz_dir" | tr '\n' ' ')"
-[ $# -gt 0 ] || set -- "${known[@]}"
+[ $# -gt 0 ] || read -r -a all_targets <<<"$(cargo fuzz list --fuzz-dir "$fuzz_dir" | tr '\n' ' ')"
+[ $# -gt 0 ] || set -- "${all_targets[@]}"
 
-broken=()
+failed=()
 for name in "$@"; do
     mkdir -p "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name"
-    # The first folder takes what is new; the repository's is only read.
+    # libFuzzer writes new inputs to the first corpus directory only, so the checked-in corpus is not modified.
     log=$CARGO_TARGET_DIR/$name.log
     if cargo fuzz run --fuzz-dir "$fuzz_dir" -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" -- \
         -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 >"$log" 2>&1; then
-        echo "fuzz: $name: $(grep -ao 'Done [0-9]* runs' "$log" | tail -n 1 || true), nothing found"
+        echo "fuzz: $name: $(grep -ao 'Done [0-9]* runs' "$log" | tail -n 1 || true), no failures"
     else
-        broken+=("$name")
+        failed+=("$name")
         grep -a -e 'panicked at' -A 1 -e 'SUMMARY' -e 'Test unit written' "$log" >&2 || tail -n 20 "$log" >&2
     fi
 done
-if [ ${#broken[@]} -gt 0 ]; then
-    echo "fuzz: BROKEN: ${broken[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts, the logs in $CARGO_TARGET_DIR" >&2
+if [ ${#failed[@]} -gt 0 ]; then
+    echo "fuzz: FAILED: ${failed[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts, the logs in $CARGO_TARGET_DIR" >&2
     exit 1
 fi
-echo "fuzz: $# targets, nothing found"
+echo "fuzz: $# targets, no failures"

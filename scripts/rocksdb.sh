@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Provides the RocksDB library, once per machine for all clones and build profiles. Prints the directory that holds
+# Provides the RocksDB library, once per host for all clones and build profiles. Prints the directory that holds
 # it on stdout, and where it came from on stderr. scripts/bootstrap.sh passes the directory on to cargo.
 #
 # FLOTILLA_ROCKSDB chooses the origin:
 #   auto    conda if it is cached, or if micromamba, mamba or conda can install it; otherwise source (the default)
 #   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and binaries
-#           find it through an rpath, so they do not run on other machines
+#           find it through an rpath, so they do not run on other hosts
 #   source  the sources bundled with librocksdb-sys, compiled into a static library; for packages and benchmarks
 #
 # Both are kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
@@ -20,7 +20,7 @@ readonly VERSION CACHE
 readonly CONDA="$CACHE/rocksdb-$VERSION-conda" SOURCE="$CACHE/rocksdb-$VERSION-source"
 readonly SOURCE_FILES=343 PROGRESS_SECONDS=30
 
-say() { echo "rocksdb: $*" >&2; }
+log() { echo "rocksdb: $*" >&2; }
 
 conda_tool() { type -P micromamba || type -P mamba || type -P conda; }
 
@@ -28,8 +28,8 @@ conda_tool() { type -P micromamba || type -P mamba || type -P conda; }
 install_from_conda() {
     [ ! -e "$CONDA/.complete" ] || return 0
     local tool
-    tool=$(conda_tool) || { say "none of micromamba, mamba and conda is on the PATH" && return 1; }
-    say "installing $VERSION from conda-forge with ${tool##*/}"
+    tool=$(conda_tool) || { log "none of micromamba, mamba and conda is on the PATH" && return 1; }
+    log "installing $VERSION from conda-forge with ${tool##*/}"
     rm -rf "$CONDA"
     "$tool" create --quiet --yes --prefix "$CONDA" --override-channels --channel conda-forge "rocksdb==$VERSION" \
         </dev/null >&2 && [ -e "$CONDA/lib/librocksdb.so" ] && touch "$CONDA/.complete"
@@ -37,11 +37,11 @@ install_from_conda() {
 
 # Cargo shows the whole C++ build as one silent line, so count the object files.
 report_progress() {
-    local began=$SECONDS tick=0
+    local started=$SECONDS tick=0
     while sleep 1 && kill -0 $$ 2>/dev/null; do
         [ $((++tick % PROGRESS_SECONDS)) = 0 ] || continue
-        say "$(find "$1"/release/build/librocksdb-sys-*/out -name '*.o' 2>/dev/null | wc -l)" \
-            "of about $SOURCE_FILES files compiled, $((SECONDS - began)) s"
+        log "$(find "$1"/release/build/librocksdb-sys-*/out -name '*.o' 2>/dev/null | wc -l)" \
+            "of about $SOURCE_FILES files compiled, $((SECONDS - started)) s"
     done
 }
 
@@ -49,7 +49,7 @@ report_progress() {
 compile_from_source() {
     [ ! -e "$SOURCE/lib/librocksdb.a" ] || return 0
     local build="$SOURCE/build" status=0 reporter
-    say "compiling $VERSION from source. This takes 10 to 60 minutes on two cores, once per machine."
+    log "compiling $VERSION from source. This takes 10 to 60 minutes on two cores, once per host."
     report_progress "$build" >&2 9>&- &
     reporter=$!
     ROCKSDB_COMPILE=1 cargo build --release --locked -p librocksdb-sys --target-dir "$build" >&2 || status=$?
@@ -61,21 +61,21 @@ compile_from_source() {
 }
 
 use_conda() {
-    say "using conda-forge's prebuilt $VERSION in $CONDA (FLOTILLA_ROCKSDB=source compiles it instead)"
+    log "using conda-forge's prebuilt $VERSION in $CONDA (FLOTILLA_ROCKSDB=source compiles it instead)"
     echo "$CONDA/lib"
 }
 
 use_source() {
     compile_from_source
-    say "using $VERSION compiled from source in $SOURCE"
+    log "using $VERSION compiled from source in $SOURCE"
     echo "$SOURCE/lib"
 }
 
 mkdir -p "$CACHE"
-# lock NAME: keeps two builds on one machine from writing the same cache entry.
+# lock NAME: keeps two builds on one host from writing the same cache entry.
 lock() {
     exec 9>"$CACHE/rocksdb-$1.lock"
-    flock -n 9 || { say "waiting for another build that is preparing RocksDB in $CACHE" && flock 9; }
+    flock -n 9 || { log "waiting for another build that is preparing RocksDB in $CACHE" && flock 9; }
 }
 
 case "${FLOTILLA_ROCKSDB:-auto}" in
@@ -83,14 +83,14 @@ case "${FLOTILLA_ROCKSDB:-auto}" in
         if [ -e "$CONDA/.complete" ] || conda_tool >/dev/null; then
             lock conda
             install_from_conda && use_conda && exit
-            say "conda-forge's $VERSION could not be installed; falling back to the sources"
+            log "conda-forge's $VERSION could not be installed; falling back to the sources"
         fi
         lock source
         use_source
         ;;
     conda)
         lock conda
-        install_from_conda || { say "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
+        install_from_conda || { log "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
         use_conda
         ;;
     source)
@@ -98,7 +98,7 @@ case "${FLOTILLA_ROCKSDB:-auto}" in
         use_source
         ;;
     *)
-        say "FLOTILLA_ROCKSDB is '$FLOTILLA_ROCKSDB'; it must be auto, conda or source"
+        log "FLOTILLA_ROCKSDB is '$FLOTILLA_ROCKSDB'; it must be auto, conda or source"
         exit 2
         ;;
 esac

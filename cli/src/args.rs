@@ -1,79 +1,119 @@
-//! The command line of `flotilla`.
+//! The top-level command line of `flotilla`, and the flags that it shares with `flotilla-lab`.
 
 use std::ffi::OsString;
+use std::fmt::Display;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use crate::GlobalArgs;
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
 use crate::data::{CasArgs, GetArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
 use crate::down::DownArgs;
+use crate::duration;
+use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
 use crate::migration::MigrationArgs;
+use crate::migration::restore::RestoreArgs;
+use crate::migration::start::StartArgs;
 use crate::migration::store::StoreArgs;
 use crate::node::NodeArgs;
 use crate::up::UpArgs;
 
 const AFTER_HELP: &str = "\
 Exit codes:
-  0  done; for `status`: healthy; for `check`: everything holds
-  1  no: the key is not there, the compare failed, the cluster refused, something went wrong
-  2  misuse: the command line, a setting or the input makes no sense
-  3  nobody answered, or not before the deadline (--timeout); the outcome of a write may be unknown, and then is said to be
+  0  success; for `status`, the cluster is healthy; for `check`, all checks passed
+  1  failure, such as a missing key, a failed comparison or a request that the cluster rejected
+  2  invalid command line, setting or input
+  3  cluster unreachable or timeout; the error message says if a write may have been applied
 
-With --json, keys and values that are UTF-8 stand in \"key\" and \"value\", others in \"key_hex\" and \"value_hex\" (lower-case
-hexadecimal digits, two for each byte).
+Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit that \
+the flag's name states. If the name states none, a duration is in seconds.
 
-Benchmarks, chaos runs, history checks and reports are in a second program, flotilla-lab (make lab).";
+With --json, keys and values that are valid UTF-8 are printed as \"key\" and \"value\", and others as \
+\"key_hex\" and \"value_hex\" in lowercase hexadecimal.
 
-/// A distributed key-value store: starts clusters, reads and writes, administers.
+Benchmarks, chaos tests, history checks and reports are in a separate binary, flotilla-lab (make lab).";
+
+const GLOBAL_HEADING: &str = "Global options";
+
+/// Appends a default to the help text of a flag, in clap's format.
+///
+/// This is for flags that cannot have a clap default, because the command must know whether the user passed
+/// them.
+pub fn with_default(help: impl Display, default: impl Display) -> String {
+    format!("{help} [default: {default}]")
+}
+
+/// The flags that every command accepts.
+#[derive(clap::Args, Clone, Debug)]
+pub struct GlobalArgs {
+    /// Comma-separated gRPC addresses of cluster nodes. A bare port uses the preceding host. One reachable
+    /// node is
+    /// enough
+    #[arg(long, global = true, env = "FLOTILLA_ENDPOINTS", help_heading = GLOBAL_HEADING)]
+    #[arg(default_value = DEFAULT_ENDPOINTS, value_parser = endpoints::parse)]
+    pub endpoints: Endpoints,
+    /// Timeout for each operation, including retries
+    #[arg(long, global = true, env = "FLOTILLA_TIMEOUT", help_heading = GLOBAL_HEADING)]
+    #[arg(value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
+    pub timeout: Duration,
+    /// Print JSON instead of text
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
+    pub json: bool,
+}
+
+/// Flotilla is a sharded, Raft-replicated key-value store. This command runs, uses and administers clusters.
 #[derive(Parser, Debug)]
 #[command(name = "flotilla", version, after_help = AFTER_HELP, max_term_width = 110)]
 pub struct Args {
-    /// Shared by all commands.
+    /// The global flags.
     #[command(flatten)]
     pub common: GlobalArgs,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The commands.
+/// The top-level commands. Their doc comments are their help texts.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Start a cluster of real processes on this machine, or those of its nodes that are not running
+    /// Start a local cluster, or restart its stopped nodes
     Up(UpArgs),
-    /// Stop the cluster that `up` started; its data stays
+    /// Stop a local cluster and keep its data
     Down(DownArgs),
     /// Run one node in the foreground
     Node(Box<NodeArgs>),
-    /// Print the value of a key and a newline
+    /// Print the value of a key, followed by a newline
     Get(GetArgs),
-    /// Store a value
+    /// Set a key to a value
     Put(PutArgs),
-    /// Add to the end of a value (an absent key counts as empty)
+    /// Append to the value of a key, creating the key if it does not exist
     Append(WriteArgs),
-    /// Remove a key
+    /// Delete a key
     Delete(KeyArgs),
-    /// Compare and set: store NEW only if the value is OLD
+    /// Compare and set: set a key to NEW only if its value is OLD
     Cas(CasArgs),
     /// List keys and values in key order
     Scan(ScanArgs),
-    /// Store every line of a file: key, tab, value
+    /// Load tab-separated keys and values from a file
     Import(ImportArgs),
     /// Write all keys and values to a file, in key order
     Export(ExportArgs),
-    /// Administer: groups, shards, nodes
+    /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),
-    /// Carry the cluster to object storage, and look after that
+    /// Back up the cluster to object storage (same as `migration start`)
+    Backup(Box<StartArgs>),
+    /// Restore a backup into an empty cluster (same as `migration restore`)
+    Restore(RestoreArgs),
+    /// Manage cloud migrations, the jobs that back up the cluster to object storage
     Migration(Box<MigrationArgs>),
-    /// Stand in front of a bucket and hand out presigned URLs, so that clusters need none of its keys
+    /// Serve presigned URLs for a bucket, so that clusters do not need its credentials
     MigrationStore(Box<StoreArgs>),
-    /// Say what is healthy, what is not and why, and what is moving or stuck
+    /// Show the health of nodes, groups and shards, and the progress of shard moves
     Status,
-    /// Compare the replicas of each group and the shards of all groups
+    /// Check that the replicas of each group are identical and that each shard has exactly one owner
     Check(CheckArgs),
     #[command(hide = true)]
     Bench(LabArgs),

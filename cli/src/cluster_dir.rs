@@ -1,11 +1,11 @@
-//! The directory of a cluster on this machine.
+//! The directory of a local cluster, which `flotilla up` creates.
 //!
 //! ```text
-//! DIR/cluster.toml     what the cluster is: written when it is created, never contradicted
-//! DIR/lock             held while `up` or `down` work here
-//! DIR/node-<i>/pid     of the running process; removed when it is stopped on purpose
-//! DIR/node-<i>/log     what it says
-//! DIR/node-<i>/data/   what it knows
+//! DIR/cluster.toml     the cluster's parameters, fixed at creation, and the creation stage
+//! DIR/lock             locked while `up` or `down` is running
+//! DIR/node-<i>/pid     the node's process id; removed when the node is stopped deliberately
+//! DIR/node-<i>/log     the node's stdout and stderr
+//! DIR/node-<i>/data/   the node's data directory
 //! ```
 
 use std::fs::{self, File, TryLockError};
@@ -20,49 +20,50 @@ use crate::exit;
 
 /// The format of `cluster.toml` that this version writes and reads.
 const FORMAT_VERSION: u32 = 1;
-/// The controller runs on the first three nodes, or five of a larger cluster.
+/// The controller runs on the first three nodes, or on the first five if there are at least five.
 const CONTROLLER_REPLICAS: u32 = 3;
 const CONTROLLER_REPLICAS_LARGE: u32 = 5;
 
-/// How far the creation of the cluster got. It may be interrupted at any point, and goes on with the next `up`.
+/// The progress of the cluster's creation. If `up` is interrupted, the next `up` resumes from this stage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CreationStage {
-    /// Nodes with an empty directory may create the controller.
+    /// Nodes with an empty data directory may bootstrap the controller.
     New,
-    /// The controller has led: from here on an empty directory is a lost disk, not a new node.
+    /// The controller has elected a leader. From now on an empty data directory means a lost disk, so the
+    /// node must not bootstrap again.
     Bootstrapped,
-    /// The first groups have joined and served: which groups there are is the operator's business from now on.
+    /// The initial groups have joined and served all shards. `up` no longer creates missing groups.
     Complete,
 }
 
-/// What the cluster is.
+/// The contents of `cluster.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRecord {
-    /// The format of this file.
+    /// The format version of the file.
     pub format: u32,
     /// The cluster's id.
     pub cluster: ClusterId,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u32,
-    /// How many groups join when it is created.
+    /// The number of initial groups.
     pub groups: u32,
-    /// How many shards.
+    /// The number of shards.
     pub shards: u32,
-    /// Node `i` serves gRPC on this plus `i`.
+    /// Node `i` serves gRPC on `base_port + i`.
     pub base_port: u16,
-    /// How far the creation got.
+    /// The progress of the cluster's creation.
     pub stage: CreationStage,
 }
 
 impl ClusterRecord {
-    /// A cluster that does not exist yet.
+    /// Returns the record of a cluster that is yet to be created.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
         Self { format: FORMAT_VERSION, cluster, nodes, groups, shards, base_port, stage: CreationStage::New }
     }
 
-    /// How many nodes, from the first on, run the controller.
+    /// Returns the number of controller replicas. They run on the nodes with the lowest ids.
     pub fn controllers(&self) -> u32 {
         if self.nodes >= CONTROLLER_REPLICAS_LARGE {
             CONTROLLER_REPLICAS_LARGE
@@ -76,16 +77,19 @@ impl ClusterRecord {
 #[derive(Debug)]
 pub struct ClusterDir {
     path: PathBuf,
-    /// What the cluster is.
+    /// The contents of `cluster.toml`.
     pub record: ClusterRecord,
 }
 
-/// Nobody else works on the directory while this lives.
+/// An exclusive lock on a cluster directory, released on drop.
 #[derive(Debug)]
 pub struct DirLock(#[allow(dead_code, reason = "closing the file unlocks it")] File);
 
 impl ClusterDir {
-    /// Opens a directory; none if there is no cluster in it.
+    /// Opens the cluster directory at `path`. Returns `None` if it has no `cluster.toml`.
+    ///
+    /// # Errors
+    /// Fails if `cluster.toml` is unreadable, malformed or in a newer format.
     pub fn open(path: &Path) -> Result<Option<Self>> {
         let file = path.join("cluster.toml");
         let text = match fs::read_to_string(&file) {
@@ -97,7 +101,10 @@ impl ClusterDir {
         Ok(Some(Self { path, record }))
     }
 
-    /// Makes a directory for a new cluster. One that holds anything else already is refused.
+    /// Creates the directory of a new cluster and writes `cluster.toml`.
+    ///
+    /// # Errors
+    /// Fails if the directory contains other files, or on an I/O error.
     pub fn create(path: &Path, record: ClusterRecord) -> Result<Self> {
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let path = path.canonicalize().with_context(|| format!("cannot resolve {}", path.display()))?;
@@ -107,7 +114,10 @@ impl ClusterDir {
         Ok(dir)
     }
 
-    /// Takes the directory for this process alone.
+    /// Locks the directory at `path`, creating it if necessary.
+    ///
+    /// # Errors
+    /// Fails if another process holds the lock, or on an I/O error.
     pub fn lock(path: &Path) -> Result<DirLock> {
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let file = path.join("lock");
@@ -115,7 +125,7 @@ impl ClusterDir {
         match lock.try_lock() {
             Ok(()) => Ok(DirLock(lock)),
             Err(TryLockError::WouldBlock) => Err(exit::failure(format!(
-                "another flotilla up or down is at work in {}: wait until it is done",
+                "another `flotilla up` or `flotilla down` is running in {}; wait for it to finish",
                 path.display()
             ))),
             Err(TryLockError::Error(error)) => {
@@ -124,7 +134,10 @@ impl ClusterDir {
         }
     }
 
-    /// Records that the creation got this far.
+    /// Durably records that creation has reached `stage`, unless it is already further.
+    ///
+    /// # Errors
+    /// Fails if `cluster.toml` cannot be written.
     pub fn advance_stage(&mut self, stage: CreationStage) -> Result<()> {
         if self.record.stage < stage {
             self.record.stage = stage;
@@ -133,30 +146,30 @@ impl ClusterDir {
         Ok(())
     }
 
-    /// Where it is: absolute.
+    /// Returns the absolute path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directory of a node, from 1.
+    /// Returns the directory of `node`.
     pub fn node_dir(&self, node: u32) -> PathBuf {
         self.path.join(format!("node-{node}"))
     }
 
-    /// The nodes' numbers.
+    /// Returns the node ids, which start at 1.
     pub fn nodes(&self) -> impl Iterator<Item = u32> + use<> {
         1..=self.record.nodes
     }
 
     fn save(&self) -> Result<()> {
         let file = self.path.join("cluster.toml");
-        let text = toml::to_string(&self.record).context("cannot write the cluster's record")?;
-        let text = format!("# Made by flotilla up. The cluster of these nodes; do not edit.\n{text}");
+        let text = toml::to_string(&self.record).context("cannot serialize cluster.toml")?;
+        let text = format!("# Generated by flotilla up. Do not edit.\n{text}");
         write_atomically(&file, text.as_bytes()).with_context(|| format!("cannot write {}", file.display()))
     }
 }
 
-/// Fails if a directory that is to be a cluster's holds anything yet. One that is not there is fine.
+/// Fails if `path` contains files that do not belong to a new cluster. The directory need not exist.
 pub fn ensure_empty(path: &Path) -> Result<()> {
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -164,10 +177,10 @@ pub fn ensure_empty(path: &Path) -> Result<()> {
     };
     for entry in entries {
         let name = entry.with_context(|| format!("cannot read {}", path.display()))?.file_name();
-        // An interrupted creation leaves these.
+        // An interrupted `up` can leave these files behind.
         if name != "lock" && name != "cluster.toml.tmp" {
             return Err(exit::failure(format!(
-                "{} is not empty (it holds {}) and has no cluster.toml: choose another --dir, or empty this one",
+                "{} is not empty (it contains {}) and has no cluster.toml; choose another --dir, or empty this directory",
                 path.display(),
                 name.display()
             )));
@@ -181,17 +194,18 @@ fn parse(text: &str) -> Result<ClusterRecord> {
     let format = table.get("format").and_then(toml::Value::as_integer);
     if let Some(format) = format.filter(|format| *format > i64::from(FORMAT_VERSION)) {
         return Err(exit::failure(format!(
-            "a newer flotilla wrote this directory (format {format}, this one knows {FORMAT_VERSION}): use that version"
+            "a newer flotilla wrote this directory (format {format}; this version supports format {FORMAT_VERSION}); use the newer version"
         )));
     }
     table.try_into().map_err(|error| corrupt_file_error(&error))
 }
 
 fn corrupt_file_error(error: &toml::de::Error) -> anyhow::Error {
-    exit::failure(format!("not what flotilla up wrote: {}", error.to_string().trim()))
+    exit::failure(format!("invalid cluster file: {}", error.to_string().trim()))
 }
 
-/// Writes a file so that it is all there or as it was, also after a power cut.
+/// Replaces the file at `path` atomically and durably: writes and fsyncs a temporary file, renames it, and
+/// fsyncs the directory.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".tmp");
@@ -215,7 +229,7 @@ mod tests {
         assert_eq!(parse(&text).unwrap(), record);
         let newer = parse(&text.replace("format = 1", "format = 2\nmore = true")).unwrap_err().to_string();
         assert!(newer.contains("newer flotilla"), "{newer}");
-        assert!(parse("nonsense").unwrap_err().to_string().contains("not what flotilla up wrote"));
+        assert!(parse("nonsense").unwrap_err().to_string().contains("invalid cluster file"));
         assert!(parse("format = 1").is_err());
     }
 

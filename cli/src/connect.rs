@@ -1,4 +1,4 @@
-//! A client of the cluster that `--endpoints` names, within `--timeout`.
+//! Creates a [`Client`] from `--endpoints` and `--timeout`.
 
 use std::time::{Duration, Instant};
 
@@ -9,19 +9,22 @@ use flotilla_env::Environment;
 use crate::GlobalArgs;
 use crate::exit;
 
-/// What a single operation gets at least, however long connecting took.
+/// The minimum timeout of a single operation, even if connecting used up `--timeout`.
 const OPERATION_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-/// By how much a deadline of the client library may be missed before we say so ourselves.
+/// The extra time that the client library gets to report its own, more specific timeout error.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
 
-/// A client for one operation: connecting and the operation share the deadline.
+/// Returns a client for a single operation. Connecting and the operation share one `--timeout`.
 pub async fn for_one_operation(common: &GlobalArgs) -> Result<Client> {
     let started = Instant::now();
     let client = connect(common, ClientOptions::default()).await?;
     Ok(client.with_timeout(common.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN)))
 }
 
-/// A client for many operations, each with the whole deadline, so many at a time.
+/// Returns a client that runs up to `in_flight` operations concurrently, each with the full `--timeout`.
+///
+/// # Errors
+/// Fails if no endpoint responds as a Flotilla node within `--timeout`.
 pub async fn for_many_operations(common: &GlobalArgs, in_flight: usize) -> Result<Client> {
     let options = ClientOptions { lanes: in_flight, max_in_flight: in_flight, ..ClientOptions::default() };
     connect(common, options).await
@@ -35,7 +38,7 @@ async fn connect(common: &GlobalArgs, options: ClientOptions) -> Result<Client> 
     match tokio::time::timeout(common.timeout + TIMEOUT_GRACE, connecting).await {
         Ok(client) => Ok(client?),
         Err(_) => Err(exit::unreachable(format!(
-            "no answer from {} within {}",
+            "no response from {} within {}",
             common.endpoints.0.join(", "),
             crate::duration::format(common.timeout)
         ))),

@@ -1,88 +1,91 @@
-//! One key at a time, and pages of keys.
+//! The key-value commands: `get`, `put`, `append`, `delete`, `cas` and `scan`.
 
 use std::ffi::OsString;
+use std::io::Read;
+use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{CasResult, Expected, ScanOptions, ScanRange, VersionedValue, WriteResult};
+use flotilla_types::limits::VALUE_BYTES_MAX;
 use serde_json::{Map, Value, json};
 
 use crate::GlobalArgs;
 use crate::output::{self, abbreviate, put_bytes};
-use crate::{connect, duration, escape, exit, value};
+use crate::{connect, duration, escape, exit};
 
-/// A key.
+/// The key argument of a command.
 #[derive(clap::Args, Debug)]
 pub struct KeyArgs {
-    /// The key: 1 to 4096 bytes, any
+    /// Key: 1 to 4096 arbitrary bytes
     #[arg(allow_hyphen_values = true)]
     key: OsString,
 }
 
-/// What `get` takes.
+/// Arguments of `flotilla get`.
 #[derive(clap::Args, Debug)]
 pub struct GetArgs {
     #[command(flatten)]
     key: KeyArgs,
-    /// Take whatever one replica has, which may be old, instead of asking for every acknowledged write
+    /// Read from any replica instead of doing a linearizable read; the value may be out of date
     #[arg(long)]
     stale: bool,
 }
 
-/// A key and a value.
+/// The key and value arguments of `put` and `append`.
 #[derive(clap::Args, Debug)]
 pub struct WriteArgs {
     #[command(flatten)]
     key: KeyArgs,
-    /// The value, up to 8 MiB; `-` reads standard input, all of it
+    /// Value: up to 8MiB; `-` reads it from stdin
     #[arg(allow_hyphen_values = true)]
     value: OsString,
 }
 
-/// What `put` takes.
+/// Arguments of `flotilla put`.
 #[derive(clap::Args, Debug)]
 pub struct PutArgs {
     #[command(flatten)]
     write: WriteArgs,
-    /// Only if there is no such key yet; otherwise exit code 1
+    /// Set the key only if it does not exist; otherwise exit with 1
     #[arg(long, conflicts_with = "ttl")]
     if_absent: bool,
-    /// Let the key expire after so long: 30, 500ms, 10m, 30d
+    /// Time to live, such as 500ms, 10m or 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
     ttl: Option<Duration>,
 }
 
-/// What `cas` takes.
+/// Arguments of `flotilla cas`.
 #[derive(clap::Args, Debug)]
 pub struct CasArgs {
     #[command(flatten)]
     key: KeyArgs,
-    /// What the value must be; `-` reads standard input
+    /// Expected value; `-` reads it from stdin
     #[arg(allow_hyphen_values = true)]
     old: OsString,
-    /// What it becomes; `-` reads standard input
+    /// New value; `-` reads it from stdin
     #[arg(allow_hyphen_values = true)]
     new: OsString,
 }
 
-/// What `scan` takes.
+/// Arguments of `flotilla scan`.
 #[derive(clap::Args, Debug)]
 pub struct ScanArgs {
-    /// Only keys that begin with this
+    /// List only keys with this prefix
     #[arg(allow_hyphen_values = true)]
     prefix: Option<OsString>,
-    /// At most so many keys
+    /// Maximum number of keys to list [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Leave the values out
+    /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
 }
 
-/// `flotilla get`.
+/// Runs `flotilla get`.
 pub async fn get(common: &GlobalArgs, args: GetArgs) -> Result<()> {
-    let key = value::bytes(args.key.key);
+    let key = argument_bytes(args.key.key);
     let client = connect::for_one_operation(common).await?;
     let found =
         if args.stale { client.get_stale(key.clone()).await? } else { client.get(key.clone()).await? };
@@ -98,14 +101,14 @@ pub async fn get(common: &GlobalArgs, args: GetArgs) -> Result<()> {
     }
 }
 
-/// `flotilla put`.
+/// Runs `flotilla put`.
 pub async fn put(common: &GlobalArgs, args: PutArgs) -> Result<()> {
     let WriteArgs { key, value } = args.write;
-    let (key, value) = (value::bytes(key.key), value::read(value)?);
+    let (key, value) = (argument_bytes(key.key), read_value(value)?);
     let client = connect::for_one_operation(common).await?;
     if args.if_absent {
         let outcome = client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?;
-        return report_cas(common, &key, outcome, "it is there already");
+        return report_cas(common, &key, outcome, "it already exists");
     }
     let written = match args.ttl {
         Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await?,
@@ -114,16 +117,16 @@ pub async fn put(common: &GlobalArgs, args: PutArgs) -> Result<()> {
     print_written(common, &key, &written)
 }
 
-/// `flotilla append`.
+/// Runs `flotilla append`.
 pub async fn append(common: &GlobalArgs, args: WriteArgs) -> Result<()> {
-    let (key, suffix) = (value::bytes(args.key.key), value::read(args.value)?);
+    let (key, suffix) = (argument_bytes(args.key.key), read_value(args.value)?);
     let client = connect::for_one_operation(common).await?;
     print_written(common, &key, &client.append(key.clone(), suffix).await?)
 }
 
-/// `flotilla delete`.
+/// Runs `flotilla delete`.
 pub async fn delete(common: &GlobalArgs, args: KeyArgs) -> Result<()> {
-    let key = value::bytes(args.key);
+    let key = argument_bytes(args.key);
     let client = connect::for_one_operation(common).await?;
     match client.delete(key.clone()).await? {
         Some(written) => print_written(common, &key, &written),
@@ -136,22 +139,22 @@ pub async fn delete(common: &GlobalArgs, args: KeyArgs) -> Result<()> {
     }
 }
 
-/// `flotilla cas`.
+/// Runs `flotilla cas`.
 pub async fn cas(common: &GlobalArgs, args: CasArgs) -> Result<()> {
     if args.old == "-" && args.new == "-" {
-        return Err(exit::usage_error("standard input can be OLD or NEW, not both"));
+        return Err(exit::usage_error("only one of OLD and NEW can be read from stdin"));
     }
-    let key = value::bytes(args.key.key);
-    let (old, new) = (value::read(args.old)?, value::read(args.new)?);
+    let key = argument_bytes(args.key.key);
+    let (old, new) = (read_value(args.old)?, read_value(args.new)?);
     let client = connect::for_one_operation(common).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
-    report_cas(common, &key, outcome, "the value is not OLD, or there is none")
+    report_cas(common, &key, outcome, "it does not exist or its value differs from OLD")
 }
 
-/// `flotilla scan`.
+/// Runs `flotilla scan`.
 pub async fn scan(common: &GlobalArgs, args: ScanArgs) -> Result<()> {
     let range = match args.prefix {
-        Some(prefix) if !prefix.is_empty() => ScanRange::Prefix(value::bytes(prefix)),
+        Some(prefix) if !prefix.is_empty() => ScanRange::Prefix(argument_bytes(prefix)),
         _ => ScanRange::All,
     };
     let limit = args.limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
@@ -235,4 +238,31 @@ fn report_cas(common: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str
 
 fn no_such_key(key: &Bytes) -> anyhow::Error {
     exit::failure(format!("no such key: {}", abbreviate(key)))
+}
+
+/// Returns the raw bytes of an argument, which need not be UTF-8.
+fn argument_bytes(argument: OsString) -> Bytes {
+    argument.into_vec().into()
+}
+
+/// Returns the bytes of a value argument, or all of stdin, including any final newline, if the argument is
+/// `-`.
+fn read_value(argument: OsString) -> Result<Bytes> {
+    if argument == "-" { read_stdin() } else { Ok(argument_bytes(argument)) }
+}
+
+fn read_stdin() -> Result<Bytes> {
+    let mut value = Vec::new();
+    let bound = VALUE_BYTES_MAX as u64 + 1;
+    std::io::stdin()
+        .lock()
+        .take(bound)
+        .read_to_end(&mut value)
+        .context("cannot read the value from standard input")?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(exit::usage_error(format!(
+            "the value on standard input exceeds the limit of {VALUE_BYTES_MAX} bytes; split it across several keys"
+        )));
+    }
+    Ok(value.into())
 }

@@ -1,4 +1,4 @@
-//! `flotilla down`: stops the nodes of a cluster directory; their data stays.
+//! `flotilla down`: stops the nodes of a local cluster and keeps their data.
 
 use std::path::PathBuf;
 
@@ -9,18 +9,18 @@ use crate::GlobalArgs;
 use crate::cluster_dir::ClusterDir;
 use crate::{output, process, stop};
 
-/// What `down` takes.
+/// Arguments of `flotilla down`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Nodes are asked politely (SIGTERM) and killed only if they have not stopped after 20 s."
+    after_help = "Sends SIGTERM to each node for a graceful shutdown, and SIGKILL if it is still running after 20s."
 )]
 pub struct DownArgs {
-    /// The cluster's directory
+    /// Cluster directory
     #[arg(long, default_value = ".flotilla")]
     dir: PathBuf,
 }
 
-/// `flotilla down`.
+/// Runs `flotilla down`.
 pub async fn run(common: &GlobalArgs, args: &DownArgs) -> Result<()> {
     let name = args.dir.display();
     if ClusterDir::open(&args.dir)?.is_none() {
@@ -38,7 +38,7 @@ pub async fn run(common: &GlobalArgs, args: &DownArgs) -> Result<()> {
     let killed = stop::stop(&dir, &running).await?;
     let stopped: Vec<u32> = running.iter().map(|(node, _)| *node).collect();
     let count = stopped.len();
-    print_result(common, &stopped, &killed, format!("stopped {count} nodes; their data stays in {name}"))
+    print_result(common, &stopped, &killed, format!("stopped {count} nodes; their data remains in {name}"))
 }
 
 fn print_result(common: &GlobalArgs, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {

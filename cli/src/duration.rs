@@ -1,44 +1,46 @@
-//! Durations as they are typed: `10`, `10s`, `1.5s`, `500ms`, `2m`, `1h`, `30d`.
+//! Parses and formats durations such as `500ms`, `1.5s`, `2m`, `1h30m` and `30d`, in the syntax of `humantime`.
 
 use std::time::Duration;
 
-const SECONDS_PER_DAY: f64 = 24.0 * 3600.0;
-/// Nobody waits longer; a longer one is a slip of the finger.
-const WAIT_DAYS_MAX: f64 = 7.0;
-/// What is stored for longer is stored for good.
-const TTL_DAYS_MAX: f64 = 3650.0;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
+/// The longest timeout. A longer one is assumed to be a typo.
+const TIMEOUT_DAYS_MAX: u64 = 7;
+/// The longest time to live of a key.
+const TTL_DAYS_MAX: u64 = 3650;
+/// Longer input is rejected unparsed, because `humantime` 2.4 panics on some sums just above `u64::MAX` seconds.
+const TEXT_BYTES_MAX: usize = 24;
 
-/// Parses how long to wait for something; a bare number means seconds.
+/// Parses a timeout or another waiting time. A bare number is in seconds.
+///
+/// # Errors
+/// Returns a message for the user if `text` is not a duration from 1 ms to 7 days.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    parse_up_to(text, WAIT_DAYS_MAX)
+    parse_up_to(text, TIMEOUT_DAYS_MAX)
 }
 
-/// Parses how long something shall live; a bare number means seconds.
+/// Parses the time to live of a key, from 1 ms to 10 years. A bare number is in seconds.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     parse_up_to(text, TTL_DAYS_MAX)
 }
 
-fn parse_up_to(text: &str, days_max: f64) -> Result<Duration, String> {
-    let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let factor = match unit {
-        "" | "s" => 1.0,
-        "ms" => 0.001,
-        "m" => 60.0,
-        "h" => 3600.0,
-        "d" => SECONDS_PER_DAY,
-        _ => return Err(format!("{text:?} is not a duration: write 10s, 500ms or 2m")),
-    };
-    let number: f64 =
-        number.parse().map_err(|_| format!("{text:?} is not a duration: write 10s, 500ms or 2m"))?;
-    let seconds = number * factor;
-    if !(0.001..=days_max * SECONDS_PER_DAY).contains(&seconds) {
-        return Err(format!("{text:?} is out of range: from 1ms to {days_max}d"));
-    }
-    Ok(Duration::from_secs_f64(seconds))
+fn parse_up_to(text: &str, days_max: u64) -> Result<Duration, String> {
+    let range = Duration::from_millis(1)..=Duration::from_secs(days_max * SECONDS_PER_DAY);
+    parse_with_unit(text, "s")
+        .filter(|duration| range.contains(duration))
+        .ok_or_else(|| format!("expected a duration from 1ms to {days_max}d, such as 10s, 500ms or 2m"))
 }
 
-/// A duration for people: `4.2 s`, `13 ms`, `2 min 5 s`.
+/// Parses a duration of any length. `bare_unit` is the unit of a bare number, such as `"ms"`.
+pub(crate) fn parse_with_unit(text: &str, bare_unit: &str) -> Option<Duration> {
+    if text.len() > TEXT_BYTES_MAX {
+        return None;
+    }
+    let is_bare = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let suffix = if is_bare { bare_unit } else { "" };
+    humantime::parse_duration(&format!("{text}{suffix}")).ok()
+}
+
+/// Formats a measured duration, rounded for display: `13 ms`, `4.2 s`, `2 min 5 s`.
 pub fn format(duration: Duration) -> String {
     match duration.as_secs() {
         0 => format!("{} ms", duration.as_millis()),
@@ -54,12 +56,19 @@ mod tests {
 
     #[test]
     fn parses_units_and_rejects_invalid_durations() {
-        for (text, millis) in
-            [("10", 10_000), ("1.5s", 1500), ("500ms", 500), ("2m", 120_000), ("1h", 3_600_000)]
-        {
+        let valid = [
+            ("10", 10_000),
+            ("0.5", 500),
+            ("1.5s", 1500),
+            ("500ms", 500),
+            ("2m", 120_000),
+            ("1h", 3_600_000),
+            ("1m30s", 90_000),
+        ];
+        for (text, millis) in valid {
             assert_eq!(parse(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        for text in ["", "s", "0", "-1", "ten", "10 s", "1.2.3", "1e9", "999h", "10sec"] {
+        for text in ["", "s", "0", "-1", "ten", "1.2.3", "1e9", "999h", "18446744073709551615s1000ms"] {
             assert!(parse(text).is_err(), "{text}");
         }
         assert!(parse("30d").is_err() && parse_ttl("3651d").is_err());

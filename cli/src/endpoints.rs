@@ -1,13 +1,16 @@
-//! Where the cluster is: `host:port`, separated by commas; a bare port has the host before it.
+//! Parses `--endpoints`: comma-separated `host:port` addresses, where a bare port uses the preceding host.
 
-/// Where `flotilla up` puts its first nodes.
+/// The addresses of the first three nodes of a default `flotilla up` cluster.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,7102,7103";
 
-/// gRPC addresses of nodes, at least one.
+/// The gRPC addresses of one or more nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Endpoints(pub Vec<String>);
 
-/// Parses a list of endpoints.
+/// Parses a list of endpoints and drops duplicates.
+///
+/// # Errors
+/// Returns a message for the user if an item is not a valid address.
 pub fn parse(text: &str) -> Result<Endpoints, String> {
     let mut addresses: Vec<String> = Vec::new();
     for item in text.split(',').map(str::trim) {
@@ -16,7 +19,7 @@ pub fn parse(text: &str) -> Result<Endpoints, String> {
         let address = match (item.rsplit_once(':'), previous_host) {
             (Some(_), _) => item.to_owned(),
             (None, Some(host)) if !item.is_empty() => format!("{host}:{item}"),
-            _ => return Err(format!("{item:?} is not host:port, as in 127.0.0.1:7101")),
+            _ => return Err(format!("invalid address {item:?}: expected host:port, such as 127.0.0.1:7101")),
         };
         validate(&address)?;
         if !addresses.contains(&address) {
@@ -26,23 +29,28 @@ pub fn parse(text: &str) -> Result<Endpoints, String> {
     Ok(Endpoints(addresses))
 }
 
-/// Says what is wrong with an address.
+/// Checks that `address` has the form `host:port`. It does not resolve the host.
+///
+/// # Errors
+/// Returns a message for the user that names the malformed part.
 pub fn validate(address: &str) -> Result<(), String> {
-    let invalid = |reason: &str| format!("{address:?} is not host:port, as in 127.0.0.1:7101: {reason}");
+    let invalid = |reason: &str| {
+        format!("invalid address {address:?}: {reason} (expected host:port, such as 127.0.0.1:7101)")
+    };
     let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
     let bracketed = host.starts_with('[') && host.ends_with(']');
     if host.is_empty() {
         return Err(invalid("the host is missing"));
     }
     if host.contains("://") || host.contains(['/', '@', ' ']) {
-        return Err(invalid("leave out http:// and any path"));
+        return Err(invalid("omit the scheme and path"));
     }
     if host.contains(':') && !bracketed {
-        return Err(invalid("an IPv6 host stands in brackets"));
+        return Err(invalid("an IPv6 address must be in brackets"));
     }
     match port.parse::<u16>() {
         Ok(1..) if port.bytes().all(|byte| byte.is_ascii_digit()) => Ok(()),
-        _ => Err(invalid("the port is a number from 1 to 65535")),
+        _ => Err(invalid("the port must be a number from 1 to 65535")),
     }
 }
 

@@ -1,17 +1,18 @@
-//! The text form of keys and values in `import`, `export` and `scan`: any bytes pass, and UTF-8 stays readable.
+//! The escaping of keys and values in `import`, `export` and `scan`. It round-trips arbitrary bytes and keeps
+//! UTF-8 readable.
 //!
-//! | bytes | written |
+//! | bytes | escaped as |
 //! |---|---|
 //! | backslash, tab, newline, carriage return | `\\`, `\t`, `\n`, `\r` |
-//! | others below 0x20, 0x7f, and what is not UTF-8 | `\xNN` |
-//! | everything else | as it is |
+//! | other bytes below 0x20, 0x7f, and invalid UTF-8 | `\xNN` |
+//! | everything else | unchanged |
 
 use std::fmt;
 
-/// What is wrong with an escaped text.
+/// An invalid escape sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EscapeError {
-    /// A backslash before something else than `\\`, `t`, `n`, `r` or `x`.
+    /// A backslash is followed by this byte instead of `\`, `t`, `n`, `r` or `x`.
     Unknown(u8),
     /// `\x` without two hexadecimal digits.
     InvalidHex,
@@ -23,24 +24,26 @@ impl fmt::Display for EscapeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown(byte) => {
-                write!(f, "unknown escape \\{}; known are \\\\ \\t \\n \\r \\xNN", byte.escape_ascii())
+                write!(
+                    f,
+                    "unknown escape \\{}; valid escapes are \\\\ \\t \\n \\r \\xNN",
+                    byte.escape_ascii()
+                )
             }
-            Self::InvalidHex => f.write_str("\\x needs two hexadecimal digits after it"),
-            Self::TrailingBackslash => {
-                f.write_str("a backslash stands at the end; write \\\\ for a backslash")
-            }
+            Self::InvalidHex => f.write_str("\\x must be followed by two hexadecimal digits"),
+            Self::TrailingBackslash => f.write_str("trailing backslash; write \\\\ for a literal backslash"),
         }
     }
 }
 
-/// The text form of `bytes`.
+/// Returns the escaped form of `bytes`.
 pub fn escape(bytes: &[u8]) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes.len() + bytes.len() / 8);
     escape_to(&mut text, bytes);
     text
 }
 
-/// Appends the text form of `bytes`.
+/// Appends the escaped form of `bytes` to `text`.
 pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
     for chunk in bytes.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {
@@ -73,7 +76,10 @@ fn hex_digits(byte: u8) -> [u8; 2] {
     [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]
 }
 
-/// The bytes that a text stands for.
+/// Reverses [`escape`].
+///
+/// # Errors
+/// Returns an [`EscapeError`] for the first invalid escape sequence.
 pub fn unescape(text: &[u8]) -> Result<Vec<u8>, EscapeError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -87,7 +93,7 @@ pub fn unescape(text: &[u8]) -> Result<Vec<u8>, EscapeError> {
     Ok(bytes)
 }
 
-/// The byte that the escape after a backslash stands for, and the escape's length.
+/// Parses the text after a backslash. Returns the decoded byte and the number of bytes consumed.
 fn parse_escape(after: &[u8]) -> Result<(u8, usize), EscapeError> {
     match after {
         [b'\\', ..] => Ok((b'\\', 1)),
@@ -110,7 +116,7 @@ fn parse_hex_digit(byte: u8) -> Result<u8, EscapeError> {
     }
 }
 
-/// Lower-case hexadecimal digits, two for each byte.
+/// Encodes `bytes` as lowercase hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| hex_digits(*byte)).map(char::from).collect()
 }
@@ -121,7 +127,7 @@ mod tests {
 
     fn round_trip(bytes: &[u8]) {
         let text = escape(bytes);
-        assert!(std::str::from_utf8(&text).is_ok(), "{bytes:?} is not written as UTF-8");
+        assert!(std::str::from_utf8(&text).is_ok(), "{bytes:?} does not escape to valid UTF-8");
         assert!(!text.iter().any(|b| matches!(b, b'\t' | b'\n' | b'\r' | 0..0x20 | 0x7f)), "{text:?}");
         assert_eq!(unescape(&text).as_deref(), Ok(bytes));
     }

@@ -1,4 +1,4 @@
-//! How a command ends: the exit code, and the words on stderr.
+//! Maps errors to exit codes and prints them to stderr.
 
 use std::error::Error;
 use std::fmt;
@@ -7,18 +7,18 @@ use flotilla_client::{ClientError, ErrorKind};
 
 use crate::output::{self, StdoutError};
 
-/// Exit codes other than 0. Scripts lean on them.
+/// The nonzero exit codes. Scripts depend on these values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ExitStatus {
-    /// The answer is no, or something went wrong.
+    /// The command failed or its result is negative, such as a missing key.
     Failure = 1,
-    /// The command line, a setting or the input makes no sense.
+    /// The command line, a setting or the input is invalid.
     Usage = 2,
-    /// Nobody answered before the deadline.
+    /// The cluster did not respond before the timeout.
     Unreachable = 3,
 }
 
-/// An error that knows its exit code.
+/// An error with an explicit exit code.
 #[derive(Debug)]
 pub(crate) struct ExitError {
     code: ExitStatus,
@@ -33,34 +33,35 @@ impl fmt::Display for ExitError {
 
 impl Error for ExitError {}
 
-/// The answer is no: exit code 1.
+/// Returns an error with exit code 1: the command failed or its result is negative.
 pub fn failure(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Failure, message: message.into() }.into()
 }
 
-/// The answer is no, and has been given already: exit code 1 without a word.
+/// Returns an error with exit code 1 and no message, for a failure that the command has already printed.
 pub(crate) fn silent_failure() -> anyhow::Error {
     failure("")
 }
 
-/// What was asked makes no sense: exit code 2.
+/// Returns an error with exit code 2: the command line, a setting or the input is invalid.
 pub fn usage_error(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Usage, message: message.into() }.into()
 }
 
-/// `command` belongs to `flotilla-lab`: exit code 2.
+/// Returns a usage error that points to `flotilla-lab`, which has `command`.
 pub(crate) fn lab_command_error(command: &str) -> anyhow::Error {
     usage_error(format!(
-        "this command is in a second program: build it with `make lab`, then run `flotilla-lab {command}`"
+        "this command is in a separate binary: build it with `make lab`, then run `flotilla-lab {command}`"
     ))
 }
 
-/// Nobody answered in time: exit code 3.
+/// Returns an error with exit code 3: the cluster did not respond before the timeout.
 pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Unreachable, message: message.into() }.into()
 }
 
-/// Says on stderr what went wrong and gives the exit code. A reader of our stdout that has gone is no error.
+/// Prints `error` to stderr and returns its exit code. A broken pipe on stdout, as with `| head`, counts as
+/// success.
 pub(crate) fn report(error: &anyhow::Error) -> u8 {
     if error.chain().any(|cause| cause.downcast_ref().is_some_and(StdoutError::is_broken_pipe)) {
         return 0;
@@ -72,11 +73,13 @@ pub(crate) fn report(error: &anyhow::Error) -> u8 {
     exit_status(error) as u8
 }
 
-/// Ends the process without running the exit handlers of the C++ below: a connection that was cut may still hold a
-/// database open, and RocksDB's threads must not outlive the statics that they use (the process would die of SIGABRT).
-/// What was acknowledged is on disk long before.
+/// Exits without running C++ static destructors.
+///
+/// The handler of an aborted connection may still hold a database open. If RocksDB's background threads
+/// outlived the statics that they use, the process would die of SIGABRT. No data is lost, because
+/// acknowledged writes are already on disk.
 pub(crate) fn exit_immediately(code: u8) -> ! {
-    // If nobody reads our stdout any more, nothing is lost.
+    // The flush fails only if stdout is unusable, and then the output cannot be delivered anyway.
     let _ = std::io::Write::flush(&mut std::io::stdout());
     signal_hook::low_level::exit(code.into())
 }
@@ -102,7 +105,7 @@ fn client_exit_status(error: &ClientError) -> ExitStatus {
     }
 }
 
-/// The error and its causes in one line, leaving out a cause that the words before it already hold.
+/// Formats `error` and its causes on one line, skipping any cause that an outer message already includes.
 pub(crate) fn format_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
@@ -123,9 +126,9 @@ mod tests {
 
     #[test]
     fn exit_code_survives_added_context() {
-        let error = Err::<(), _>(usage_error("shard x is no number")).context("ctl move").unwrap_err();
+        let error = Err::<(), _>(usage_error("shard x is not a number")).context("ctl move").unwrap_err();
         assert_eq!(exit_status(&error), ExitStatus::Usage);
-        assert_eq!(format_chain(&error), "ctl move: shard x is no number");
+        assert_eq!(format_chain(&error), "ctl move: shard x is not a number");
         assert_eq!(exit_status(&anyhow::anyhow!("disk full")), ExitStatus::Failure);
     }
 }

@@ -1,4 +1,4 @@
-//! `flotilla export`: all keys in order, in the form that `import` reads.
+//! `flotilla export`: writes all keys and values in key order, in the format that `import` reads.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -14,24 +14,25 @@ use crate::output::{self, StdoutError};
 use crate::progress::Progress;
 use crate::{connect, duration, escape, exit, probe, status, table};
 
-/// What `export` takes.
+/// Arguments of `flotilla export`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "A line is: key, tab, value, escaped as `import` describes. FILE is written aside and renamed when \
-complete, so it is all there or not at all. Writes that happen meanwhile may or may not be in it."
+    after_help = "Each line is a key, a tab and a value, escaped as described in `flotilla import --help`. FILE is \
+        replaced atomically when the export is complete. An export is not a point-in-time snapshot: concurrent writes \
+        may or may not be included. For a consistent copy, use `flotilla backup`."
 )]
 pub struct ExportArgs {
-    /// The file; `-` writes to standard output
+    /// Output file; `-` writes to stdout
     file: PathBuf,
 }
 
-/// Where the lines go.
+/// The destination of an export. A file is written under a temporary name and renamed when complete.
 enum ExportSink {
     Stdout(BufWriter<std::io::Stdout>),
     File { writer: BufWriter<File>, temp_path: PathBuf, path: PathBuf },
 }
 
-/// `flotilla export`.
+/// Runs `flotilla export`.
 pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<()> {
     let client = connect::for_many_operations(common, 1).await?;
     let started = Instant::now();
@@ -69,7 +70,8 @@ async fn copy(common: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Re
     Ok((keys, bytes))
 }
 
-/// How many keys there are by the shards' own count: only for the bar, so trouble does not matter.
+/// Returns the number of keys that the group leaders report. It only sizes the progress bar, so errors are
+/// ignored.
 async fn expected_keys(common: &GlobalArgs) -> Option<u64> {
     let view =
         probe::cluster_view(&common.endpoints.0, common.timeout.min(Duration::from_secs(2))).await.ok()?;
@@ -84,7 +86,7 @@ fn print_summary(common: &GlobalArgs, to_file: bool, keys: u64, bytes: u64, elap
             format!("exported {keys} keys, {} in {}", table::format_bytes(bytes), duration::format(elapsed))
         }
     };
-    // Standard output holds the data, if that is where it went.
+    // If the data went to stdout, the summary must go to stderr.
     if to_file {
         return output::line(text);
     }
@@ -99,7 +101,7 @@ impl ExportSink {
         }
         if path.exists() && !path.is_file() {
             return Err(exit::usage_error(format!(
-                "{} is no regular file; name one, or - for stdout",
+                "{} is not a regular file; specify a file, or - for stdout",
                 path.display()
             )));
         }
@@ -120,7 +122,7 @@ impl ExportSink {
         }
     }
 
-    /// Makes it complete; says whether it is a file.
+    /// Flushes the output and, for a file, renames it into place. Returns whether the destination is a file.
     fn finish(self) -> Result<bool> {
         match self {
             Self::Stdout(mut writer) => {
@@ -137,7 +139,7 @@ impl ExportSink {
         }
     }
 
-    /// Removes what is there of a file that will not be complete.
+    /// Removes the temporary file of a failed export.
     fn discard(self) {
         if let Self::File { temp_path, .. } = self {
             let _ = std::fs::remove_file(temp_path);

@@ -1,7 +1,8 @@
-//! `flotilla import`: stores every line of a file, many at a time.
+//! `flotilla import`: writes each line of a file as a put, with many puts in flight.
 //!
-//! Lines with equal keys are stored in the file's order, others in any. A line that cannot be read, or a put that
-//! fails, ends the import: nothing after it is sent, what is on its way is waited for, and it is said how much is there.
+//! Lines with the same key are written in file order, and other lines in any order. The import stops at the
+//! first malformed line or failed put. It then waits for the puts in flight and reports how many lines were
+//! imported.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -18,24 +19,25 @@ use crate::lines::{Line, LineReader};
 use crate::progress::Progress;
 use crate::{connect, duration, exit, output, table};
 
-/// How many bytes of keys and values may be on their way at a time, so that large values do not fill the memory.
+/// The limit on the total size of keys and values in flight, which bounds memory use with large values.
 const IN_FLIGHT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// What `import` takes.
+/// Arguments of `flotilla import`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "A line is: key, tab, value. Inside both, \\\\ \\t \\n \\r and \\xNN stand for a backslash, a tab, a newline, a carriage \
-return and the byte NN. Each put is retried until --timeout. Importing the same file again is harmless."
+    after_help = "Each line is a key, a tab and a value. In keys and values, \\\\, \\t, \\n, \\r and \\xNN encode a \
+        backslash, a tab, a newline, a carriage return and the byte NN. Each put is retried until --timeout. It is safe \
+        to import the same file again."
 )]
 pub struct ImportArgs {
-    /// The file; `-` reads standard input
+    /// Input file; `-` reads from stdin
     file: PathBuf,
-    /// How many puts may be on their way at a time
+    /// Maximum number of concurrent puts
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
 }
 
-/// What became of one line's put.
+/// The result of the put for one line.
 struct PutOutcome {
     line: u64,
     length: u64,
@@ -44,7 +46,7 @@ struct PutOutcome {
     result: Result<(), ClientError>,
 }
 
-/// An import on its way.
+/// The state of a running import.
 struct Importer {
     client: Client,
     progress: Progress,
@@ -52,14 +54,14 @@ struct Importer {
     puts: JoinSet<PutOutcome>,
     keys_in_flight: HashSet<Bytes>,
     bytes_in_flight: u64,
-    /// Lines whose put was acknowledged, and their bytes of keys and values.
+    /// The number of acknowledged lines. `imported_bytes` is the size of their keys and values.
     imported: u64,
     imported_bytes: u64,
-    /// Of the puts that failed, the one that stands first in the file.
+    /// The line number and error of the failed put with the lowest line number.
     first_failure: Option<(u64, ClientError)>,
 }
 
-/// `flotilla import`.
+/// Runs `flotilla import`.
 pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<()> {
     let (mut lines, size) = LineReader::open(&args.file).await?;
     let in_flight_max = usize::from(args.in_flight);
@@ -83,7 +85,8 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<()> {
 }
 
 impl Importer {
-    /// Sends lines until the end or the first trouble, which is returned if it is the file's.
+    /// Sends lines until the input ends or an error occurs. Returns input errors; a failed put is recorded in
+    /// `first_failure` instead.
     async fn send_lines(&mut self, lines: &mut LineReader) -> Result<()> {
         while self.first_failure.is_none() {
             let Some(line) = lines.next().await? else { return Ok(()) };
@@ -96,7 +99,7 @@ impl Importer {
         Ok(())
     }
 
-    /// Waits until the line may be sent: few enough on their way, and none with the same key.
+    /// Waits until `line` fits within the in-flight limits and no put for the same key is in flight.
     async fn wait_for_capacity(&mut self, line: &Line) -> Result<()> {
         let bytes = payload_bytes(line);
         while self.puts.len() >= self.in_flight_max
@@ -122,7 +125,7 @@ impl Importer {
 
     async fn join_next(&mut self) -> Result<()> {
         let Some(put) = self.puts.join_next().await else { return Ok(()) };
-        let put = put.context("a put ended without an answer")?;
+        let put = put.context("a put task panicked or was cancelled")?;
         self.keys_in_flight.remove(&put.key);
         self.bytes_in_flight -= put.bytes;
         match put.result {
@@ -151,12 +154,12 @@ impl Importer {
         let (name, imported) = (lines.name(), self.imported);
         if let Some((line, error)) = self.first_failure.take() {
             let message =
-                format!("{name}, line {line}: {imported} lines were imported, this one was not for certain");
+                format!("{name}, line {line}: the put was not acknowledged ({imported} lines were imported)");
             return Err(error).context(message);
         }
         let line = lines.number();
         read_result.with_context(|| {
-            format!("{name}, line {line}: {imported} lines were imported, none from here on")
+            format!("{name}, line {line}: import stopped at this line ({imported} lines were imported)")
         })
     }
 

@@ -1,16 +1,22 @@
-//! The `flotilla` command: starts clusters and nodes, reads and writes data, administers, tells how things
-//! are.
+//! The `flotilla` command: runs nodes and local clusters, reads and writes keys, and administers a cluster.
 //!
 //! ```text
-//!   args ----> one file per command ----> exit code 0 done, 1 no, 2 misuse, 3 nobody answered
+//!   args --> one module per command --> exit code: 0 success, 1 failure, 2 usage error, 3 unreachable
 //!                |            |
-//!                |            `-- connect (the client library): data and `ctl`
-//!                `--------------- probe (plain gRPC): status, check, up; works with a dead controller too
+//!                |            `-- connect (client library): data commands and `ctl`
+//!                `--------------- probe (plain gRPC): status, check, up; needs no controller quorum
 //! ```
 //!
-//! * What a command says goes to stdout ([`output`]); progress, warnings and errors go to stderr.
-//! * A cluster on this machine is a directory (`cluster_dir`) of node processes (`process`).
-//! * Absent on purpose: any rule of the cluster. What a server must refuse, the server refuses.
+//! * Results go to stdout ([`output`]), as text or, with `--json`, as JSON. Progress, warnings and errors go
+//!   to stderr.
+//! * A command returns an `anyhow::Error`, from which [`exit`] derives the exit code.
+//! * A local cluster is a directory (`cluster_dir`) with one node process (`process`) per subdirectory.
+//! * [`duration`] and [`units`] parse every duration, size and rate.
+//! * The servers enforce all rules of the cluster. Where this crate validates a value early to give a better
+//!   error, it uses the same code as the server.
+//!
+//! The doc comments of the clap types are the `--help` texts, and a test generates `wiki/CLI-reference.md`
+//! from those. After changing one, run `UPDATE_GOLDENFILES=1 cargo test --workspace --test cli reference`.
 //!
 //! This crate is a library so that `flotilla-lab` (`tests/lab`) can share its flags, output and exit codes,
 //! and so that the fuzz targets can reach its parsers. Only what those two need is public; it is not a stable
@@ -19,7 +25,6 @@
 mod args;
 mod check;
 mod cluster_dir;
-mod common;
 mod connect;
 mod ctl;
 mod data;
@@ -42,8 +47,8 @@ mod progress;
 mod status;
 mod stop;
 pub mod table;
+pub mod units;
 mod up;
-mod value;
 
 use std::process::ExitCode;
 
@@ -51,9 +56,10 @@ use anyhow::{Context, Result};
 use clap::Parser;
 
 use args::{Args, Command};
+use migration::MigrationCommand;
 
+pub use args::GlobalArgs;
 pub use cluster_dir::ClusterDir;
-pub use common::GlobalArgs;
 pub use connect::for_many_operations as connect_many;
 pub use ctl::spec::parse as parse_group_spec;
 pub use migration::client::{MigrationClient, MigrationGrpc, ensure_accepted};
@@ -94,7 +100,7 @@ fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -
     }
     let runtime = runtime.enable_all().build().context("cannot start the asynchronous runtime")?;
     let done = runtime.block_on(Box::pin(command));
-    // A read of standard input that will never come must not keep the process.
+    // A blocked read of stdin must not prevent the process from exiting.
     runtime.shutdown_background();
     done
 }
@@ -113,6 +119,8 @@ async fn dispatch(Args { common, command }: Args) -> Result<()> {
         Command::Import(args) => Box::pin(import::run(&common, args)).await,
         Command::Export(args) => Box::pin(export::run(&common, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&common, args.command)).await,
+        Command::Backup(args) => Box::pin(migration::run(&common, MigrationCommand::Start(args))).await,
+        Command::Restore(args) => Box::pin(migration::run(&common, MigrationCommand::Restore(args))).await,
         Command::Migration(args) => Box::pin(migration::run(&common, args.command)).await,
         Command::MigrationStore(args) => Box::pin(migration::store::run(&common, *args)).await,
         Command::Status => Box::pin(status::run(&common)).await,

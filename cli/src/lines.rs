@@ -1,4 +1,4 @@
-//! The lines of an import: key, tab, value, each escaped as [`super::escape`] says.
+//! Reads the input of `flotilla import`: lines of a key, a tab and a value, escaped as in [`super::escape`].
 
 use std::fmt;
 use std::path::Path;
@@ -10,38 +10,37 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReade
 
 use crate::escape::{self, EscapeError};
 
-/// The longest line: every byte of key and value escaped, the tab and the newline.
+/// The length of the longest valid line: a fully escaped key and value of maximum size, a tab and a newline.
 const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX as u64 + VALUE_BYTES_MAX as u64) + 2;
-/// How much is read from the file at once.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// One line that means something.
+/// A parsed line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Line {
-    /// From 1.
+    /// The line number, starting at 1.
     pub number: u64,
-    /// How long the line is in the file, with its newline.
+    /// The length of the line in the input, in bytes, including its newline.
     pub length: u64,
-    /// What it says.
+    /// The unescaped key.
     pub key: Bytes,
-    /// What it says.
+    /// The unescaped value.
     pub value: Bytes,
 }
 
-/// Why a line means nothing.
+/// The reason why a line is malformed.
 #[derive(PartialEq, Eq, Debug)]
 pub enum LineError {
-    /// No tab.
+    /// The line has no tab.
     NoTab,
-    /// More than one tab.
+    /// The line has more than one tab.
     MultipleTabs,
-    /// Nothing before the tab.
+    /// The line starts with the tab.
     EmptyKey,
-    /// A wrong escape in the key or the value.
+    /// The named field, `"key"` or `"value"`, has an invalid escape sequence.
     Escape(&'static str, EscapeError),
-    /// The key or the value is over its limit.
+    /// The named field is too long. The numbers are its length and the limit, in bytes.
     TooLong(&'static str, usize, usize),
-    /// The line is longer than any key and value can be.
+    /// The line is too long to hold a valid key and value.
     LineTooLong,
 }
 
@@ -52,13 +51,13 @@ impl fmt::Display for LineError {
             Self::MultipleTabs => {
                 f.write_str("there is more than one tab; write \\t for a tab inside a key or value")
             }
-            Self::EmptyKey => f.write_str("the key is empty; keys have at least one byte"),
-            Self::Escape(part, error) => write!(f, "the {part} is wrongly escaped: {error}"),
+            Self::EmptyKey => f.write_str("the key is empty; a key must have at least one byte"),
+            Self::Escape(part, error) => write!(f, "the {part} has an invalid escape sequence: {error}"),
             Self::TooLong(part, length, limit) => {
                 write!(f, "the {part} has {length} bytes, the limit is {limit}")
             }
             Self::LineTooLong => {
-                write!(f, "it is longer than {LINE_BYTES_MAX} bytes, the most a key and a value can need")
+                write!(f, "the line exceeds {LINE_BYTES_MAX} bytes, the maximum for an escaped key and value")
             }
         }
     }
@@ -72,7 +71,10 @@ pub struct LineReader {
 }
 
 impl LineReader {
-    /// Opens a file, or standard input for `-`. Gives its size too, if it has one.
+    /// Opens the file at `path`, or stdin if `path` is `-`. Also returns the size of a regular file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or its metadata cannot be read.
     pub async fn open(path: &Path) -> Result<(Self, Option<u64>)> {
         if path == Path::new("-") {
             return Ok((Self::new(tokio::io::stdin(), "standard input"), None));
@@ -84,23 +86,26 @@ impl LineReader {
         Ok((Self::new(file, &path.display().to_string()), size))
     }
 
-    /// Reads from anything; `name` is for messages.
+    /// Creates a reader for `source`. `name` identifies the source in error messages.
     pub fn new(source: impl AsyncRead + Unpin + Send + 'static, name: &str) -> Self {
         let reader = Box::new(BufReader::with_capacity(BUFFER_BYTES, source));
         Self { reader, number: 0, name: name.to_owned() }
     }
 
-    /// What is being read, for messages.
+    /// Returns the name of the source, for error messages.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The number of the line read last.
+    /// Returns the number of the last line read.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The next line; none at the end. The outer error is the file's, the inner one the line's.
+    /// Returns the next line, or `None` at the end of the input.
+    ///
+    /// # Errors
+    /// The outer error is an I/O error. The inner [`LineError`] means that the line is malformed.
     pub async fn next(&mut self) -> Result<Option<Result<Line, LineError>>> {
         let mut bytes = Vec::new();
         let mut bounded = (&mut self.reader).take(LINE_BYTES_MAX + 1);

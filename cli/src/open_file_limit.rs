@@ -1,16 +1,17 @@
-//! How many files this process may have open.
+//! Raises the limit on open file descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A node keeps each table of rows open, and a connection takes up to three files here. Many a shell allows a thousand in all.
+/// The desired soft limit. RocksDB keeps every SST open and a connection uses up to three descriptors, so the
+/// common default of 1024 is too low.
 const OPEN_FILES_MAX: u64 = 1 << 20;
 
-/// Allows so many, or as many as the system lets us.
+/// Raises the soft limit to [`OPEN_FILES_MAX`], or to the hard limit if that is lower.
 pub(crate) fn raise() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let desired = maximum.map_or(OPEN_FILES_MAX, |hard_limit| hard_limit.min(OPEN_FILES_MAX));
     if current.is_some_and(|files| files < desired) {
-        // Without it there are fewer connections, and less room for data.
+        // A failure is not fatal: the node can then hold fewer connections and SSTs.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(desired), maximum });
     }
 }

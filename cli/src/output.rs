@@ -1,4 +1,4 @@
-//! What a command says: answers on stdout, remarks on stderr.
+//! Writes results to stdout and diagnostics to stderr.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -8,13 +8,13 @@ use serde_json::{Map, Value};
 
 use crate::escape;
 
-/// Standard output cannot be written. A type of its own, since a broken pipe here means that our reader has what it
-/// wanted, and anywhere else it is trouble.
+/// A failed write to stdout. It has its own type because a broken pipe on stdout only means that the reader
+/// has seen enough, whereas a broken pipe anywhere else is a failure.
 #[derive(Debug)]
 pub(crate) struct StdoutError(io::Error);
 
 impl StdoutError {
-    /// Whether the reader went away.
+    /// Returns whether the reader has closed the pipe.
     pub fn is_broken_pipe(&self) -> bool {
         self.0.kind() == io::ErrorKind::BrokenPipe
     }
@@ -34,7 +34,10 @@ impl fmt::Display for StdoutError {
 
 impl std::error::Error for StdoutError {}
 
-/// Writes `parts` one after the other to stdout, at once.
+/// Writes `parts` to stdout and flushes it.
+///
+/// # Errors
+/// Fails if stdout cannot be written.
 pub fn raw(parts: &[&[u8]]) -> Result<()> {
     let mut stdout = io::stdout().lock();
     let mut write = || {
@@ -45,21 +48,28 @@ pub fn raw(parts: &[&[u8]]) -> Result<()> {
 }
 
 /// Writes a line to stdout.
+///
+/// # Errors
+/// Fails if stdout cannot be written.
 pub fn line(text: impl fmt::Display) -> Result<()> {
     raw(&[format!("{text}\n").as_bytes()])
 }
 
 /// Writes one line of JSON to stdout.
+///
+/// # Errors
+/// Fails if stdout cannot be written.
 pub fn json(value: &Value) -> Result<()> {
     line(value)
 }
 
-/// Writes a line to stderr. If nobody listens there, nothing can be done about it.
+/// Writes a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub fn stderr_line(text: impl fmt::Display) {
     let _ = io::stderr().lock().write_all(format!("{text}\n").as_bytes());
 }
 
-/// Puts bytes into a JSON object: as text under `name`, or in hexadecimal digits under `name_hex`.
+/// Inserts `bytes` into `object`: under `name` if they are UTF-8, and otherwise hex-encoded under
+/// `{name}_hex`.
 pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
@@ -67,7 +77,7 @@ pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8
     };
 }
 
-/// A key or value as it is shown to people inside a sentence.
+/// Escapes and truncates a key or value for use in a message.
 pub(crate) fn abbreviate(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&escape::escape(bytes)).into_owned();
     match text.char_indices().nth(DISPLAY_CHARS_MAX) {
@@ -76,5 +86,5 @@ pub(crate) fn abbreviate(bytes: &[u8]) -> String {
     }
 }
 
-/// Longer keys and values are cut in messages.
+/// The number of characters after which [`abbreviate`] truncates.
 const DISPLAY_CHARS_MAX: usize = 80;

@@ -1,4 +1,4 @@
-//! The ports of a cluster on this machine, and whether they are free.
+//! Assigns the ports of a local cluster and checks that they are free.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -9,35 +9,37 @@ use anyhow::Result;
 use crate::exit;
 use crate::probe::Prober;
 
-/// Node `i` serves gRPC on the base port plus `i`, HTTP on this much above, RESP on twice this much above.
+/// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. A third range of the same
+/// size is reserved.
 const LISTENER_PORT_STRIDE: u16 = 100;
-/// More nodes would run into the next door's ports.
+/// The maximum number of nodes. With more, the gRPC and HTTP port ranges would overlap.
 pub const NODES_MAX: u32 = LISTENER_PORT_STRIDE as u32 - 1;
-/// How long a stranger on a port may take to say who it is.
+/// The timeout for asking the process on an occupied port whether it is a Flotilla node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a port may stay taken by a process that was killed, and how often to look.
+/// The time allowed for the kernel to release the port of a killed process.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Where ports begin if nobody says, and how far from a port in use to suggest others.
+/// The default of `--base-port`.
 pub const BASE_PORT_DEFAULT: u16 = 7100;
+/// The distance to the base port that is suggested when a port is in use.
 const BASE_PORT_STEP: u32 = 1000;
 
-/// Where a node of a local cluster serves.
+/// The listen addresses of one node of a local cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ports {
-    /// gRPC.
+    /// The gRPC address.
     pub grpc: SocketAddr,
-    /// HTTP.
+    /// The HTTP address.
     pub http: SocketAddr,
 }
 
-/// The largest base port that leaves room for all doors of all nodes.
+/// Returns the largest base port for which all port ranges of `nodes` nodes fit below 65536.
 pub const fn base_port_max(nodes: u32) -> u32 {
     u16::MAX as u32 - 2 * LISTENER_PORT_STRIDE as u32 - nodes
 }
 
-/// The ports of node `node`, from 1. The base port was checked when the cluster was recorded.
+/// Returns the addresses of `node`. `base` must be at most [`base_port_max`], which `up` checks at creation.
 pub fn for_node(base: u16, node: u32) -> Ports {
     let address_at = |stride: u16| {
         let port = u32::from(base) + u32::from(stride) + node;
@@ -46,7 +48,8 @@ pub fn for_node(base: u16, node: u32) -> Ports {
     Ports { grpc: address_at(0), http: address_at(LISTENER_PORT_STRIDE) }
 }
 
-/// Fails if somebody listens on a port of this node, and says who if it is another cluster's node.
+/// Fails if a port of `node` is in use. If a Flotilla node is using it, the error names that node and its
+/// cluster.
 pub async fn check_free(base: u16, node: u32) -> Result<()> {
     let Ports { grpc, http } = for_node(base, node);
     for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP")] {
@@ -65,7 +68,8 @@ pub async fn check_free(base: u16, node: u32) -> Result<()> {
     Ok(())
 }
 
-/// Tries to listen. A node that was killed a moment ago gives its ports back only when the kernel is done with it.
+/// Checks that `address` can be bound. Retries briefly, because the kernel releases the ports of a killed
+/// process with a delay.
 async fn bind(address: SocketAddr) -> io::Result<()> {
     let started = Instant::now();
     loop {
@@ -89,7 +93,7 @@ async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow
     let suggested = u32::from(base) + BASE_PORT_STEP;
     let suggested = if suggested > base_port_max(NODES_MAX) { BASE_PORT_DEFAULT.into() } else { suggested };
     exit::failure(format!(
-        "port {port} (node {node}'s {protocol}) is in use by {owner}: stop that, or choose other ports for a new cluster \
+        "port {port} (node {node}'s {protocol}) is in use by {owner}; stop that process, or create the cluster \
          with --base-port {suggested}"
     ))
 }

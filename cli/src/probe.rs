@@ -1,7 +1,8 @@
-//! Looks at a cluster from outside, node by node, over plain gRPC.
+//! Collects the state of a cluster by querying each node directly over gRPC.
 //!
-//! The client library needs a controller that answers; this does not. It takes what each node says of itself, and the
-//! newest configuration and directory that any controller replica has applied.
+//! Unlike the client library, this works when the controller has no quorum. It combines each node's
+//! `GetStatus` with the newest config and registry that any controller replica has applied. The result is not
+//! a consistent snapshot, because nodes respond at different times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -25,41 +26,43 @@ use tonic::{Code, Response, Status};
 
 use crate::{duration, exit};
 
-/// The longest that one question to one node may take: a node that is stopped must not hold up the others.
+/// The maximum timeout of one RPC, so that a hung node does not delay the whole probe for long.
 const RPC_TIMEOUT_MAX: Duration = Duration::from_secs(3);
-/// Endpoints, then controllers that they name, then nodes of the directory: rounds that share the deadline.
+/// The number of sequential RPC rounds that the overall timeout is divided by: the endpoints, the controller
+/// replicas that they name, and the nodes in the registry.
 const PROBE_ROUNDS: u32 = 3;
-/// A node reads its rows for a digest at least so fast.
+/// The lowest expected rate at which a node scans a replica for its digest.
 const DIGEST_BYTES_PER_SECOND_MIN: u64 = 5_000_000;
 
-/// One node, as seen from here.
+/// The result of querying one node.
 #[derive(Clone, Debug)]
 pub struct ProbedNode {
-    /// Its id; 0 if only its address is known.
+    /// The node id, or 0 if only the address is known.
     pub node: u64,
-    /// Where it was asked.
+    /// The address that was queried.
     pub address: String,
-    /// What it said of itself, or why it said nothing.
+    /// The node's status, or the reason why it could not be fetched.
     pub status: Result<GetStatusResponse, String>,
 }
 
-/// A cluster, as seen from here.
+/// The state of a cluster, as collected by [`cluster_view`].
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
-    /// Its id, 32 hexadecimal digits.
+    /// The cluster id, as 32 hexadecimal digits.
     pub cluster: String,
-    /// The newest configuration that a controller replica showed; none: no controller replica answered.
+    /// The newest config that a controller replica returned, or `None` if none responded.
     pub config: Option<ShardConfig>,
-    /// The newest directory that a controller replica showed; empty if none did.
+    /// The newest registry that a controller replica returned; empty if none responded.
     pub registry: Registry,
-    /// Every node of the directory; without a directory, every endpoint.
+    /// Every node in the registry or, if the registry is unavailable, every endpoint.
     pub nodes: Vec<ProbedNode>,
-    /// What the controller's leader makes of the nodes; none: it was not asked, or nobody leads.
+    /// The scheduler status of the controller leader, or `None` if it was not requested or no leader
+    /// responded.
     pub scheduler: Option<GetSchedulerStatusResponse>,
 }
 
 impl ClusterView {
-    /// What the nodes say of a group's replicas, each with its node.
+    /// Returns the node id and status of each reachable replica of group `gid`.
     pub fn replicas(&self, gid: u64) -> impl Iterator<Item = (u64, &ReplicaStatus)> {
         let statuses = self.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
         statuses
@@ -67,14 +70,18 @@ impl ClusterView {
             .filter(move |(_, replica)| replica.gid == gid)
     }
 
-    /// The replica that leads a group, with its node. An old leader that does not know yet has a smaller term.
+    /// Returns the node id and status of the leader of group `gid`. If a deposed leader still claims the
+    /// role, the highest term wins.
     pub fn leader(&self, gid: u64) -> Option<(u64, &ReplicaStatus)> {
         let leaders = self.replicas(gid).filter(|(_, replica)| replica.role == "leader");
         leaders.max_by_key(|(_, replica)| (replica.incarnation, replica.term))
     }
 }
 
-/// Looks at the cluster of these endpoints. Fails if none of them answers.
+/// Queries the cluster that `endpoints` belong to.
+///
+/// # Errors
+/// Fails with exit code 3 if none of the endpoints responds.
 pub async fn cluster_view(endpoints: &[String], timeout: Duration) -> Result<ClusterView> {
     let prober = Prober::new(timeout);
     let probed = prober.status_all(endpoints.iter().map(|address| (0, address.clone()))).await;
@@ -90,7 +97,7 @@ pub async fn cluster_view(endpoints: &[String], timeout: Duration) -> Result<Clu
     Ok(ClusterView { cluster, config: topology.0, registry: topology.1, nodes, scheduler: None })
 }
 
-/// The same, with what the controller's leader makes of the nodes.
+/// Like [`cluster_view`], but also fetches the scheduler status from the controller leader.
 pub(crate) async fn cluster_view_with_scheduler(
     endpoints: &[String],
     timeout: Duration,
@@ -107,16 +114,17 @@ pub(crate) async fn cluster_view_with_scheduler(
 fn unreachable_error(probed: &[ProbedNode]) -> anyhow::Error {
     let reasons = probed.iter().filter_map(|probed| Some((&probed.address, probed.status.as_ref().err()?)));
     let reasons: Vec<_> = reasons.map(|(address, reason)| format!("{address}: {reason}")).collect();
-    exit::unreachable(format!("no node answers ({})", reasons.join("; ")))
+    exit::unreachable(format!("no node is reachable ({})", reasons.join("; ")))
 }
 
-/// A node of another cluster at this address is as good as none.
+/// Marks `probed` as unreachable if the response came from another cluster or from a node with another id.
 fn verify_identity(mut probed: ProbedNode, cluster: &str) -> ProbedNode {
     if let Ok(status) = &probed.status {
         if status.cluster != cluster {
-            probed.status = Err(format!("a node of another cluster ({}) answers there", status.cluster));
+            probed.status =
+                Err(format!("the address is in use by a node of another cluster ({})", status.cluster));
         } else if probed.node != 0 && probed.node != status.node {
-            probed.status = Err(format!("node {} answers there", status.node));
+            probed.status = Err(format!("the address is in use by node {}", status.node));
         } else {
             probed.node = status.node;
         }
@@ -124,25 +132,26 @@ fn verify_identity(mut probed: ProbedNode, cluster: &str) -> ProbedNode {
     probed
 }
 
-/// Asks single questions, each with a deadline.
+/// Sends single RPCs to single nodes, with a timeout and without retries.
 pub(crate) struct Prober {
     environment: Environment,
     rpc_timeout: Duration,
 }
 
 impl Prober {
-    /// A prober whose rounds of questions fit into `timeout`.
+    /// Creates a prober whose RPC timeout lets all rounds of a probe fit into `timeout`.
     pub fn new(timeout: Duration) -> Self {
         Self { environment: Environment::real(), rpc_timeout: (timeout / PROBE_ROUNDS).min(RPC_TIMEOUT_MAX) }
     }
 
-    /// What a node says of itself.
+    /// Fetches the status of the node at `address`.
     pub async fn status(&self, address: &str) -> Result<GetStatusResponse, String> {
         let mut node = self.kv_client(address)?;
         self.call(node.get_status(GetStatusRequest { gid: None })).await
     }
 
-    /// The digest of a node's replica of a group, which has so many bytes: all of them are read for it.
+    /// Fetches the digest of the node's replica of group `gid`. The node scans the whole replica, so the
+    /// timeout grows with its size, `bytes`.
     pub async fn digest(&self, address: &str, gid: u64, bytes: u64) -> Result<GetDigestResponse, String> {
         let mut node = self.kv_client(address)?;
         let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
@@ -167,7 +176,7 @@ impl Prober {
         join_all(nodes.map(fetch)).await
     }
 
-    /// The newest configuration and directory, from these nodes and the controllers that they name.
+    /// Returns the newest config and registry among `endpoints` and the controller replicas that they name.
     async fn newest_topology(&self, endpoints: &[String]) -> (Option<ShardConfig>, Registry) {
         let mut queried: BTreeSet<String> = endpoints.iter().cloned().collect();
         let mut responses = self.query_all(queried.iter()).await;
@@ -213,14 +222,14 @@ async fn with_timeout<T>(
     match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(describe_status(&status)),
-        Err(_) => Err(format!("no answer within {}", duration::format(timeout))),
+        Err(_) => Err(format!("no response within {}", duration::format(timeout))),
     }
 }
 
-/// What a failed call means to people.
+/// Describes a failed RPC by its root cause.
 fn describe_status(status: &Status) -> String {
     if status.code() == Code::Unimplemented {
-        return "it answers gRPC, but is no Flotilla node".to_owned();
+        return "the server speaks gRPC but is not a Flotilla node".to_owned();
     }
     let mut root_cause = None;
     let mut cause = status.source();

@@ -1,4 +1,5 @@
-//! The process of a node that `up` started: known by its pid file, and by its command line in case the pid is another's.
+//! Finds and signals the node processes that `up` started. A process is identified by its pid file and,
+//! because pids are reused, by its command line.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A process that is known to be a node's.
+/// The process of a node.
 #[derive(Clone, Debug)]
 pub struct NodeProcess {
     pid: i32,
@@ -15,27 +16,33 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// The process with this pid, which runs the node whose data is in `data`.
+    /// Returns a handle for process `pid`, which runs the node with the data directory `data`.
     pub fn new(pid: u32, data: PathBuf) -> Self {
         Self { pid: i32::try_from(pid).unwrap_or(0), data }
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// Whether it still runs; a zombie does not.
+    /// Returns whether the process is running. A zombie is not.
     pub fn is_alive(&self) -> bool {
         is_node_process(self.pid, &self.data)
     }
 
-    /// Asks it to stop. One that has gone meanwhile has stopped.
+    /// Sends SIGTERM. Succeeds if the process has already exited.
+    ///
+    /// # Errors
+    /// Fails if this process may not signal it.
     pub fn terminate(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Ends it at once.
+    /// Sends SIGKILL. Succeeds if the process has already exited.
+    ///
+    /// # Errors
+    /// Fails if this process may not signal it.
     pub fn kill(&self) -> Result<()> {
         self.signal(Signal::KILL)
     }
@@ -49,7 +56,7 @@ impl NodeProcess {
     }
 }
 
-/// Where a node's data is.
+/// Returns the data directory of the node in `node_dir`.
 pub fn data_dir(node_dir: &Path) -> PathBuf {
     node_dir.join("data")
 }
@@ -58,7 +65,7 @@ fn pid_file(node_dir: &Path) -> PathBuf {
     node_dir.join("pid")
 }
 
-/// The process of the node in this directory, if it runs.
+/// Returns the process of the node in `node_dir`, if it is running.
 pub fn find_running(node_dir: &Path) -> Option<NodeProcess> {
     let pid: u32 = fs::read_to_string(pid_file(node_dir)).ok()?.trim().parse().ok()?;
     let process = NodeProcess::new(pid, data_dir(node_dir));
@@ -72,7 +79,7 @@ pub fn write_pid_file(node_dir: &Path, pid: u32) -> Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Removes the pid file: the node was stopped on purpose.
+/// Removes the pid file, which records that the node was stopped deliberately.
 pub fn remove_pid_file(node_dir: &Path) -> Result<()> {
     let path = pid_file(node_dir);
     match fs::remove_file(&path) {
@@ -83,12 +90,12 @@ pub fn remove_pid_file(node_dir: &Path) -> Result<()> {
     }
 }
 
-/// Whether the node was stopped on purpose, or never started.
+/// Returns whether the node was stopped deliberately or never started.
 pub fn has_no_pid_file(node_dir: &Path) -> bool {
     !pid_file(node_dir).exists()
 }
 
-/// A pid is used again some day, so the command line must name the node's data directory.
+/// Returns whether process `pid` is a `node` command whose arguments include the data directory `data`.
 fn is_node_process(pid: i32, data: &Path) -> bool {
     let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
     let mut arguments = line.split(|byte| *byte == 0).skip(1);

@@ -1,4 +1,4 @@
-//! How far something is: a bar or a spinner where somebody looks on, a line now and then where not.
+//! Shows progress on stderr: a bar or spinner on a terminal, and occasional lines otherwise.
 
 use std::cell::{Cell, RefCell};
 use std::io::IsTerminal;
@@ -8,22 +8,22 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;
 
-/// How often a bar that nobody sees prints a line instead.
+/// The interval between progress lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a spinner turns by itself.
+/// The interval between two frames of a spinner.
 const TICK_INTERVAL: Duration = Duration::from_millis(120);
 
-/// Progress on stderr.
+/// A progress indicator on stderr. It is cleared on drop.
 pub struct Progress {
     bar: ProgressBar,
     terminal: bool,
-    /// When the last line was printed, where there is no terminal.
+    /// The time of the last progress line, if stderr is not a terminal.
     last_printed: Cell<Instant>,
     message: RefCell<String>,
 }
 
 impl Progress {
-    /// A bar over bytes, with their rate; without a total, a counter.
+    /// Creates a bar that counts bytes, or a plain counter if `total` is unknown.
     pub fn bytes(total: Option<u64>) -> Self {
         let template = match total {
             Some(_) => "{bar:30} {percent:>3} %  {bytes}/{total_bytes}  {bytes_per_sec}  eta {eta}  {msg}",
@@ -32,7 +32,7 @@ impl Progress {
         Self::new(ProgressBar::new(total.unwrap_or(0)), template)
     }
 
-    /// A bar over things, with their rate; without a total, a counter.
+    /// Creates a bar that counts items, or a plain counter if `total` is unknown.
     pub fn count(total: Option<u64>) -> Self {
         let template = match total {
             Some(_) => "{bar:30} {percent:>3} %  {human_pos}/{human_len}  {per_sec}  eta {eta}  {msg}",
@@ -41,7 +41,7 @@ impl Progress {
         Self::new(ProgressBar::new(total.unwrap_or(0)), template)
     }
 
-    /// A spinner that says what is being waited for.
+    /// Creates a spinner that shows a status message and the elapsed time.
     pub fn spinner() -> Self {
         let progress = Self::new(ProgressBar::new_spinner(), "{spinner} {msg}  ({elapsed})");
         if progress.terminal {
@@ -50,7 +50,7 @@ impl Progress {
         progress
     }
 
-    /// A bar over bytes whose total changes while they are copied.
+    /// Creates a bar that counts bytes and takes its total from [`Progress::set_position`].
     pub fn bytes_with_changing_total() -> Self {
         Self::new(
             ProgressBar::new(0),
@@ -58,7 +58,7 @@ impl Progress {
         )
     }
 
-    /// So much is done of so much.
+    /// Sets the completed and the total amount.
     pub fn set_position(&self, done: u64, total: u64) {
         self.bar.set_length(total.max(done));
         self.advance(done.saturating_sub(self.bar.position()));
@@ -71,7 +71,7 @@ impl Progress {
         Self { bar, terminal, last_printed: Cell::new(Instant::now()), message: RefCell::default() }
     }
 
-    /// So much more is done.
+    /// Adds `by` to the completed amount.
     pub fn advance(&self, by: u64) {
         self.bar.inc(by);
         if !self.terminal && self.last_printed.get().elapsed() >= LINE_INTERVAL {
@@ -86,7 +86,7 @@ impl Progress {
         }
     }
 
-    /// Says what is going on. Without a terminal, a line for each new message.
+    /// Sets the message. Without a terminal, prints it immediately if it has changed.
     pub fn set_status(&self, message: impl Into<String>) {
         let message = message.into();
         if *self.message.borrow() == message {
@@ -99,12 +99,12 @@ impl Progress {
         self.message.replace(message);
     }
 
-    /// Says what comes with each number; without a terminal, only together with the numbers.
+    /// Sets the message. Without a terminal, it appears only in the periodic progress lines.
     pub fn set_label(&self, message: impl Into<String>) {
         self.bar.set_message(message.into());
     }
 
-    /// A line that stays, above the bar.
+    /// Prints a permanent line above the bar.
     pub fn println(&self, text: impl std::fmt::Display) {
         self.bar.suspend(|| output::stderr_line(text));
     }

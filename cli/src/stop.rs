@@ -1,4 +1,4 @@
-//! Stopping: which signals ask for it, and how the nodes of a cluster directory are stopped.
+//! Listens for shutdown signals, and stops the nodes of a local cluster.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,13 @@ use crate::cluster_dir::ClusterDir;
 use crate::process::{self, NodeProcess};
 use crate::progress::Progress;
 
-/// How long a node may take to stop politely.
+/// The time allowed for a graceful shutdown before the node is killed.
 const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the kernel may take to remove a killed process: a disk that hangs.
+/// The time allowed for a killed process to exit. It can take long if the process is blocked on disk I/O.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to look whether a process is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// SIGTERM and SIGINT.
+/// A listener for SIGTERM, SIGINT and, optionally, SIGHUP.
 pub struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -24,7 +23,10 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// From now on these signals do not end the process.
+    /// Installs handlers for SIGTERM and SIGINT, which then no longer terminate the process.
+    ///
+    /// # Errors
+    /// Fails if a signal handler cannot be installed.
     pub fn listen() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
         Ok(Self {
@@ -34,11 +36,14 @@ impl ShutdownSignals {
         })
     }
 
-    /// SIGHUP as well, unless it is ignored, as under `nohup`.
+    /// Also listens for SIGHUP, unless the process ignores it, as it does under `nohup`.
+    ///
+    /// # Errors
+    /// Fails if the signal handler cannot be installed.
     pub fn with_hangup(self) -> Result<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        // A bit for each signal, and this is the first.
+        // The mask has one bit per signal, and SIGHUP is the lowest.
         if ignored.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1)) {
             return Ok(self);
         }
@@ -46,7 +51,7 @@ impl ShutdownSignals {
         Ok(Self { hangup: Some(hangup), ..self })
     }
 
-    /// Waits for the next one, and names it.
+    /// Waits for the next signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -56,7 +61,11 @@ impl ShutdownSignals {
     }
 }
 
-/// Stops these processes of a cluster: politely, after a while by force. Says which were killed.
+/// Sends SIGTERM to the `running` nodes, and SIGKILL to those that do not exit in time. Returns the ids of
+/// the killed nodes.
+///
+/// # Errors
+/// Fails if a process cannot be signalled or survives SIGKILL, or if a pid file cannot be removed.
 pub async fn stop(dir: &ClusterDir, running: &[(u32, NodeProcess)]) -> Result<Vec<u32>> {
     let progress = Progress::spinner();
     for (node, process) in running {
@@ -66,7 +75,7 @@ pub async fn stop(dir: &ClusterDir, running: &[(u32, NodeProcess)]) -> Result<Ve
     for (node, process) in &remaining {
         let seconds = GRACEFUL_STOP_TIMEOUT.as_secs();
         progress.println(format_args!(
-            "node {node} (pid {}) did not stop within {seconds} s: killed",
+            "node {node} (pid {}) did not stop within {seconds} s; sending SIGKILL",
             process.pid()
         ));
         process.kill().with_context(|| format!("cannot kill node {node} (pid {})", process.pid()))?;
@@ -75,7 +84,7 @@ pub async fn stop(dir: &ClusterDir, running: &[(u32, NodeProcess)]) -> Result<Ve
     remaining = wait_for_exit(remaining, KILL_TIMEOUT, &progress).await;
     if let Some((node, process)) = remaining.first() {
         anyhow::bail!(
-            "node {node} (pid {}) is still there after SIGKILL: does its disk hang?",
+            "node {node} (pid {}) is still running after SIGKILL; it may be blocked on disk I/O",
             process.pid()
         );
     }

@@ -1,11 +1,11 @@
-//! Tables for people: columns side by side, no frames, so that they can be copied and cut.
+//! Formats text tables. They have no borders, so that they are easy to copy and to process with shell tools.
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
 
-/// Blanks between two columns.
+/// The number of spaces between two columns.
 const COLUMN_GAP: u16 = 2;
 
-/// A table with these headings; a heading that starts with `>` stands over a column of numbers, aligned right.
+/// Creates a table with these headings. A heading that starts with `>` right-aligns its column.
 pub fn table<const N: usize>(headings: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
@@ -20,12 +20,12 @@ pub fn table<const N: usize>(headings: [&str; N]) -> Table {
     table
 }
 
-/// The table as text, without blanks at the ends of lines.
+/// Renders `table` without trailing spaces.
 pub fn render(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
 }
 
-/// A number of bytes for people.
+/// Formats a measured size, rounded for display: `17 B`, `1.5 MiB`.
 pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut amount = bytes as f64;
@@ -37,7 +37,7 @@ pub fn format_bytes(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
 }
 
-/// Numbers as ranges: `0-3, 7, 9-12`.
+/// Formats ascending numbers as ranges: `0-3, 7, 9-12`.
 pub(crate) fn format_ranges(numbers: &[u32]) -> String {
     let mut runs: Vec<(u32, u32)> = Vec::new();
     for &number in numbers {

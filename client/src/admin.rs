@@ -1,4 +1,4 @@
-//! The controller, for people and programs that run the cluster.
+//! [`Admin`]: cluster administration and distributed locks, implemented as calls to the controller.
 
 use std::time::Duration;
 
@@ -24,41 +24,54 @@ use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route, Target};
 use crate::topology::TopologyView;
 
-/// Between two tries of a change that has to wait, for a cloud migration, say.
+/// The delay before retrying a change that the controller has paused, for example during a cloud migration.
 const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The controller's operations. Each acts once, however often it is retried on its way.
+/// A handle for cluster administration and distributed locks, returned by [`Client::admin`].
+///
+/// Each change carries a random request id. The controller caches its responses to the latest 1024 requests,
+/// so automatic retries apply a change at most once. While a cloud migration or restore has paused config
+/// changes, such a change waits until the pause ends or the call times out.
+///
+/// # Common errors
+/// * [`ClientError::Admin`] if the controller refused the change. Nothing was changed.
+/// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller was unavailable, or the
+///   change was paused, for the whole timeout. Nothing was changed.
+/// * [`ClientError::Unknown`] if the change may have been committed or may still be. Check the state with
+///   [`Admin::query`] or [`Admin::registry`]. Calling the method again sends a new request, which may be
+///   refused because the first one succeeded.
 #[derive(Clone, Debug)]
 pub struct Admin {
     client: Client,
 }
 
-/// A change that the controller has committed.
+/// The result of a change that the controller has committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AdminResult {
-    /// The latest configuration after it.
+    /// The number of the latest config after the change.
     pub config: u64,
-    /// The directory's revision after it.
+    /// The registry revision after the change.
     pub revision: u64,
 }
 
-/// What the controller said of a configuration number.
+/// The result of [`Admin::query`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct ConfigQueryResult {
-    /// The one asked for; none: it is not there yet, or no longer.
+    /// The requested config, or `None` if it does not exist yet or has been garbage-collected.
     pub config: Option<ShardConfig>,
-    /// The latest number.
+    /// The number of the latest config.
     pub latest: u64,
-    /// The oldest number that is kept.
+    /// The number of the oldest config that the controller retains.
     pub oldest: u64,
 }
 
-/// A lock that was taken.
+/// An acquired lock, returned by [`Admin::lock`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockGrant {
-    /// The fencing token: grows with every taking. Needed to give it back.
+    /// The fencing token, which [`Admin::unlock`] requires. Each acquisition gets a greater token than all
+    /// earlier ones; a renewal keeps the token.
     pub token: u64,
-    /// When it ends unless renewed, in milliseconds since 1970 UTC.
+    /// The time at which the lock expires unless renewed, in Unix milliseconds on the controller's clock.
     pub expires_at_ms: u64,
 }
 
@@ -67,41 +80,123 @@ impl Admin {
         Self { client }
     }
 
-    /// Adds groups; shards move to them. Returns once that is committed, before anything has moved.
+    /// Creates new Raft groups on the given nodes and rebalances shards onto them.
+    ///
+    /// All groups are added in one config. The call returns when that config is committed; the shards then
+    /// move in the background.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if a gid is 0 or in use, if a group does not name 1 to 9 distinct nodes, or if
+    /// a node is unregistered or drained. See also the [common errors](Admin#common-errors).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::NewGroup;
+    ///
+    /// let result = client.admin().join(vec![NewGroup { gid: 4, nodes: vec![1, 2, 3] }]).await?;
+    /// println!("group 4 joined in config {}", result.config);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn join(&self, groups: Vec<NewGroup>) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::Join(Join { groups })).await.map(AdminResult::from)
     }
 
-    /// Removes groups; their shards move to those that remain.
+    /// Removes groups and reassigns their shards to the remaining groups.
+    ///
+    /// The call returns when the new config is committed. The groups keep running until their shards have
+    /// moved.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if a group does not exist or is already leaving, or if no group would remain.
+    /// See also the [common errors](Admin#common-errors).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// client.admin().leave([flotilla_client::GroupId(4)]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn leave(&self, gids: impl IntoIterator<Item = GroupId>) -> Result<AdminResult, ClientError> {
         let gids = gids.into_iter().map(GroupId::get).collect();
         self.op(AdminOp::Leave(Leave { gids })).await.map(AdminResult::from)
     }
 
-    /// Moves one shard to one group.
+    /// Assigns `shard` to group `gid`.
+    ///
+    /// The call returns when the new config is committed. The data is then copied in the background, and the
+    /// shard stays available except for a brief pause at cutover. If `gid` already owns the shard, the call
+    /// succeeds without a new config, so it is safe to repeat.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the shard or the group does not exist, or the group is leaving. See also the
+    /// [common errors](Admin#common-errors).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::{GroupId, ShardId};
+    ///
+    /// client.admin().move_shard(ShardId(3), GroupId(2)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn move_shard(&self, shard: ShardId, gid: GroupId) -> Result<AdminResult, ClientError> {
         let change = Move { shard: shard.get(), gid: gid.get() };
         self.op(AdminOp::Move(change)).await.map(AdminResult::from)
     }
 
-    /// Takes the move of a shard back: the old owner serves on. If it had stopped already, the move ends and the shard comes back. Refused
-    /// once the shard has arrived.
+    /// Cancels the move of `shard` by assigning it back to the source group.
+    ///
+    /// If the source has not sealed the shard yet, it keeps serving it. Otherwise the move completes and the
+    /// shard then moves back.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the shard is not moving (which includes a move that has completed), if the
+    /// move was already cancelled, or if the source group is leaving. See also the [common
+    /// errors](Admin#common-errors).
     pub async fn cancel_move(&self, shard: ShardId) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::CancelMove(CancelMove { shard: shard.get() })).await.map(AdminResult::from)
     }
 
-    /// Moves several shards in one configuration, all or none; refused if there is a newer one than `base`.
+    /// Reassigns several shards atomically, in one config. `base` is the config number that `moves` were
+    /// planned against.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if `base` is not the latest config, if `moves` is empty or names a shard twice,
+    /// or if [`Admin::move_shard`] would refuse one of the moves. See also the [common
+    /// errors](Admin#common-errors).
     pub async fn move_many(&self, base: u64, moves: Vec<Move>) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::MoveMany(MoveMany { base, moves })).await.map(AdminResult::from)
     }
 
-    /// Changes one of the cluster's settings; the value `default` leaves it to each node.
+    /// Changes a cluster setting. The value `default` unsets it, so that each node uses its own node setting.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the setting does not exist or the value is out of range. See also the
+    /// [common errors](Admin#common-errors).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// client.admin().configure("moves-max", "2").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn configure(&self, name: &str, value: &str) -> Result<AdminResult, ClientError> {
         let change = Configure { name: name.to_owned(), value: value.to_owned() };
         self.op(AdminOp::Configure(change)).await.map(AdminResult::from)
     }
 
-    /// What would make the groups more equal in weight; nothing is changed. A tolerance of 0 is that of the cluster's settings.
+    /// Returns the shard moves that would balance the load across groups, without changing anything.
+    ///
+    /// `tolerance_percent` is the imbalance to accept; 0 uses the cluster setting. Apply the plan with
+    /// [`Admin::move_many`].
+    ///
+    /// # Errors
+    /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub async fn plan_rebalance(&self, tolerance_percent: u64) -> Result<PlanRebalanceResponse, ClientError> {
         let request = PlanRebalanceRequest { tolerance_percent };
         let deadline = self.client.deadline();
@@ -113,8 +208,15 @@ impl Admin {
         .await
     }
 
-    /// Gives a group a replica on a node, or takes one away (0: none), or moves one. Returns once that is decided; the group's
-    /// leader then carries it out. Whoever asks again for what is under way is told that it is done.
+    /// Adds a replica of group `gid` on node `add`, removes the replica on node `remove`, or both. Pass 0 to
+    /// skip either.
+    ///
+    /// The call returns when the controller has committed the decision. The group's leader then performs the
+    /// Raft membership change in the background. Requesting a change that is already in progress succeeds.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the group does not exist, if a conflicting change is in progress, or if a
+    /// node cannot be added or removed. See also the [common errors](Admin#common-errors).
     pub async fn change_replicas(
         &self,
         gid: GroupId,
@@ -125,18 +227,34 @@ impl Admin {
         self.op(AdminOp::ChangeReplicas(change)).await.map(AdminResult::from)
     }
 
-    /// Makes the replica of a group on a node its leader. Returns once it leads.
+    /// Transfers the Raft leadership of group `gid` to its replica on `node`, and waits until that replica is
+    /// the leader.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the group has no replica on `node` or the transfer fails. See also the
+    /// [common errors](Admin#common-errors). The call is safe to repeat.
     pub async fn transfer_leader(&self, gid: GroupId, node: u64) -> Result<AdminResult, ClientError> {
         let transfer = TransferLeaderRequest { gid: gid.get(), node };
         self.op(AdminOp::TransferLeader(transfer)).await.map(AdminResult::from)
     }
 
-    /// Decides that a node is to host nothing, or may host again. Returns once that is committed.
+    /// Marks `node` as drained, or clears the mark if `undo` is true.
+    ///
+    /// The call returns when the mark is committed. The scheduler then moves the node's replicas to other
+    /// nodes, and the node gets no new ones.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the node is not registered or cannot be drained. See also the [common
+    /// errors](Admin#common-errors). The call is safe to repeat.
     pub async fn drain(&self, node: u64, undo: bool) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::Drain(Drain { node, undo })).await.map(AdminResult::from)
     }
 
-    /// Who was seen when, and what the controller's leader makes of it.
+    /// Returns the scheduler's view of the cluster: the liveness of each node and the state of replica repair
+    /// and balancing.
+    ///
+    /// # Errors
+    /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub async fn scheduler_status(&self) -> Result<GetSchedulerStatusResponse, ClientError> {
         let deadline = self.client.deadline();
         call_with_retry(
@@ -147,7 +265,21 @@ impl Admin {
         .await
     }
 
-    /// A configuration by number; none: the latest.
+    /// Reads config number `num` from the controller's leader, or the latest config if `num` is `None`.
+    ///
+    /// # Errors
+    /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable. A
+    /// config that does not exist is not an error.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// if let Some(config) = client.admin().query(None).await?.config {
+    ///     println!("config {} assigns shard 0 to group {}", config.num, config.shards[0]);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn query(&self, num: Option<u64>) -> Result<ConfigQueryResult, ClientError> {
         let request = QueryRequest { num, registry: num.is_none(), stale: false };
         let response = self.send_query(request).await?;
@@ -155,18 +287,52 @@ impl Admin {
         Ok(ConfigQueryResult { config: response.config, latest: response.latest, oldest })
     }
 
-    /// The directory as it is now.
+    /// Reads the current registry of nodes and groups from the controller's leader.
+    ///
+    /// # Errors
+    /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub async fn registry(&self) -> Result<Registry, ClientError> {
         let response = self.send_query(QueryRequest { num: None, registry: true, stale: false }).await?;
-        Ok(response.registry.expect("`Question::judge` accepts no reply that lacks a requested directory"))
+        Ok(response.registry.expect("`QueryCall::classify` rejects a response without the registry"))
     }
 
-    /// The configuration and directory, now and whenever this client learns of a change.
+    /// Subscribes to the client's cached config and registry. The receiver sees the latest view and may skip
+    /// intermediate ones.
     pub fn watch(&self) -> watch::Receiver<TopologyView> {
         self.client.context().topology.subscribe()
     }
 
-    /// Takes a lock, or renews it if `holder` has it already. While somebody else holds it, tries again for up to `wait`.
+    /// Acquires the cluster-wide lock `name` for `ttl`, or renews it if `holder` already holds it.
+    ///
+    /// If another holder has the lock, the call polls for up to `wait`; each poll has the client's timeout.
+    /// Waiters are not queued, so the lock is not fair. `name` and `holder` are 1 to 256 bytes, and `ttl` is
+    /// 1 ms to 1 hour. Callers that pass the same `holder` do not exclude each other.
+    ///
+    /// The lock expires after `ttl` even if the holder is still working. For safety, pass the fencing token
+    /// ([`LockGrant::token`]) to the protected resource, and have the resource reject tokens lower than the
+    /// greatest it has seen. [`Admin::with_lock`] wraps acquisition and release.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] with [`Code::Refused`] if the lock is still held after `wait`, and with other
+    /// codes if an argument is out of range or the cluster already has 1024 held locks. See also the [common
+    /// errors](Admin#common-errors).
+    ///
+    /// If [`ClientError::is_indeterminate`] is true, `holder` may hold the lock without knowing the token.
+    /// Call `lock` again with the same `holder` to get the token, or let the lock expire.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use std::time::Duration;
+    ///
+    /// let admin = client.admin();
+    /// let (ttl, wait) = (Duration::from_secs(30), Duration::from_secs(5));
+    /// let grant = admin.lock("maintenance", "worker-1", ttl, wait).await?;
+    /// println!("working with fencing token {}", grant.token);
+    /// admin.unlock("maintenance", grant.token).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn lock(
         &self,
         name: &str,
@@ -198,7 +364,12 @@ impl Admin {
         self.client.context().env.random.below(bound)
     }
 
-    /// Gives a lock back. A token that no longer holds it changes nothing.
+    /// Releases the lock `name` if it was last acquired with `token`.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] with [`Code::NotFound`] if the lock is not held, or with [`Code::Refused`] if
+    /// it has since been acquired with another token. See also the [common errors](Admin#common-errors). The
+    /// call is safe to repeat, and a lock that is never released expires after its TTL.
     pub async fn unlock(&self, name: &str, token: u64) -> Result<(), ClientError> {
         self.op(AdminOp::Unlock(Unlock { name: name.to_owned(), token })).await.map(drop)
     }
@@ -225,7 +396,7 @@ impl Admin {
             attempt_timeout: ATTEMPT_TIMEOUT,
             deadline,
         };
-        // 0 would mean: harmless to repeat.
+        // Request id 0 would disable deduplication.
         let request_id = context.env.random.next_u64().max(1);
         let response = call_with_retry(context, &AdminCall { request_id, op }, options).await?;
         if response.code() == Code::Ok {
@@ -256,7 +427,7 @@ enum AdminOp {
     Drain(Drain),
 }
 
-/// The question for a plan.
+/// The `PlanRebalance` RPC.
 struct PlanRebalanceCall {
     request: PlanRebalanceRequest,
 }
@@ -265,7 +436,7 @@ impl Request for PlanRebalanceCall {
     type Response = PlanRebalanceResponse;
 
     fn describe(&self) -> String {
-        "the plan of a rebalance".to_owned()
+        "the rebalance plan request".to_owned()
     }
 
     async fn attempt(
@@ -286,14 +457,14 @@ impl Request for PlanRebalanceCall {
     }
 }
 
-/// The question for what the controller's leader knows of the nodes.
+/// The `GetSchedulerStatus` RPC.
 struct SchedulerStatusCall;
 
 impl Request for SchedulerStatusCall {
     type Response = GetSchedulerStatusResponse;
 
     fn describe(&self) -> String {
-        "the question for the nodes' health".to_owned()
+        "the scheduler status request".to_owned()
     }
 
     async fn attempt(
@@ -319,9 +490,9 @@ impl Request for SchedulerStatusCall {
     }
 }
 
-/// One change, as an exchange.
+/// An RPC that changes the controller's state.
 struct AdminCall {
-    /// The same in every attempt.
+    /// The deduplication id, which is the same in every attempt.
     request_id: u64,
     op: AdminOp,
 }
@@ -334,14 +505,14 @@ impl Request for AdminCall {
             AdminOp::Join(join) => format!("the join of {} groups", join.groups.len()),
             AdminOp::Leave(leave) => format!("the leave of {} groups", leave.gids.len()),
             AdminOp::Move(change) => format!("the move of shard {} to group {}", change.shard, change.gid),
-            AdminOp::Lock(lock) => format!("taking lock {:?}", lock.name),
-            AdminOp::Unlock(unlock) => format!("giving back lock {:?}", unlock.name),
+            AdminOp::Lock(lock) => format!("acquiring lock {:?}", lock.name),
+            AdminOp::Unlock(unlock) => format!("releasing lock {:?}", unlock.name),
             AdminOp::CancelMove(change) => format!("the cancellation of the move of shard {}", change.shard),
             AdminOp::MoveMany(change) => format!("the move of {} shards", change.moves.len()),
-            AdminOp::Configure(change) => format!("the setting {:?}", change.name),
-            AdminOp::ChangeReplicas(change) => format!("the change of the replicas of group {}", change.gid),
+            AdminOp::Configure(change) => format!("the change of setting {:?}", change.name),
+            AdminOp::ChangeReplicas(change) => format!("the replica change of group {}", change.gid),
             AdminOp::TransferLeader(change) => {
-                format!("the transfer of group {} to node {}", change.gid, change.node)
+                format!("the leader transfer of group {} to node {}", change.gid, change.node)
             }
             AdminOp::Drain(drain) => format!("the drain of node {}", drain.node),
         }
@@ -367,9 +538,10 @@ impl Request for AdminCall {
         match response.code() {
             Code::Unspecified => RetryDecision::unknown_code(response.code),
             Code::Ok => RetryDecision::Done(response),
-            // Definite also after an attempt that was lost: the controller remembers it then, and tells that one the same.
+            // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
+            // controller caches the refusal and also refuses the lost attempt if it arrives late.
             Code::Refused if matches!(self.op, AdminOp::Lock(_)) => RetryDecision::Done(response),
-            // The change waits, as long as the caller does: for a cloud migration that holds the configuration still, say.
+            // The change is blocked temporarily, for example by a cloud migration. Retry until the deadline.
             Code::Paused => RetryDecision::RetryLater {
                 after: PAUSED_RETRY_DELAY,
                 try_other_replica: false,

@@ -1,4 +1,4 @@
-//! Several operations on keys of one shard, done together or not at all.
+//! Atomic batches of operations on the keys of one shard.
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};
@@ -6,51 +6,54 @@ use flotilla_types::Bytes;
 
 use crate::values::{Expected, ReadResult, VersionedValue, WriteResult};
 
-/// Several operations on keys of one shard, in order: all of them or none. A hashtag (`{user7}.name`) puts keys into
-/// one shard.
+/// A list of operations that [`Client::batch`](crate::Client::batch) applies atomically and in order.
+///
+/// All keys must be in the same shard. Give them a common hash tag, as in `{user7}.name` and `{user7}.city`.
+/// Each operation sees the effects of the operations before it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Batch {
     ops: Vec<Op>,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads a key, as it is at this place of the batch.
+    /// Adds a read of `key`. It sees the writes that precede it in the batch.
     pub fn get(self, key: impl Into<Bytes>) -> Self {
         self.push(Kind::Get(kv::Get { key: key.into() }))
     }
 
-    /// Stores a value.
+    /// Adds a write that sets `key` to `value`.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms: 0 }))
     }
 
-    /// Adds bytes at the end of a value.
+    /// Adds a write that appends `suffix` to the value of `key`. A missing key counts as empty.
     pub fn append(self, key: impl Into<Bytes>, suffix: impl Into<Bytes>) -> Self {
         self.push(Kind::Append(kv::Append { key: key.into(), suffix: suffix.into() }))
     }
 
-    /// Removes a key.
+    /// Adds a delete of `key`. A missing key does not fail the batch.
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.push(Kind::Delete(kv::Delete { key: key.into() }))
     }
 
-    /// Writes only if the key is as expected (`new` none: removes it); if it is not, the whole batch does nothing.
+    /// Adds a write that sets `key` to `new`, or deletes it if `new` is `None`. If the key does not match
+    /// `expected`, the whole batch has no effect.
     pub fn compare_and_set(self, key: impl Into<Bytes>, expected: Expected, new: Option<Bytes>) -> Self {
         let (key, expected) = (key.into(), expected.into());
         self.push(Kind::CompareAndSet(kv::CompareAndSet { key, expected, new, ttl_ms: 0 }))
     }
 
-    /// How many operations there are.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -71,37 +74,37 @@ impl From<Vec<Op>> for Batch {
     }
 }
 
-/// What became of a batch.
+/// The outcome of a [`Batch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BatchResult {
-    /// Everything was done; one result for each operation.
+    /// All operations were applied.
     Done {
-        /// The results, in order.
+        /// One result for each operation, in order.
         results: Vec<OpResult>,
-        /// The shard's version after it, and who did it.
+        /// The shard's write counter after the batch, and the group that applied it.
         written: WriteResult,
     },
-    /// A compare failed, so nothing was done.
+    /// A compare-and-set did not match, so nothing was written.
     Failed {
-        /// Which operation, from 0.
+        /// The zero-based index of the compare-and-set in the batch.
         index: usize,
-        /// The version of its key.
+        /// The version of its key, or the shard's write counter if the key does not exist.
         version: u64,
     },
 }
 
-/// What became of one operation of a batch.
+/// The result of one operation in an applied [`Batch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpResult {
-    /// A get: what it read.
+    /// The result of a get: the value, or `None` if the key does not exist.
     Read(Option<VersionedValue>),
-    /// A write that was done.
+    /// The result of an applied write.
     Written(WriteResult),
-    /// A delete of a key that was not there.
+    /// The result of deleting a key that did not exist.
     NoKey,
 }
 
-/// Reads the reply to `ops`.
+/// Converts the reply to the batch `ops` into a [`BatchResult`].
 pub(crate) fn parse_reply(ops: &[Op], reply: Reply) -> BatchResult {
     if reply.code() == Code::CompareFailed {
         let failed = reply.batch.iter().position(|reply| reply.code() == Code::CompareFailed);
@@ -111,7 +114,7 @@ pub(crate) fn parse_reply(ops: &[Op], reply: Reply) -> BatchResult {
     }
     let written = WriteResult::from(&reply);
     let to_result = |(op, mut reply): (&Op, Reply)| {
-        // The replies inside may leave out what is the same for the whole batch.
+        // The nested replies may omit the fields that are the same for the whole batch.
         reply.gid = written.gid;
         reply.config = written.config;
         op_result(op, reply)

@@ -1,4 +1,4 @@
-//! Carrying out one call: attempts, one after the other, until one decides it or time is up.
+//! The retry loop: sends a request to one node after another until it succeeds, is refused or times out.
 
 use std::future::Future;
 use std::pin::pin;
@@ -14,15 +14,16 @@ use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{CallOptions, RetryState, Target};
 
-/// One question to the cluster, asked as often as it takes. Every attempt sends the same, but for what its target says.
+/// A request that can be retried. Every attempt sends the same message, except for the fields taken from its
+/// [`Target`].
 pub(crate) trait Request: Sync {
-    /// What it is answered with.
+    /// The response of a successful attempt.
     type Response: Send;
 
-    /// For error messages: `put "key"`.
+    /// Describes the request for error messages, for example `put "key"`.
     fn describe(&self) -> String;
 
-    /// Asks one target.
+    /// Sends the request to `target` once and classifies the result.
     fn attempt(
         &self,
         context: &ClientContext,
@@ -30,7 +31,7 @@ pub(crate) trait Request: Sync {
     ) -> impl Future<Output = RetryDecision<Self::Response>> + Send;
 }
 
-/// Asks until there is an answer, or gives up at the deadline.
+/// Retries `request` until it succeeds, is refused or reaches the deadline in `options`.
 pub(crate) async fn call_with_retry<E: Request>(
     context: &ClientContext,
     request: &E,
@@ -46,7 +47,8 @@ pub(crate) async fn call_with_retry<E: Request>(
     Err(retry.into_error(request.describe()))
 }
 
-/// Waits for what is nearly always there at once, and then takes no timer. None: it was not there by `deadline`.
+/// Like `timeout_at`, but avoids registering a timer if `future` is ready immediately, which is the common
+/// case. Returns `None` on timeout.
 pub(crate) async fn wait_until<T>(deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     match future.as_mut().now_or_never() {
@@ -55,7 +57,7 @@ pub(crate) async fn wait_until<T>(deadline: Instant, future: impl Future<Output 
     }
 }
 
-/// Waits for a unary call, no longer than the target is given.
+/// Awaits a unary RPC until the target's deadline.
 pub(crate) async fn rpc<T>(
     target: &Target,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -63,18 +65,18 @@ pub(crate) async fn rpc<T>(
     match timeout_at(target.deadline, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(EndpointError::from_status(&target.address, &status)),
-        Err(_) => Err(EndpointError::sent(&target.address, EndpointErrorKind::TimedOut, "no answer in time")),
+        Err(_) => Err(EndpointError::sent(&target.address, EndpointErrorKind::TimedOut, "request timed out")),
     }
 }
 
 impl Target {
-    /// How much time there is.
+    /// Returns the time left until the attempt's deadline.
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// How long the server may work on what is sent `now`, in milliseconds: a little less than there is, so that its own word
-    /// on what became of the request arrives in time.
+    /// Returns the server-side timeout for a request sent at `now`. It is 90% of the remaining time, so that
+    /// the server's own reply, which may say that nothing was applied, arrives before the client times out.
     pub fn server_timeout_ms(&self, now: Instant) -> u32 {
         let remaining = self.deadline.saturating_duration_since(now);
         u32::try_from((remaining * 9 / 10).as_millis()).unwrap_or(u32::MAX).max(1)

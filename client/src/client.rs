@@ -1,4 +1,4 @@
-//! The client.
+//! [`Client`] and its key-value operations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,17 +30,20 @@ use crate::validate;
 use crate::values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
 use crate::watch;
 
-/// A client of one cluster. Cheap to clone; clones share connections, lanes and what is known of the cluster.
+/// A client of one Flotilla cluster. The [crate documentation](crate) explains its guarantees.
+///
+/// Cloning is cheap. Clones share connections, concurrency limits and the cached topology. The background
+/// tasks stop when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
     timeout: Duration,
 }
 
-/// What all clones share.
+/// The state shared by all clones of a [`Client`].
 pub(crate) struct ClientInner {
     pub context: ClientContext,
-    /// Who writes, for the cluster's memory of retries.
+    /// The random client id in every write id. The cluster deduplicates retries by client id and lane.
     id: u64,
     lanes: Lanes,
     limits: Limits,
@@ -49,23 +52,34 @@ pub(crate) struct ClientInner {
 
 impl Drop for ClientInner {
     fn drop(&mut self) {
-        // The background tasks end with the last client.
+        // Stop the topology watcher and the stream workers.
         self.context.env.spawner.token().cancel();
     }
 }
 
-/// How often a write is issued anew after the cluster refused its time.
+/// The maximum number of times a write is reissued with a new id after the cluster refused its timestamp.
 const REISSUES_MAX: usize = 2;
 
 impl Client {
     /// Connects to a cluster with the default [`ClientOptions`].
     ///
     /// `endpoints` are the `host:port` addresses of one or more nodes. The client learns the rest of the
-    /// cluster from the first node that answers.
+    /// cluster from the first node that responds.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] if an endpoint is malformed, [`ClientError::Unreachable`] if no node answers
-    /// within 10 seconds, and [`ClientError::NotFlotilla`] if only other services answer.
+    /// * [`ClientError::Invalid`] if there are no endpoints or one is malformed.
+    /// * [`ClientError::Unreachable`] if no node responds within 10 seconds.
+    /// * [`ClientError::Timeout`] if nodes respond but the cluster is not bootstrapped within that time.
+    /// * [`ClientError::NotFlotilla`] if every endpoint is some other service.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f() -> Result<(), flotilla_client::ClientError> {
+    /// let client = flotilla_client::Client::connect(["10.0.0.1:7101", "10.0.0.2:7101"]).await?;
+    /// println!("connected to cluster {}", client.cluster());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn connect<E: Into<String>>(
         endpoints: impl IntoIterator<Item = E>,
     ) -> Result<Self, ClientError> {
@@ -76,6 +90,24 @@ impl Client {
     /// Like [`Client::connect`], with explicit options and environment.
     ///
     /// Pass [`Environment::real`] unless the client runs in a simulation.
+    ///
+    /// # Errors
+    /// The same as [`Client::connect`], using the timeout in `options`. Also [`ClientError::Invalid`] if an
+    /// option is out of range, and [`ClientError::WrongCluster`] if `options` names a cluster and the
+    /// endpoints belong to a different one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f() -> Result<(), flotilla_client::ClientError> {
+    /// use std::time::Duration;
+    ///
+    /// use flotilla_client::{Client, ClientOptions, Environment};
+    ///
+    /// let options = ClientOptions::new(["10.0.0.1:7101"]).timeout(Duration::from_secs(2)).lanes(256);
+    /// let client = Client::connect_with(options, &Environment::real()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn connect_with(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
         let endpoints = options.validate()?;
         let inner = ClientInner {
@@ -91,33 +123,96 @@ impl Client {
         Ok(client)
     }
 
-    /// The same client with another timeout for each call.
+    /// Returns a clone of this client that uses `timeout` for each call. `self` keeps its own timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { inner: self.inner.clone(), timeout }
     }
 
-    /// How long each call may take.
+    /// Returns the time limit of each call, retries included.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// The value of a key, if it has one; sees every write acknowledged before the call.
+    /// Returns the value and version of `key`, or `None` if the key does not exist or has expired.
+    ///
+    /// The read is linearizable: it sees every write that was acknowledged before the call started. It is
+    /// served by the group's leader and needs a quorum.
+    ///
+    /// # Errors
+    /// * [`ClientError::Invalid`] if the key is empty or longer than 4 KiB.
+    /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the shard is unavailable for the whole
+    ///   timeout.
+    ///
+    /// A failed read is always safe to repeat.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// match client.get("greeting").await? {
+    ///     Some(found) => println!("{:?} at version {}", found.value, found.version),
+    ///     None => println!("no such key"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<VersionedValue>, ClientError> {
         Ok(self.read(key).await?.versioned())
     }
 
-    /// Like [`Client::get`] from any replica: may be old, but asks no leader.
+    /// Like [`Client::get`], but reads from any replica without contacting the leader.
+    ///
+    /// This spreads load and works without a quorum, but the result may be arbitrarily stale. It may miss the
+    /// caller's own writes, and a later call may return an older value than an earlier one.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// let banner = client.get_stale("banner").await?.map(|found| found.value);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn get_stale(&self, key: impl Into<Bytes>) -> Result<Option<VersionedValue>, ClientError> {
         let reply = self.send_read(kv::Get { key: key.into() }, Consistency::Stale).await?;
         Ok(ReadResult::from(reply).versioned())
     }
 
-    /// Like [`Client::get`], with what there is to know where there is no value.
+    /// Like [`Client::get`], but also returns metadata for a missing key: the shard's write counter, the
+    /// config number and the group that served the read.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
     pub async fn read(&self, key: impl Into<Bytes>) -> Result<ReadResult, ClientError> {
         Ok(self.send_read(kv::Get { key: key.into() }, Consistency::Linearizable).await?.into())
     }
 
-    /// Stores a value.
+    /// Sets `key` to `value` and returns the key's new version. Any TTL on the key is removed.
+    ///
+    /// The write is acknowledged once a quorum has fsynced it. Retries are automatic and apply it at most
+    /// once. Keys may be 1 byte to 4 KiB and values up to 8 MiB, of any bytes.
+    ///
+    /// # Errors
+    /// If [`ClientError::is_indeterminate`] is true, the write may have been applied or may still be applied.
+    /// Repeating the put is safe if the key has no other writer, but the first copy may then be applied after
+    /// the second. See [unknown outcomes](crate#unknown-outcomes).
+    ///
+    /// After any other error nothing was written:
+    ///
+    /// * [`ClientError::Invalid`] if the key is empty, or the key or the value is too large.
+    /// * [`ClientError::Refused`] with [`Code::ReadOnly`] while the cluster is frozen for a backup.
+    /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the shard is unavailable for the whole
+    ///   timeout.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// let written = client.put("greeting", "hello").await?;
+    /// println!("written at version {}", written.version);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -126,7 +221,23 @@ impl Client {
         self.put_inner(key.into(), value.into(), 0).await
     }
 
-    /// Stores a value that expires.
+    /// Like [`Client::put`], but the key expires after `ttl`.
+    ///
+    /// The TTL is rounded down to whole milliseconds. It is measured on the shard's replicated time, which
+    /// follows the leader's clock, not on the client's clock. An expired key behaves as if it had been
+    /// deleted.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`], and [`ClientError::Invalid`] if `ttl` is less than 1 ms. Repeating the
+    /// call after an unknown outcome restarts the TTL.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// client.put_with_ttl("session:42", "ada", std::time::Duration::from_secs(1800)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -135,12 +246,30 @@ impl Client {
     ) -> Result<WriteResult, ClientError> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         if ttl_ms == 0 {
-            return Err(ClientError::Invalid("the ttl is under 1 ms: give the value some time".to_owned()));
+            return Err(ClientError::Invalid("ttl is too short: the minimum is 1 ms".to_owned()));
         }
         self.put_inner(key.into(), value.into(), ttl_ms).await
     }
 
-    /// Adds bytes at the end of a value; an absent key counts as empty.
+    /// Atomically appends `suffix` to the value of `key` and returns the key's new version.
+    ///
+    /// A missing key is created with `suffix` as its value. An existing key keeps its TTL. The resulting
+    /// value may be up to 8 MiB. Automatic retries never append twice.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`], and [`ClientError::Refused`] with [`Code::TooLarge`] if the resulting
+    /// value would exceed 8 MiB.
+    ///
+    /// If [`ClientError::is_indeterminate`] is true, **calling `append` again may append the suffix twice**.
+    /// Make each suffix unique so that readers can skip duplicates, or use [`Client::compare_and_set`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// client.append("events", "login:ada\n").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn append(
         &self,
         key: impl Into<Bytes>,
@@ -150,13 +279,58 @@ impl Client {
         Ok(WriteResult::from(&self.send_write(Kind::Append(append)).await?.1))
     }
 
-    /// Removes a key; none: there was no such key.
+    /// Deletes `key`. Returns `None` if the key did not exist.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`]. If [`ClientError::is_indeterminate`] is true, the delete may have been
+    /// applied or may still be applied. Repeating it is safe unless the key is being recreated, but the
+    /// repeat returns `None` if the first call deleted the key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// let existed = client.delete("greeting").await?.is_some();
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Option<WriteResult>, ClientError> {
         let reply = self.send_write(Kind::Delete(kv::Delete { key: key.into() })).await?.1;
         Ok((reply.code() == Code::Ok).then(|| WriteResult::from(&reply)))
     }
 
-    /// Stores `new` (none: removes the key) if the key is as expected.
+    /// Atomically sets `key` to `new` if the key's current state matches `expected`. If `new` is `None`,
+    /// deletes the key instead.
+    ///
+    /// A mismatch is not an error: it returns [`CasResult::Failed`] and writes nothing. A successful write
+    /// removes any TTL. The key, the expected value and the new value together may be up to 8 MiB + 64 KiB,
+    /// so compare large values by version.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`]. If [`ClientError::is_indeterminate`] is true, repeating the call with the
+    /// same [`Expected::Version`] is safe, because at most one copy can match. However, the repeat returns
+    /// [`CasResult::Failed`] both if the first copy succeeded and if another writer did; read the key to find
+    /// out which. [`Expected::Value`] and [`Expected::Absent`] can match twice if the key returns to the
+    /// expected state.
+    ///
+    /// # Examples
+    /// A read-modify-write loop:
+    ///
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::{CasResult, Expected};
+    ///
+    /// loop {
+    ///     let (expected, new) = match client.get("name").await? {
+    ///         Some(found) => (Expected::Version(found.version), found.value.to_ascii_uppercase()),
+    ///         None => (Expected::Absent, b"ANONYMOUS".to_vec()),
+    ///     };
+    ///     if let CasResult::Done(_) = client.compare_and_set("name", expected, Some(new.into())).await? {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn compare_and_set(
         &self,
         key: impl Into<Bytes>,
@@ -171,47 +345,120 @@ impl Client {
         })
     }
 
-    /// Carries out several operations on keys of one shard, all or none.
+    /// Applies the operations of a [`Batch`] in order and atomically: either all take effect or none does.
+    ///
+    /// All keys must be in the same shard, which a common `{hash tag}` ensures. A batch has 1 to 1024
+    /// operations and up to 8 MiB + 64 KiB of keys and values. Its gets may return up to 16 KiB of values in
+    /// total, or 256 KiB if the batch contains only gets. If a compare-and-set does not match, the call
+    /// returns [`BatchResult::Failed`] and writes nothing.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`], and:
+    ///
+    /// * [`ClientError::Invalid`] if the batch is empty, too large or spans several shards.
+    /// * [`ClientError::Refused`] with [`Code::TooLarge`] if the gets return too much data, or an append
+    ///   would make a value too large.
+    ///
+    /// If [`ClientError::is_indeterminate`] is true, the whole batch may have been applied or may still be
+    /// applied, but never only part of it. To make a batch safe to repeat, include a compare-and-set with
+    /// [`Expected::Version`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::{Batch, BatchResult, Expected};
+    ///
+    /// let create_user = Batch::new()
+    ///     .compare_and_set("user:{7}:name", Expected::Absent, Some("Ada".into()))
+    ///     .put("user:{7}:city", "London");
+    /// match client.batch(create_user).await? {
+    ///     BatchResult::Done { written, .. } => println!("created at version {}", written.version),
+    ///     BatchResult::Failed { .. } => println!("user 7 already exists"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn batch(&self, ops: impl Into<Batch>) -> Result<BatchResult, ClientError> {
         let ops = ops.into().into_ops();
         let (op, reply) = self.send_write(Kind::Batch(kv::Batch { ops })).await?;
-        let Some(Kind::Batch(kv::Batch { ops })) = op.kind else { unreachable!("it was a batch") };
+        let Some(Kind::Batch(kv::Batch { ops })) = op.kind else {
+            unreachable!("the op is returned unchanged")
+        };
         Ok(batch::parse_reply(&ops, reply))
     }
 
-    /// Reads keys in order, page by page; see [`Scan`].
+    /// Returns a [`Scan`] that reads the keys in `range` in ascending byte order, one page at a time.
+    ///
+    /// Nothing is sent, and no error is reported, until [`Scan::next_page`] is called. Because keys are
+    /// distributed by hash, every scan reads from all shards, however narrow its range. A scan is not a
+    /// snapshot: it may or may not see writes that are made while it runs.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::{ScanOptions, ScanRange};
+    ///
+    /// let range = ScanRange::Range { start: "order:2024".into(), end: "order:2025".into() };
+    /// let mut scan = client.scan(range, ScanOptions { keys_only: true, ..ScanOptions::default() });
+    /// while let Some(page) = scan.next_page().await? {
+    ///     for (key, _) in page {
+    ///         println!("{key:?}");
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn scan(&self, range: ScanRange, options: ScanOptions) -> Scan {
         Scan::new(self.clone(), range, options)
     }
 
-    /// The controller: groups, shards, locks.
+    /// Returns a handle for cluster administration and distributed locks. It uses this client's timeout.
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
 
-    /// Asks every node for its status; a node that does not answer is named with the reason.
+    /// Fetches the status of every registered node.
+    ///
+    /// This call does not fail as a whole. A node that does not respond within 3 seconds (or the client's
+    /// timeout, if shorter) is listed with its error. If the controller is unavailable, the cached registry
+    /// is used. The time limit applies to each of the call's up to three steps, not to their sum.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) {
+    /// for node in client.status().await.nodes {
+    ///     if let Err(error) = node.response {
+    ///         println!("node {} is not responding: {error}", node.node);
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub async fn status(&self) -> ClusterStatus {
         status::cluster_status(self).await
     }
 
-    /// Asks every replica of a group for a digest of its rows: equal at equal applied index.
+    /// Fetches a digest of the data of each replica of group `gid`, to check the replicas for divergence.
+    ///
+    /// Replicas with the same applied index must have the same digest. A replica that does not respond is
+    /// listed with its error. The result is empty if the group is not in the cached registry.
     pub async fn digests(&self, gid: u64) -> Vec<ReplicaDigest> {
         status::digests(self, gid).await
     }
 
-    /// The newest configuration this client has seen.
+    /// Returns the latest config that this client has cached. Use [`Admin::query`] to query the controller.
     pub fn config(&self) -> Arc<ShardConfig> {
         self.context().topology.view().config
     }
 
-    /// The newest directory this client has seen.
+    /// Returns the latest registry that this client has cached. Use [`Admin::registry`] to query the
+    /// controller.
     pub fn registry(&self) -> Arc<Registry> {
         self.context().topology.view().registry
     }
 
-    /// The cluster.
+    /// Returns the id of the cluster that this client is connected to.
     pub fn cluster(&self) -> ClusterId {
-        self.context().connections.cluster().expect("learned when connecting")
+        self.context().connections.cluster().expect("connecting sets the cluster id")
     }
 }
 
@@ -225,7 +472,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// What calls are made of.
+// Internal helpers.
 impl Client {
     pub(crate) fn context(&self) -> &ClientContext {
         &self.inner.context
@@ -235,23 +482,23 @@ impl Client {
         deadline_after(self.timeout)
     }
 
-    /// What calls about a shard share with all others to its group.
+    /// Returns the concurrency limits of the group that is expected to serve `shard`.
     pub(crate) fn group_limits(&self, shard: ShardId) -> Arc<GroupLimits> {
         self.inner.limits.for_group(self.context().topology.owner(shard).unwrap_or_default())
     }
 
-    /// A place among the calls in flight.
+    /// Waits until `deadline` for one of the group's `max_in_flight` permits.
     pub(crate) async fn acquire_call_permit<'s>(
         &self,
         limits: &'s GroupLimits,
         deadline: Instant,
     ) -> Result<SemaphorePermit<'s>, ClientError> {
         let permit = wait_until(deadline, limits.calls.acquire()).await;
-        let reason = "too many calls of this client to the group are in flight";
-        Ok(permit.ok_or_else(|| self.busy_error(reason))?.expect("never closed"))
+        let reason = "the client has reached its max_in_flight limit for this group";
+        Ok(permit.ok_or_else(|| self.busy_error(reason))?.expect("the semaphore is never closed"))
     }
 
-    /// How a call about a shard is made.
+    /// Returns the call options for a linearizable read of `shard`.
     pub(crate) fn call_options(&self, shard: ShardId, deadline: Instant) -> CallOptions {
         CallOptions {
             route: Route::Shard(shard),
@@ -274,7 +521,7 @@ impl Client {
         Ok(WriteResult::from(&self.send_write(Kind::Put(kv::Put { key, value, ttl_ms })).await?.1))
     }
 
-    /// Checks an operation and finds its shard.
+    /// Checks `op` against the size limits and returns its shard.
     fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
         let view = self.context().topology.view();
         validate::validate_op(op, view.registry.shards)?;
@@ -286,8 +533,8 @@ impl Client {
         CommandCall { op: Op { kind: Some(kind) }, id: None, consistency, clock: &self.inner.clock }
     }
 
-    /// Carries out a read. Boxed, as writes are: each caller moves its future before that begins, and these
-    /// are large.
+    /// Sends a read, with retries. The future is boxed, like that of `send_write`, because it is large and
+    /// callers would otherwise copy it each time they move their own future.
     fn send_read(&self, get: kv::Get, consistency: Consistency) -> BoxFuture<'_, Result<Reply, ClientError>> {
         Box::pin(async move {
             let deadline = self.deadline();
@@ -305,19 +552,21 @@ impl Client {
         })
     }
 
-    /// Carries out a write; gives the operation back with the reply.
+    /// Sends a write, with retries, and returns the operation together with its reply.
     fn send_write(&self, kind: Kind) -> BoxFuture<'_, Result<(Op, Reply), ClientError>> {
         Box::pin(async move {
             let deadline = self.deadline();
             let mut command = self.command(kind, Consistency::Linearizable);
             let shard = self.validate_and_route(&command.op)?;
             let limits = self.group_limits(shard);
-            // The lane first: a write that waits for one must not keep reads from their places.
+            // Take the lane permit first, so that a write waiting for a lane does not hold a call permit that
+            // a read could use.
             let permit = wait_until(deadline, limits.lanes.acquire()).await;
-            let busy = || self.busy_error("all lanes of this client to the group are in use");
-            let _lane_permit = permit.ok_or_else(busy)?.expect("never closed");
+            let busy = || self.busy_error("all of the client's lanes for this group are in use");
+            let _lane_permit = permit.ok_or_else(busy)?.expect("the semaphore is never closed");
             let _call_permit = self.acquire_call_permit(&limits, deadline).await?;
-            // Given back before the permit, so that whoever gets that finds a lane.
+            // The lane is declared after its permit and thus dropped before it, so the next holder of the
+            // permit can reuse the lane.
             let mut lane = self.inner.lanes.acquire(shard);
             let options = CallOptions { is_write: true, ..self.call_options(shard, deadline) };
             let mut reissues = 0;
@@ -327,7 +576,8 @@ impl Client {
                 let result = call_with_retry(self.context(), &command, options).await;
                 let corrected = self.inner.clock.corrections() != corrections;
                 match result {
-                    // Definitely not done, and the clock has been put right meanwhile: a new write.
+                    // The write was definitely not applied and the session clock has been corrected since it
+                    // was issued. Reissue it with a new id.
                     Err(error) if corrected && reissues < REISSUES_MAX && may_be_clock_error(&error) => {
                         reissues += 1;
                         lane.advance();
@@ -344,12 +594,12 @@ impl Client {
     }
 }
 
-/// Whether a write may have been refused for its time of issue.
+/// Returns whether `error` may have been caused by the write's `issued_at_ms` timestamp.
 fn may_be_clock_error(error: &ClientError) -> bool {
     matches!(error.kind(), ErrorKind::Refused(Code::SessionExpired | Code::Invalid))
 }
 
-/// So long from now; a wait without end ends in a year.
+/// Returns the instant `timeout` from now, capped at one year to avoid overflow.
 pub(crate) fn deadline_after(timeout: Duration) -> Instant {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
     Instant::now() + timeout.min(YEAR)

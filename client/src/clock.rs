@@ -1,17 +1,19 @@
-//! When a write was issued, on the cluster's clock as far as this client knows it.
+//! The clock that timestamps write ids: the client's estimate of the cluster's time.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use flotilla_env::Clock;
 use tokio::time::Instant;
 
-/// A difference up to this is left alone: answers travel, and shards' clocks are stamped, not shared.
+/// The largest offset that is not corrected. Replies take time to arrive, and each shard has its own
+/// replicated time, so small differences are normal.
 const TOLERANCE_MS: u64 = 5_000;
 
-/// A clock that runs evenly whatever the machine's wall clock does, and is put right by the cluster's answers.
+/// A clock that is immune to jumps of the host's wall clock and is corrected from the cluster's replies.
 ///
-/// The cluster refuses writes that seem older than its memory of retries, or issued in the future. So a client whose clock
-/// is far off would be shut out; it learns the right time from the first answer instead.
+/// A shard refuses a write whose timestamp is too far in the future, or is so old that the shard may have
+/// evicted its deduplication record (the session floor). Without correction, a client with a badly wrong wall
+/// clock could never write. Instead it learns the time from the first reply.
 pub(crate) struct SessionClock {
     started: Instant,
     started_ms: u64,
@@ -29,19 +31,21 @@ impl SessionClock {
         }
     }
 
-    /// Milliseconds since 1970 UTC, corrected; never 0, which would mean no time.
+    /// Returns the corrected Unix time in milliseconds. Never returns 0, which means "no timestamp".
     pub fn now_ms(&self) -> u64 {
         self.local_ms().saturating_add_signed(self.offset_ms.load(Ordering::Relaxed)).max(1)
     }
 
-    /// A shard said what time it is. Only answers to writes are fresh enough to be believed.
+    /// Adopts a shard's time if it differs from this clock by more than [`TOLERANCE_MS`]. Only replies to
+    /// writes carry a time that is fresh enough for this.
     pub fn observe(&self, time_ms: u64) {
         if self.now_ms().abs_diff(time_ms) > TOLERANCE_MS {
             self.set(time_ms);
         }
     }
 
-    /// Takes a time over as it is: a shard refused a write as too old, and said which time is not. 0: it did not say.
+    /// Adopts `time_ms` regardless of the tolerance, for example after a shard refused a write as too old.
+    /// Ignores 0, which means that the reply had no time.
     pub fn set(&self, time_ms: u64) {
         if time_ms == 0 {
             return;
@@ -52,7 +56,7 @@ impl SessionClock {
         self.corrections.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How often this clock was put right.
+    /// Returns the number of corrections so far.
     pub fn corrections(&self) -> u64 {
         self.corrections.load(Ordering::Relaxed)
     }
@@ -96,6 +100,6 @@ mod tests {
         tokio::time::advance(std::time::Duration::from_secs(3)).await;
         assert_eq!((clock.now_ms(), clock.corrections()), (1_003_000, 0));
         clock.set(1_004_000);
-        assert_eq!((clock.now_ms(), clock.corrections()), (1_004_000, 1), "unless they matter");
+        assert_eq!((clock.now_ms(), clock.corrections()), (1_004_000, 1), "`set` ignores the tolerance");
     }
 }

@@ -1,4 +1,4 @@
-//! One operation on a shard, as an exchange.
+//! The [`Request`] for a single key-value operation or batch.
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
@@ -13,7 +13,7 @@ use crate::validate::first_key;
 
 pub(crate) struct CommandCall<'a> {
     pub op: Op,
-    /// The same in every attempt; a get has none.
+    /// The write id, which is the same in every attempt. `None` for a get.
     pub id: Option<WriteId>,
     pub consistency: Consistency,
     pub clock: &'a SessionClock,
@@ -29,7 +29,7 @@ impl Request for CommandCall<'_> {
     async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<Reply> {
         match self.send(context, target).await {
             Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => RetryDecision::Unknown {
-                reason: "the reply lacks the outcome of an operation of the batch".to_owned(),
+                reason: "the batch reply is missing the result of an operation".to_owned(),
             },
             Ok(reply) => {
                 self.sync_clock(&reply);
@@ -59,7 +59,8 @@ impl CommandCall<'_> {
             && (reply.code() == Code::CompareFailed || reply.batch.len() == batch.ops.len())
     }
 
-    /// Writes are stamped with the leader's clock; the time that comes with a read may be old. A refusal may be about the time.
+    /// Corrects the session clock from the reply to a write, including a refusal that a wrong timestamp may
+    /// have caused. Replies to reads are ignored: only writes advance a shard's time, so theirs may be old.
     fn sync_clock(&self, reply: &Reply) {
         if self.id.is_none() {
             return;
@@ -72,7 +73,7 @@ impl CommandCall<'_> {
     }
 }
 
-/// For messages: `put "key"`.
+/// Describes `op` for error messages, for example `put "key"`.
 pub(crate) fn describe(op: &Op) -> String {
     let name = match &op.kind {
         Some(Kind::Get(_)) => "get",
@@ -86,7 +87,7 @@ pub(crate) fn describe(op: &Op) -> String {
     format!("{name} \"{}\"", display_key(first_key(op).unwrap_or_default()))
 }
 
-/// A key for people, shortened.
+/// Escapes and truncates `key` for display.
 fn display_key(key: &[u8]) -> String {
     const DISPLAY_LEN_MAX: usize = 64;
     match std::str::from_utf8(key) {

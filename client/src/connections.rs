@@ -1,4 +1,4 @@
-//! Connections to nodes, one of each kind per address, shared by all callers.
+//! Creates gRPC clients and requests. The underlying connection to each address is shared by all callers.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
-/// A generated client for shard groups.
+/// The generated gRPC client for shard groups.
 pub(crate) type KvClient = ShardKvServiceClient<GrpcService>;
-/// A generated client for the controller.
+/// The generated gRPC client for the controller.
 pub(crate) type CtrlClient = ShardCtrlerServiceClient<GrpcService>;
 
 pub(crate) struct Connections {
@@ -29,36 +29,36 @@ impl Connections {
         Self { network: env.network.clone(), cluster }
     }
 
-    /// The cluster, once known.
+    /// Returns the cluster id, or `None` if it is not known yet.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()
     }
 
-    /// The cluster turns out to be this one; `false` if it is known to be another.
+    /// Sets the cluster id if it is not known yet. Returns `false` if it is already set to a different id.
     pub fn bind_cluster(&self, cluster: ClusterId) -> bool {
         *self.cluster.get_or_init(|| cluster) == cluster
     }
 
-    /// The shard groups' service at an address.
+    /// Returns a client for the key-value service at `address`.
     pub fn kv(&self, address: &str) -> Result<KvClient, EndpointError> {
         let client = ShardKvServiceClient::new(self.service(address)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// The controller's service at an address.
+    /// Returns a client for the controller service at `address`.
     pub fn ctrl(&self, address: &str) -> Result<CtrlClient, EndpointError> {
         let client = ShardCtrlerServiceClient::new(self.service(address)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// A request that says which cluster it is meant for, and how long the caller waits.
+    /// Wraps `message` in a request that carries the cluster id and a gRPC timeout.
     pub fn request<T>(&self, message: T, timeout: Duration) -> tonic::Request<T> {
         let mut request = with_identity(message, self.cluster.get().copied());
         request.set_timeout(timeout);
         request
     }
 
-    /// A request without an end.
+    /// Wraps `message` in a request that carries the cluster id and has no timeout.
     pub fn streaming_request<T>(&self, message: T) -> tonic::Request<T> {
         with_identity(message, self.cluster.get().copied())
     }

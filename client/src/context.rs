@@ -1,4 +1,4 @@
-//! What calls and background tasks share.
+//! The state shared by calls and background tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use crate::endpoint_error::EndpointError;
 use crate::stream::NodeStream;
 use crate::topology::TopologyCache;
 
-/// Cheap to clone.
+/// The client's connections, streams and cached topology. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ClientContext {
-    /// The client's own spawner in the environment it was started in.
+    /// A child of the caller's environment, so that the client's tasks can be cancelled on their own.
     pub env: Environment,
     pub connections: Arc<Connections>,
     pub topology: Arc<TopologyCache>,
-    /// One for each address.
+    /// The command stream to each node, by address.
     streams: Arc<Mutex<BTreeMap<Arc<str>, Arc<NodeStream>>>>,
 }
 
@@ -32,7 +32,7 @@ impl ClientContext {
         Self { env, connections, topology: Arc::new(TopologyCache::new(endpoints)), streams: Arc::default() }
     }
 
-    /// The stream of operations to an address.
+    /// Returns the command stream to `address`, creating it on first use.
     pub fn stream(&self, address: &Arc<str>) -> Result<Arc<NodeStream>, EndpointError> {
         let mut streams = self.streams.lock();
         if let Some(stream) = streams.get(address) {
@@ -43,7 +43,8 @@ impl ClientContext {
         Ok(stream)
     }
 
-    /// Takes over what a controller said, unless it speaks of another cluster; then says so.
+    /// Updates the topology cache from a controller's response. Fails if the response is from another
+    /// cluster.
     pub fn update_topology(&self, response: &QueryResponse) -> Result<(), String> {
         if let Some(registry) = &response.registry {
             self.check_cluster(&registry.cluster)?;
@@ -52,13 +53,14 @@ impl ClientContext {
         Ok(())
     }
 
-    /// Whether a directory is of this client's cluster; the first one decides which that is.
+    /// Checks that a registry's `cluster` id is this client's. If the id is not known yet, the first call
+    /// sets it.
     pub fn check_cluster(&self, cluster: &str) -> Result<(), String> {
         let id: ClusterId = cluster.parse().map_err(|error| format!("{error}"))?;
         if self.connections.bind_cluster(id) {
             return Ok(());
         }
         let ours = self.connections.cluster().unwrap_or_default();
-        Err(format!("it is of cluster {id}, this client of {ours}"))
+        Err(format!("found cluster {id}, expected {ours}"))
     }
 }

@@ -1,4 +1,4 @@
-//! Asking the controller for configurations and the directory.
+//! Queries the controller for configs and the registry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +14,19 @@ use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route, Target};
 
-/// The first attempt to learn something of the cluster is short: the next endpoint may well be better.
+/// The timeout of the first attempt of a stale query. It is short, because any other node can serve the
+/// query.
 const STALE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many configurations one look for an earlier owner goes through.
+/// The maximum number of earlier configs that one search for a shard's previous owner examines.
 const OWNER_SEARCH_CONFIGS_MAX: u64 = 16;
 
-/// A question to the controller.
+/// The controller's `Query` RPC.
 pub(crate) struct QueryCall {
     pub request: QueryRequest,
 }
 
 impl QueryCall {
-    /// The latest configuration and directory.
+    /// Creates a query for the latest config and registry. If `stale` is true, any replica may serve it.
     pub fn latest(stale: bool) -> Self {
         Self { request: QueryRequest { num: None, registry: true, stale } }
     }
@@ -68,7 +69,7 @@ impl QueryCall {
         }
         let bootstrapped = response.registry.as_ref().is_some_and(|registry| !registry.cluster.is_empty());
         if self.request.registry && !bootstrapped {
-            let reason = "the cluster is not there yet: its controller has not started".to_owned();
+            let reason = "the cluster is not bootstrapped yet: its controller has not started".to_owned();
             return RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason };
         }
         let cluster_check =
@@ -84,25 +85,27 @@ impl QueryCall {
     }
 }
 
-/// How a question is asked.
+/// Returns the call options for a read-only request to the controller.
 pub(crate) fn call_options(stale: bool, deadline: Instant) -> CallOptions {
     let attempt_timeout = if stale { STALE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
     CallOptions { route: Route::Controller, is_write: false, any_replica: stale, attempt_timeout, deadline }
 }
 
-/// Learns the latest configuration and directory: as good as any replica knows them.
+/// Fetches the latest config and registry into the topology cache. If `stale` is true, any replica may
+/// respond, not only the leader.
 pub(crate) async fn refresh_topology(
     context: &ClientContext,
     stale: bool,
     deadline: Instant,
 ) -> Result<(), ClientError> {
     let response = call_with_retry(context, &QueryCall::latest(stale), call_options(stale, deadline)).await?;
-    // The exchange has checked the cluster.
+    // This cannot fail: `QueryCall::classify` has already checked the cluster id.
     drop(context.update_topology(&response));
     Ok(())
 }
 
-/// The newest configuration below `below` in which somebody else than at `below` owned the shard, with that owner.
+/// Finds the latest config before `below` in which `shard` had a different owner than in config `below`.
+/// Returns that config's number and the owner's gid.
 pub(crate) async fn find_previous_owner(
     context: &ClientContext,
     shard: ShardId,
@@ -121,7 +124,7 @@ pub(crate) async fn find_previous_owner(
     None
 }
 
-/// A configuration by number, from memory or from any controller.
+/// Returns config `num` from the cache, or else fetches it from any controller replica.
 async fn fetch_config(context: &ClientContext, num: u64, deadline: Instant) -> Option<Arc<ShardConfig>> {
     let view = context.topology.view();
     if view.config.num == num {

@@ -1,4 +1,4 @@
-//! What an answer means for the call: it is over, or whom to ask next and when.
+//! Classifies replies for the retry loop: finish, redirect or retry later.
 
 use std::time::Duration;
 
@@ -7,23 +7,24 @@ use flotilla_proto::kv_v1::{Code, Hint, Reply};
 
 use crate::endpoint_error::EndpointError;
 
-/// What one attempt came to.
+/// The outcome of one attempt.
 pub(crate) enum RetryDecision<T> {
-    /// Done, or decided.
+    /// The request was served. This includes "no such key" and "compare failed".
     Done(T),
-    /// Refused for good; nothing was done.
+    /// A shard group refused the request permanently and did not apply this attempt.
     Refused { code: Code, gid: u64, message: String },
-    /// The controller refused for good.
+    /// The controller refused the request permanently.
     AdminRefused { code: flotilla_proto::ctrl_v1::Code, message: String },
-    /// Another replica of the group leads.
+    /// The replica is not the leader. `hint` names the leader if the replica knows it.
     WrongLeader { hint: Hint, reason: String },
-    /// Another group has the shard; `config` is the newest that the answering group knows of.
+    /// The group does not serve the shard. `config` is the latest config number that the group knows.
     WrongGroup { hint: Hint, config: u64, reason: String },
-    /// Not now. `try_other_replica`: another replica may know better.
+    /// The request cannot be served yet. If `try_other_replica` is set, the cached leader is cleared.
     RetryLater { after: Duration, try_other_replica: bool, reason: String },
-    /// It ran out of time, and may have been done.
+    /// The node replied, but the reply does not say whether the request was applied, for example after a
+    /// server-side timeout.
     Unknown { reason: String },
-    /// No answer.
+    /// The RPC failed without a reply.
     Failed(EndpointError),
 }
 
@@ -33,11 +34,12 @@ impl<T> RetryDecision<T> {
         Self::Unknown { reason: format!("the reply has the unknown code {code}") }
     }
 
-    /// The same verdict in a call that is answered otherwise. (`Done` here is a refusal that refuses nothing.)
+    /// Converts a refusal to another response type. `Done` means that a response's `refusal` field held a
+    /// success code, which is treated as a reason to retry.
     pub fn cast_refusal<U>(self) -> RetryDecision<U> {
         match self {
             Self::Done(_) => {
-                let reason = "a refusal without a reason".to_owned();
+                let reason = "the node sent a refusal with a success code".to_owned();
                 RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason }
             }
             Self::Refused { code, gid, message } => RetryDecision::Refused { code, gid, message },
@@ -53,7 +55,7 @@ impl<T> RetryDecision<T> {
     }
 }
 
-/// Reads a reply of a shard group; `Ok` for those that end the call as intended.
+/// Classifies a shard group's reply.
 pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
     if reply.is_outcome() {
         return RetryDecision::Done(reply);
@@ -63,7 +65,7 @@ pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
     match reply.code() {
         Code::WrongLeader => RetryDecision::WrongLeader { hint, reason },
         Code::WrongGroup | Code::OutDated => RetryDecision::WrongGroup { hint, config: reply.config, reason },
-        // The shard is on its way, and its old owner may still serve it.
+        // The shard is moving to this group, and the source group may still be serving it.
         Code::NotReady if hint.gid != 0 && hint.gid != reply.gid => {
             RetryDecision::WrongGroup { hint, config: reply.config, reason }
         }
@@ -78,18 +80,18 @@ pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
     }
 }
 
-/// Where the controller says it is led from.
+/// Converts the controller's leader hint into a redirect.
 pub(crate) fn redirect_to_leader<T>(leader: LeaderHint) -> RetryDecision<T> {
     let reason = match leader.node {
-        0 => "the controller has no leader just now".to_owned(),
-        node => format!("node {node} leads the controller"),
+        0 => "the controller currently has no leader".to_owned(),
+        node => format!("the controller's leader is node {node}"),
     };
     RetryDecision::WrongLeader { hint: Hint { gid: 0, node: leader.node, address: leader.address }, reason }
 }
 
 fn describe_refusal(reply: &Reply) -> String {
     if reply.message.is_empty() {
-        format!("group {} says {:?}", reply.gid, reply.code())
+        format!("group {} replied {:?}", reply.gid, reply.code())
     } else {
         reply.message.clone()
     }

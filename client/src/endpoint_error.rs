@@ -1,4 +1,4 @@
-//! An endpoint that did not answer as it should: what happened, and whether it may have acted on what it was sent.
+//! Errors of a single RPC to one endpoint, including whether the endpoint may have received the request.
 
 use std::error::Error;
 use std::fmt;
@@ -7,35 +7,35 @@ use std::sync::Arc;
 use flotilla_env::net::is_connection_refused;
 use tonic::Status;
 
-/// How an endpoint failed.
+/// The category of an [`EndpointError`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EndpointErrorKind {
-    /// No connection came about.
+    /// The connection could not be established.
     Unreachable,
-    /// The connection broke, or the node ended the call.
+    /// The connection broke, or the node aborted the RPC.
     Broken,
-    /// No answer in time.
+    /// No response arrived before the deadline.
     TimedOut,
-    /// A node of another cluster.
+    /// The endpoint is a node of a different cluster.
     WrongCluster,
-    /// Not a Flotilla node.
+    /// The endpoint is not a Flotilla node.
     NotFlotilla,
-    /// Too busy to take the request.
+    /// The node is overloaded and rejected the request.
     Busy,
-    /// It says that the request makes no sense.
+    /// The node rejected the request as malformed.
     Malformed,
 }
 
-/// An endpoint that did not answer as it should.
+/// The failure of one RPC to one endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EndpointError {
-    /// Who.
+    /// The endpoint's `host:port` address.
     pub endpoint: Arc<str>,
-    /// How.
+    /// The category of the failure.
     pub kind: EndpointErrorKind,
-    /// What was heard.
+    /// The message from gRPC, the operating system or the node.
     pub detail: String,
-    /// Whether the endpoint may have got the request, and so may have done what it asks.
+    /// Whether the endpoint may have received and executed the request.
     pub sent: bool,
 }
 
@@ -45,20 +45,20 @@ impl fmt::Display for EndpointError {
     }
 }
 
-/// Several failures, for people.
+/// Displays a list of errors on one line.
 pub(crate) struct EndpointErrorList<'a>(pub &'a [EndpointError]);
 
 impl fmt::Display for EndpointErrorList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
-            return f.write_str("none could be tried");
+            return f.write_str("no endpoint was tried");
         }
         let texts: Vec<String> = self.0.iter().map(EndpointError::to_string).collect();
         f.write_str(&texts.join("; "))
     }
 }
 
-/// What HTTP/2 and gRPC libraries say when the other side speaks neither.
+/// Substrings of the errors that the HTTP/2 and gRPC libraries report when the peer speaks another protocol.
 const PROTOCOL_ERROR_PATTERNS: [&str; 7] = [
     "frame with invalid size",
     "FRAME_SIZE_ERROR",
@@ -70,17 +70,18 @@ const PROTOCOL_ERROR_PATTERNS: [&str; 7] = [
 ];
 
 impl EndpointError {
-    /// Nothing left this process.
+    /// Creates an error for a request that was definitely not executed.
     pub fn unsent(endpoint: &str, kind: EndpointErrorKind, detail: impl Into<String>) -> Self {
         Self { endpoint: endpoint.into(), kind, detail: detail.into(), sent: false }
     }
 
-    /// The request left, and no answer came.
+    /// Creates an error for a request that may have been executed.
     pub fn sent(endpoint: &str, kind: EndpointErrorKind, detail: impl Into<String>) -> Self {
         Self { endpoint: endpoint.into(), kind, detail: detail.into(), sent: true }
     }
 
-    /// What a gRPC status means. In doubt the request counts as sent.
+    /// Classifies a gRPC status. The request counts as sent unless the status proves that it was not
+    /// executed.
     pub fn from_status(endpoint: &str, status: &Status) -> Self {
         let detail = describe_status(status);
         match status.code() {
@@ -88,7 +89,8 @@ impl EndpointError {
                 Self::unsent(endpoint, EndpointErrorKind::WrongCluster, status.message())
             }
             tonic::Code::Unimplemented => Self::unsent(endpoint, EndpointErrorKind::NotFlotilla, detail),
-            // From the node itself, not from the connection: it did not take the request.
+            // A status without a source comes from the node, not from the transport, so the node rejected the
+            // request.
             tonic::Code::ResourceExhausted if status.source().is_none() => {
                 Self::unsent(endpoint, EndpointErrorKind::Busy, detail)
             }
@@ -100,9 +102,9 @@ impl EndpointError {
                 Self::sent(endpoint, EndpointErrorKind::NotFlotilla, detail)
             }
             tonic::Code::DeadlineExceeded => Self::sent(endpoint, EndpointErrorKind::TimedOut, detail),
-            // What tonic says of its own deadline.
+            // tonic reports its own timeout as `Cancelled`.
             tonic::Code::Cancelled if detail.starts_with("Timeout expired") => {
-                Self::sent(endpoint, EndpointErrorKind::TimedOut, "no answer in time")
+                Self::sent(endpoint, EndpointErrorKind::TimedOut, "request timed out")
             }
             _ => Self::sent(endpoint, EndpointErrorKind::Broken, detail),
         }
@@ -118,14 +120,15 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     })
 }
 
-/// Errors of making a connection: the request cannot have left.
+/// Returns whether `status` is a failure to connect, in which case the request was not sent.
 fn is_connect_error(status: &Status) -> bool {
     status.message().starts_with("Service was not ready")
         || is_connection_refused(status)
         || causes(status).any(|cause| cause.is::<tonic::ConnectError>())
 }
 
-/// The status' message and its causes, without repetition. An error of the operating system says it all.
+/// Joins the status message and its causes, omitting duplicates. If a cause is an I/O error, returns only
+/// that.
 fn describe_status(status: &Status) -> String {
     if let Some(error) = causes(status).find(|cause| cause.is::<std::io::Error>()) {
         return error.to_string().to_lowercase();
@@ -137,7 +140,7 @@ fn describe_status(status: &Status) -> String {
         }
     }
     match (text.as_str(), status.code()) {
-        ("", tonic::Code::Unimplemented) => "it does not know this gRPC method".to_owned(),
+        ("", tonic::Code::Unimplemented) => "the gRPC method is not implemented".to_owned(),
         ("", code) => format!("gRPC status {code:?}"),
         _ => text,
     }
@@ -153,7 +156,7 @@ mod tests {
         assert!(failure(Status::unavailable("connection reset")).sent);
         assert!(failure(Status::internal("h2 protocol error")).sent);
         assert!(!failure(Status::unknown("Service was not ready: transport error")).sent);
-        assert!(!failure(Status::resource_exhausted("the controller has too much waiting")).sent);
+        assert!(!failure(Status::resource_exhausted("too many pending requests")).sent);
         assert!(!failure(Status::failed_precondition("wrong cluster: this is ...")).sent);
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let refused = failure(Status::from_error(Box::new(refused)));

@@ -1,4 +1,4 @@
-//! Why a call did not succeed.
+//! The error type of client calls.
 
 use std::time::Duration;
 
@@ -7,85 +7,100 @@ use flotilla_proto::kv_v1::Code;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorList};
 
-/// Why a call did not succeed. [`ClientError::is_indeterminate`] tells whether a write may have happened all the same.
+/// The error of a failed call.
+///
+/// A failed write may have been applied only if [`ClientError::is_indeterminate`] is true. Use
+/// [`ClientError::is_retryable`] to decide whether to try again, and [`ClientError::kind`] to compare errors.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The request was not sent since it cannot be valid; the text names the thing, its limit and the next step.
+    /// An argument or option is invalid, so nothing was sent. The message names the violated limit.
     #[error("{0}")]
     Invalid(String),
-    /// A group refused, and nothing was written.
+    /// A shard group refused the request. Nothing was written.
     #[error("{operation} was refused by group {gid}: {message}")]
     Refused {
-        /// What was asked.
+        /// A description of the request, such as `put "key"`.
         operation: String,
-        /// Why, for programs.
+        /// The machine-readable reason.
         code: Code,
-        /// Which group refused.
+        /// The group that refused the request.
         gid: u64,
-        /// Why, for people.
+        /// The human-readable reason.
         message: String,
     },
-    /// The controller refused, and nothing changed.
+    /// The controller refused the request. Nothing was changed.
     #[error("{message}")]
     Admin {
-        /// Why, for programs.
+        /// The machine-readable reason.
         code: AdminCode,
-        /// Why, for people.
+        /// The human-readable reason.
         message: String,
     },
-    /// The outcome is unknown: what was asked may have been done, may be done shortly, or never.
-    #[error("the outcome of {operation} is unknown after {:.1} s ({last_error}): read to learn it", after.as_secs_f64())]
-    Unknown {
-        /// What was asked.
-        operation: String,
-        /// How long it was tried.
-        after: Duration,
-        /// What was heard last.
-        last_error: String,
-    },
-    /// The deadline passed and nothing was done, though somebody answered.
-    #[error("{operation} was not done within {:.1} s ({last_error}): try again or give it more time", after.as_secs_f64())]
-    Timeout {
-        /// What was asked.
-        operation: String,
-        /// How long it was tried.
-        after: Duration,
-        /// What was heard last.
-        last_error: String,
-    },
-    /// The deadline passed and nobody answered.
+    /// The outcome of a write is unknown: it may have been applied, may still be applied, or may never be.
+    ///
+    /// This happens when an attempt got no definite reply and no retry succeeded. A refusal of a later
+    /// attempt is also reported this way, because the earlier attempt may have been applied. See [unknown
+    /// outcomes](crate#unknown-outcomes).
     #[error(
-        "no node answered within {:.1} s ({}): check the endpoints, and that the cluster runs",
+        "the outcome of {operation} is unknown after {:.1} s ({last_error}): it may have been applied or may \
+         still be; check before repeating it",
+        after.as_secs_f64()
+    )]
+    Unknown {
+        /// A description of the request.
+        operation: String,
+        /// The time spent on all attempts.
+        after: Duration,
+        /// The error or refusal of the last attempt.
+        last_error: String,
+    },
+    /// The call timed out and definitely changed nothing. Either nodes responded but could not serve the
+    /// request, or the call was waiting for one of the client's concurrency limits.
+    #[error(
+        "{operation} timed out after {:.1} s and had no effect ({last_error}): retry, or increase the timeout",
+        after.as_secs_f64()
+    )]
+    Timeout {
+        /// A description of the request.
+        operation: String,
+        /// The time spent on all attempts.
+        after: Duration,
+        /// The reason why the last attempt did not succeed.
+        last_error: String,
+    },
+    /// No node responded before the timeout. Nothing was changed.
+    #[error(
+        "no node responded within {:.1} s ({}): check the endpoints and that the cluster is running",
         after.as_secs_f64(), EndpointErrorList(tried)
     )]
     Unreachable {
-        /// How long it was tried.
+        /// The time spent on all attempts.
         after: Duration,
         /// The last failure of each endpoint that was tried.
         tried: Vec<EndpointError>,
     },
-    /// A node of another cluster answered.
-    #[error("{endpoint} belongs to another cluster ({detail}): name endpoints of the right one")]
+    /// The endpoint is a node of a different cluster. Nothing was changed.
+    #[error("{endpoint} belongs to another cluster ({detail}): check the endpoints and the cluster id")]
     WrongCluster {
-        /// Who answered.
+        /// The endpoint's address.
         endpoint: String,
-        /// What it said.
+        /// A message that names the cluster ids.
         detail: String,
     },
-    /// Something that is no Flotilla node answered.
-    #[error("{endpoint} does not answer as a flotilla node ({detail}): check the address and port")]
+    /// The endpoint is not a Flotilla node. Nothing was changed.
+    #[error("{endpoint} is not a flotilla node ({detail}): check the address and port")]
     NotFlotilla {
-        /// Who answered.
+        /// The endpoint's address.
         endpoint: String,
-        /// What it said.
+        /// The protocol error.
         detail: String,
     },
-    /// The environment that the client was started in has stopped.
+    /// The [`Environment`](crate::Environment) that the client runs in was shut down. Nothing was changed.
     #[error("the client was stopped")]
     Stopped,
 }
 
-/// The kinds of [`ClientError`], for programs.
+/// The variant and code of a [`ClientError`], in a form that can be compared with `==`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
     /// [`ClientError::Invalid`].
@@ -109,7 +124,7 @@ pub enum ErrorKind {
 }
 
 impl ClientError {
-    /// Which kind of error this is.
+    /// Returns the error's variant and code, without its details.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Invalid(_) => ErrorKind::Invalid,
@@ -124,7 +139,11 @@ impl ClientError {
         }
     }
 
-    /// Whether the same call may succeed later. Nothing was done, so trying again cannot do it twice.
+    /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
+    /// useful.
+    ///
+    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`]
+    /// refusal.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Timeout { .. } | Self::Unreachable { .. } => true,
@@ -133,7 +152,10 @@ impl ClientError {
         }
     }
 
-    /// Whether the outcome is unknown. Trying again may then do it a second time.
+    /// Returns whether the write may have been applied, or may still be applied, although the call failed.
+    ///
+    /// Repeating such a write may apply it twice; see [unknown outcomes](crate#unknown-outcomes). Errors of
+    /// gets, scans and queries are never indeterminate.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }

@@ -1,10 +1,13 @@
-//! Whom to turn to when a leader falls silent.
+//! Fast failover from an unresponsive leader.
 //!
-//! A process that ends is noticed by its connections. A machine that loses its power or its network just does not
-//! answer, nor does a process that stands still; its followers elect another leader after a second or so. So once a node has been
-//! silent for a while, the others are asked what they lead by now. Until one of them leads the group, a request stays
-//! where it is: a leader that is merely slow would only get slower by being asked again. A follower that was asked for a
-//! stale read is left likewise: others can answer that.
+//! When a process exits, its connections close and the client notices immediately. When a host loses power or
+//! network, or a process stalls, requests just get no reply. The followers elect a new leader after about a
+//! second, which is sooner than the attempt would time out.
+//!
+//! So once a node has been silent for [`SILENCE_THRESHOLD`], the client probes the other replicas with
+//! `ListLeaders`. It abandons an attempt only when another replica reports that it leads the group, because
+//! resending to a leader that is merely slow would add to its load. A stale read sent to an unresponsive
+//! follower is abandoned in the same way, since other replicas can serve it.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -20,20 +23,22 @@ use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::retry::Target;
 
-/// How long a node may be silent before others are asked: longer than nearly any write takes, shorter than it takes to
-/// replace a leader that says nothing.
+/// The time without a reply after which the other replicas are probed. It is longer than almost every write
+/// and shorter than the election timeout.
 const SILENCE_THRESHOLD: Duration = Duration::from_millis(300);
-/// How long others may take to say what they lead: one that is silent, too, must not hold up the next question.
+/// The timeout of one round of probes. It is short, so that another unresponsive node does not delay the next
+/// round.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How many are asked at once.
 const CONCURRENT_PROBES_MAX: usize = 64;
 
-/// Whether it is time to ask others: once a silence is unusual, and again whenever it has become a quarter longer.
+/// Returns whether a probe is due. The first is due after [`SILENCE_THRESHOLD`], and each later one when the
+/// silence has grown by another 25%.
 pub(crate) fn should_probe(silence: Duration, last_probe: Option<Instant>) -> bool {
     silence >= SILENCE_THRESHOLD && last_probe.is_none_or(|last_probe| last_probe.elapsed() * 5 >= silence)
 }
 
-/// Asks the other replicas of some groups once. Says which of the groups one of them leads, and remembers it.
+/// Probes the replicas of `gids` other than the node at `silent`. Returns the groups for which a leader was
+/// found, and caches that leader.
 pub(crate) async fn find_new_leaders(
     context: &ClientContext,
     silent: &str,
@@ -48,7 +53,7 @@ pub(crate) async fn find_new_leaders(
         (target.address, led_gids)
     });
     let mut responses = stream::iter(probes).buffer_unordered(CONCURRENT_PROBES_MAX);
-    // The first that leads any will do: whoever else took over is found the next time.
+    // Stop at the first node that leads any of the groups. The next probe finds the other leaders.
     while let Some((address, led_gids)) = responses.next().await {
         let found: BTreeSet<u64> = led_gids.into_iter().filter(|gid| gids.contains(gid)).collect();
         if !found.is_empty() {
@@ -59,13 +64,14 @@ pub(crate) async fn find_new_leaders(
     BTreeSet::new()
 }
 
-/// The groups that a node leads.
+/// Returns the groups that the target node leads.
 async fn list_leaders(context: &ClientContext, target: &Target) -> Result<Vec<u64>, EndpointError> {
     let request = context.connections.request(ListLeadersRequest {}, target.remaining());
     Ok(rpc(target, context.connections.kv(&target.address)?.list_leaders(request)).await?.gids)
 }
 
-/// Waits for a unary call to a shard group's leader: as long as the target is given, or until another replica leads.
+/// Awaits a unary RPC to a shard group's leader until the target's deadline, or until a probe finds that
+/// another replica is the leader.
 pub(crate) async fn rpc_to_leader<T>(
     context: &ClientContext,
     target: &Target,
@@ -89,7 +95,11 @@ pub(crate) async fn rpc_to_leader<T>(
     }
 }
 
-/// What requests to a silent node come to when their group has another leader.
+/// Returns the error for a request to an unresponsive node whose group has a new leader.
 pub(crate) fn superseded_error(silent: &str) -> EndpointError {
-    EndpointError::sent(silent, EndpointErrorKind::TimedOut, "no answer, and another replica leads by now")
+    EndpointError::sent(
+        silent,
+        EndpointErrorKind::TimedOut,
+        "no reply, and another replica is now the leader",
+    )
 }

@@ -1,4 +1,5 @@
-//! What is under way on one stream: operations waiting to be sent, and replies waited for, by tag.
+//! Tracks the operations in flight on one command stream: batches them into messages and matches replies by
+//! tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,17 +14,18 @@ use tokio::time::Instant;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
-/// A message takes at most so many operations, ...
+/// The maximum number of operations in one stream message.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// ... and stops growing at so many bytes; one operation always fits, and with it stays under the wire's limit.
+/// The size at which a stream message stops growing. Its last operation may exceed this, but even the largest
+/// one keeps the message below the gRPC size limit.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// An operation on its way to the stream.
+/// An operation queued for the stream worker.
 pub(crate) struct QueuedCommand {
     pub command: CommandRequest,
-    /// Since when its caller waits.
+    /// The time at which the caller queued the operation.
     pub enqueued_at: Instant,
-    /// When its caller gives up.
+    /// The time at which the attempt times out.
     pub deadline: Instant,
     pub reply: oneshot::Sender<Result<Reply, EndpointError>>,
 }
@@ -41,7 +43,7 @@ pub(crate) struct InFlight {
     pending: BTreeMap<u64, PendingCommand>,
     batch: Vec<TaggedCommand>,
     batch_bytes: usize,
-    /// When the node last answered anything.
+    /// The time of the node's latest reply on this stream.
     last_reply_at: Option<Instant>,
 }
 
@@ -57,7 +59,7 @@ impl InFlight {
         }
     }
 
-    /// How many operations wait for their replies.
+    /// Returns the number of operations that await a reply, including those not sent yet.
     pub fn len(&self) -> usize {
         self.pending.len()
     }
@@ -66,7 +68,7 @@ impl InFlight {
         !self.batch.is_empty()
     }
 
-    /// Puts what waits into the next message, as much as goes into one.
+    /// Moves queued operations into the next message until it is full or the queue is empty.
     pub fn fill_batch(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) {
         self.batch.reserve(queue.len().min(BATCH_COMMANDS_MAX));
         while self.batch.len() < BATCH_COMMANDS_MAX
@@ -77,7 +79,7 @@ impl InFlight {
         }
     }
 
-    /// Puts an operation into the next message, unless its caller has gone.
+    /// Adds an operation to the next message, unless its caller has stopped waiting.
     pub fn add(&mut self, queued: QueuedCommand) {
         let QueuedCommand { command, enqueued_at, deadline, reply } = queued;
         if reply.is_closed() {
@@ -90,26 +92,27 @@ impl InFlight {
         self.batch.push(TaggedCommand { tag, command: Some(command) });
     }
 
-    /// The next message.
+    /// Removes and returns the next message.
     pub fn take_batch(&mut self) -> CommandStreamRequest {
         self.batch_bytes = 0;
         CommandStreamRequest { commands: std::mem::take(&mut self.batch) }
     }
 
-    /// Hands replies to their callers; a tag that nobody waits for is a caller that gave up.
+    /// Delivers replies to their callers. Unknown tags belong to abandoned operations and are ignored.
     pub fn dispatch_replies(&mut self, message: CommandStreamResponse) {
         self.last_reply_at = Some(Instant::now());
         for tagged in message.replies {
             let Some(pending) = self.pending.remove(&tagged.tag) else { continue };
             let empty =
-                || EndpointError::sent(&self.address, EndpointErrorKind::Broken, "an answer without a reply");
-            // The caller may have gone meanwhile.
+                || EndpointError::sent(&self.address, EndpointErrorKind::Broken, "the response is empty");
+            // The caller may have stopped waiting.
             drop(pending.reply.send(tagged.reply.ok_or_else(empty)));
         }
     }
 
-    /// Whether an operation ran out of time while nothing at all was answered: the node, or the way to it, hangs.
-    /// Forgets operations whose callers have gone, and does not send them any more.
+    /// Returns whether an operation timed out with no reply to any operation since it was queued, which means
+    /// that the node or the connection is hung. Otherwise drops the operations whose callers have stopped
+    /// waiting.
     pub fn is_stuck(&mut self) -> bool {
         let now = Instant::now();
         let last_reply_at = self.last_reply_at;
@@ -124,19 +127,20 @@ impl InFlight {
         false
     }
 
-    /// How long operations have waited without any answer, whichever it be to; 0: none waits.
+    /// Returns how long operations have been waiting without any reply on the stream, or zero if none is
+    /// waiting.
     pub fn silent_for(&self) -> Duration {
         let oldest = self.pending.values().map(|pending| pending.enqueued_at).min();
         oldest.max(oldest.and(self.last_reply_at)).map_or(Duration::ZERO, |start| start.elapsed())
     }
 
-    /// The groups whose operations wait.
+    /// Returns the groups that have pending operations.
     pub fn groups(&self) -> BTreeSet<u64> {
         self.pending.values().map(|pending| pending.gid).collect()
     }
 
-    /// Nothing more is to be expected for these groups' operations: their callers learn it. What was still in the next message was
-    /// not sent.
+    /// Fails the pending operations whose gid matches `should_fail`. Those still in the next message are
+    /// reported as not sent.
     pub fn fail(&mut self, failure: &EndpointError, should_fail: impl Fn(u64) -> bool) {
         let unsent: BTreeSet<u64> = self.batch.iter().map(|tagged| tagged.tag).collect();
         for (tag, pending) in self.pending.extract_if(.., |_, pending| should_fail(pending.gid)) {
@@ -146,7 +150,7 @@ impl InFlight {
         self.prune_batch();
     }
 
-    /// Takes out of the next message what nobody waits for.
+    /// Removes operations that are no longer pending from the next message.
     fn prune_batch(&mut self) {
         self.batch.retain(|tagged| self.pending.contains_key(&tagged.tag));
         self.batch_bytes =

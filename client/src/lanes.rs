@@ -1,31 +1,35 @@
-//! Lanes: one write in flight each.
+//! Lanes, which let one client have many deduplicated writes in flight.
 //!
-//! The cluster remembers the last write of each lane in each shard, and refuses an older one. So a lane is used by one
-//! write at a time, each with a higher number than the one before. A write that was given up on with its outcome
-//! unknown leaves its lane usable: what of it may still travel is older than the lane's next write, and where that was applied
-//! it is refused.
+//! A write id contains a client id, a lane and a sequence number. For each lane, a shard stores the sequence
+//! number and reply of the latest write. It returns the stored reply for a duplicate and refuses a lower
+//! sequence number. A lane therefore carries one write at a time, with increasing sequence numbers.
 //!
-//! Each shard has lanes of its own, as many as the client has ever had writes to it in flight at once: mostly one or two. If all shards
-//! shared them, each shard would remember every lane, and each write would replace a row that nobody had touched for thousands of writes.
+//! A lane can be reused after a write with an unknown outcome. A delayed copy of that write has a lower
+//! sequence number than the lane's next write, so the shard refuses it once the next write has been applied.
+//!
+//! Each shard has its own lanes: as many as the client's peak number of concurrent writes to that shard,
+//! usually one or two. If shards shared lanes, every shard would store a session row for every lane, and each
+//! write would update a cold row that was last used thousands of writes ago.
 
 use std::collections::BTreeMap;
 
 use flotilla_types::ShardId;
 use parking_lot::Mutex;
 
-/// The lanes of one client. How many may be in use at once is decided before one is taken (`shares`).
+/// The lanes of one client. The number in use is bounded by the caller, through `GroupLimits::lanes`.
 #[derive(Default)]
 pub(crate) struct Lanes(Mutex<LanePool>);
 
 #[derive(Default)]
 struct LanePool {
-    /// How many there are. No two shards have one in common: rows of several shards may come together when a dump is restored.
+    /// The number of lanes created, and so the next lane id. Ids are unique across shards, because a restore
+    /// may merge the session rows of several shards into one.
     count: u32,
-    /// The free ones of each shard with the number of their last write; the one used last is at the end.
+    /// The free lanes of each shard, as a stack of (lane id, last sequence number).
     free: BTreeMap<ShardId, Vec<(u32, u64)>>,
 }
 
-/// A lane in use; dropping it gives it back.
+/// A lane in use. Dropping it returns it to the pool.
 pub(crate) struct Lane<'a> {
     lanes: &'a Lanes,
     shard: ShardId,
@@ -34,7 +38,8 @@ pub(crate) struct Lane<'a> {
 }
 
 impl Lanes {
-    /// A lane to a shard: the free one that was used last, so that a client that writes little leaves few traces.
+    /// Takes the most recently used free lane of `shard`, or creates one. This order minimizes the number of
+    /// live session rows.
     pub fn acquire(&self, shard: ShardId) -> Lane<'_> {
         let mut pool = self.0.lock();
         let free = pool.free.get_mut(&shard).and_then(Vec::pop);
@@ -47,7 +52,7 @@ impl Lanes {
 }
 
 impl Lane<'_> {
-    /// Goes on to the lane's next write: only after the present one was definitely refused.
+    /// Advances to the next sequence number. Call this only after the current write was definitely refused.
     pub fn advance(&mut self) {
         self.seq += 1;
     }
@@ -75,7 +80,7 @@ mod tests {
         drop(first);
         drop(third);
         let reused = take(7);
-        assert_eq!((reused.id, reused.seq), (1, 3), "the one used last");
-        assert_eq!((take(7).id, take(8).id), (0, 2), "no two shards have one in common");
+        assert_eq!((reused.id, reused.seq), (1, 3), "the most recently used lane is reused");
+        assert_eq!((take(7).id, take(8).id), (0, 2), "lane ids are unique across shards");
     }
 }

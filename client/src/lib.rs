@@ -1,23 +1,23 @@
-//! The client library.
+//! The Rust client for Flotilla, a sharded key-value store replicated with Raft.
 //!
 //! A program needs only this crate and tokio. Every type that the API mentions is re-exported here; the
-//! nested messages of status replies are in [`proto`].
+//! nested messages of status responses are in [`proto`].
+//!
+//! # Getting started
+//!
+//! Connect once and clone the [`Client`] for each task. The client finds the node to send each request to,
+//! and retries through leader elections and shard moves.
 //!
 //! ```no_run
-//! use std::time::Duration;
-//!
-//! use flotilla_client::{Batch, Client, ClientError, Code, GroupId, Kind, ScanOptions, ScanRange, ShardId};
+//! use flotilla_client::{Batch, Client, ClientError, ScanOptions, ScanRange};
 //!
 //! # async fn example() -> Result<(), ClientError> {
 //! let client = Client::connect(["127.0.0.1:7101", "127.0.0.1:7102"]).await?;
 //!
-//! match client.put("greeting", "hello").await {
-//!     Ok(written) => println!("written at version {}", written.version),
-//!     Err(error) if error.kind() == Kind::Refused(Code::ReadOnly) => println!("the cluster is frozen"),
-//!     Err(error) if error.is_indeterminate() => println!("the write may have been applied"),
-//!     Err(error) => return Err(error),
+//! client.put("greeting", "hello").await?;
+//! if let Some(found) = client.get("greeting").await? {
+//!     println!("{:?} at version {}", found.value, found.version);
 //! }
-//! println!("{:?}", client.get("greeting").await?);
 //!
 //! // Keys with the same hash tag are in the same shard, so one atomic batch can write them.
 //! client.batch(Batch::new().put("user:{7}:name", "Ada").put("user:{7}:city", "London")).await?;
@@ -28,52 +28,93 @@
 //!         println!("{key:?} = {:?}", found.value);
 //!     }
 //! }
-//!
-//! let admin = client.admin();
-//! let lock = admin.lock("maintenance", "me", Duration::from_secs(30), Duration::from_secs(5)).await?;
-//! admin.move_shard(ShardId(3), GroupId(2)).await?;
-//! admin.unlock("maintenance", lock.token).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Client::connect_with`] takes [`ClientOptions`], such as the timeout, and an [`Environment`].
+//! [`Client::admin`] gives access to cluster administration and to distributed locks.
 //!
-//! # The life of a call
+//! # Data model
 //!
-//! ```text
-//!  key -> shard -> group (configuration) -> nodes (directory) -> whoever is believed to lead
-//!                    ^                                             |
-//!                    |      wrong group: ask the one in the hint   |
-//!                    +---------------------------------------------+
-//!                           wrong leader: ask the one in the hint  |
-//!                           not ready, overloaded: pause           |
-//!                           no answer: ask another replica         v
-//!                                                               outcome, refusal, or deadline
+//! A key is 1 byte to 4 KiB long and a value is at most 8 MiB. Both are arbitrary bytes. Each key hashes to
+//! one *shard*, and each shard is served by one Raft *group*. The *controller*, another Raft group, stores
+//! the *config* (which group owns each shard) and the *registry* (which nodes host each group). As in Redis
+//! Cluster, if a key contains a non-empty `{hash tag}`, only the tag is hashed.
+//!
+//! Each shard counts its writes, and a key's *version* is the value of that counter at the key's last write.
+//! Versions of a key increase but are not consecutive, and versions from different shards are unrelated.
+//!
+//! # Guarantees
+//!
+//! * Single-key operations and batches are linearizable, also while their shard moves. The exception is
+//!   [`Client::get_stale`]. A [`Scan`] is not a snapshot.
+//! * A write is acknowledged only after a quorum of its group has fsynced it.
+//! * One call applies its write at most once. Every retry carries the same write id, and the cluster uses the
+//!   id to detect duplicates (the client sessions of Ongaro's Raft dissertation, section 6.3).
+//! * A read or write returns within the client's timeout, retries included. The default is 10 seconds.
+//! * Calls in flight, queues and message sizes are bounded. A call that reaches a concurrency limit waits;
+//!   see [`ClientOptions`].
+//!
+//! # Unknown outcomes
+//!
+//! If a write was sent but no reply arrived, the client cannot know whether it was applied. The client
+//! retries until the timeout, and a retry normally returns the original result. Otherwise the call fails with
+//! an error for which [`ClientError::is_indeterminate`] is true: the write **may have been applied, may still
+//! be applied later, or may never be**. Dropping a write's future has the same effect. After every other
+//! error, nothing was written.
+//!
+//! Calling the method again creates a new write with a new id, so both writes may be applied. The caller can:
+//!
+//! * Repeat the write, if applying it twice and in either order is harmless.
+//! * Read the key. Seeing the write proves that it was applied, but not seeing it does not prove that it
+//!   never will be.
+//! * Write with [`Client::compare_and_set`] and [`Expected::Version`] in the first place. Such a write is
+//!   safe to repeat, because at most one copy can match the version.
+//!
+//! ```no_run
+//! # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+//! use flotilla_client::{Code, ErrorKind};
+//!
+//! match client.put("greeting", "hello").await {
+//!     Ok(written) => println!("written at version {}", written.version),
+//!     Err(error) if error.is_indeterminate() => println!("may have been written"),
+//!     Err(error) if error.kind() == ErrorKind::Refused(Code::ReadOnly) => println!("frozen for a backup"),
+//!     Err(error) if error.is_retryable() => println!("not written; safe to try again"),
+//!     Err(error) => return Err(error),
+//! }
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! # What a caller may rely on
+//! # Not supported
 //!
-//! * A write is applied once, however often it was sent: every attempt carries the same id, and the cluster
-//!   remembers.
-//! * [`ClientError::is_indeterminate`] is true whenever a write may have been done though the call failed.
-//!   Every other error means that nothing was written. A refusal after a lost attempt counts as unknown.
-//! * A call ends by its deadline. Everything is bounded: lanes, calls in flight, queues, message sizes; past
-//!   a bound calls wait.
-//! * Dropping a call's future leaves its outcome unknown, and nothing else.
-//! * Clock, randomness, network and tasks come from the [`Environment`], timers from
-//!   tokio: in a simulation a client is deterministic.
+//! There are no transactions across shards, no client-side caching of values, and no TLS.
 //!
-//! # What is where
+//! # How a call is routed
 //!
-//! * `client`: the operations. `scan`, `batch`, `admin`, `status`: the larger ones.
-//! * `call` and `retry`: one call's way through the cluster; `decision` reads answers for them.
-//! * `stream` and `inflight`: the one stream of operations to each node. `connections`: all connections.
-//! * `topology` and `watch`: what is known of the cluster, and keeping it fresh. `failover`: who took over
-//!   from a silent leader.
-//! * `limits`: what calls wait for. `lanes` and `clock`: what makes a write's id.
+//! ```text
+//!  key -> shard -> group (config) -> nodes (registry) -> cached leader
+//!                    ^                                             |
+//!                    |      wrong group: try the hinted group      |
+//!                    +---------------------------------------------+
+//!                           wrong leader: try the hinted node      |
+//!                           not ready, overloaded: back off        |
+//!                           no reply: try another replica          v
+//!                                                     result, refusal or timeout
+//! ```
 //!
-//! Absent: transactions over several shards, caching of values, and TLS.
+//! The private modules are organized as follows:
+//!
+//! * `client`, `scan`, `batch`, `admin`, `lock` and `status` implement the public operations.
+//! * `call` and `retry` run the retry loop, and `decision` classifies replies for it.
+//! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
+//!   gRPC clients.
+//! * `topology` caches the config, the registry and the leaders, and `watch` keeps the first two current.
+//!   `failover` finds the successor of an unresponsive leader.
+//! * `limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
+//!
+//! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
+//! so the client is deterministic in a simulation.
 
 mod admin;
 mod batch;
@@ -126,3 +167,8 @@ pub use values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
 /// over.
 const BACKOFF: flotilla_env::Backoff =
     flotilla_env::Backoff::new(std::time::Duration::from_millis(4), std::time::Duration::from_millis(400));
+
+// Compiles the examples of the client guide as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../wiki/Client-guide.md")]
+struct ClientGuide;

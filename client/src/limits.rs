@@ -1,5 +1,5 @@
-//! What a call waits for before it is made: a place among the calls to the same group and, for a write, one among the writes to it.
-//! Each group has its own, so that one that does not answer keeps nothing from the others.
+//! Concurrency limits. Every call needs a call permit, and a write also needs a lane permit. The limits are
+//! per group, so that an unresponsive group cannot block calls to other groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,27 +7,26 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// The shares of all groups.
+/// The semaphores of all groups, created on first use.
 pub(crate) struct Limits {
     lanes: usize,
     max_in_flight: usize,
     by_group: Mutex<BTreeMap<u64, Arc<GroupLimits>>>,
 }
 
-/// One group's share.
+/// The semaphores of one group.
 pub(crate) struct GroupLimits {
-    /// How many more lanes may be in use.
+    /// Bounds the writes in flight.
     pub lanes: Semaphore,
     pub calls: Semaphore,
 }
 
 impl Limits {
-    /// So much for each group.
+    /// Creates limits that allow `lanes` writes and `max_in_flight` calls per group.
     pub fn new(lanes: usize, max_in_flight: usize) -> Self {
         Self { lanes, max_in_flight, by_group: Mutex::default() }
     }
 
-    /// A group's share.
     pub fn for_group(&self, gid: u64) -> Arc<GroupLimits> {
         let create = || {
             let (lanes, calls) = (Semaphore::new(self.lanes), Semaphore::new(self.max_in_flight));

@@ -1,25 +1,26 @@
-//! Work under a named lock: one at a time, in the whole cluster.
+//! Runs a closure while holding a distributed lock.
 //!
-//! A lock lasts for its time to live, whatever becomes of its holder. So the work either ends within that time, or hands the
-//! lock's token on to whatever it changes, which refuses smaller ones.
+//! A lock expires after its TTL regardless of what its holder is doing. The closure must therefore either
+//! finish within the TTL or pass the fencing token to the resource it changes, which must reject lower tokens
+//! (Kleppmann, "How to do distributed locking", 2016).
 
 use std::time::Duration;
 
 use crate::admin::{Admin, LockGrant};
 use crate::error::{ClientError, ErrorKind};
 
-/// How long a lock is tried for, and held at most.
+/// Options for [`Admin::with_lock`].
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct LockOptions {
-    /// How long one attempt waits for the lock.
+    /// How long each attempt waits for another holder to release the lock. Default: 1 second.
     pub timeout: Duration,
-    /// How many attempts follow the first one.
+    /// The number of attempts after the first. Default: 4.
     pub retries: u32,
-    /// Between two attempts.
+    /// The delay between attempts. Default: 1 second.
     pub retry_delay: Duration,
-    /// By how much of it a pause is longer or shorter, at random.
+    /// The fraction, from 0 to 1, by which each delay is randomly shortened or lengthened. Default: 0.1.
     pub jitter: f64,
-    /// How long it is held if it is not given back.
+    /// The time after which the lock expires if it is not released, at most 1 hour. Default: 60 seconds.
     pub ttl: Duration,
 }
 
@@ -31,27 +32,50 @@ impl Default for LockOptions {
 }
 
 impl LockOptions {
-    /// A pause, for `random` of 0 to 1000.
+    /// Returns the retry delay with jitter applied. `random` is uniform in `0..=1000`.
     fn jittered_delay(&self, random: u64) -> Duration {
         let offset = self.jitter.clamp(0.0, 1.0) * (random as f64 / 500.0 - 1.0);
         self.retry_delay.mul_f64(1.0 + offset)
     }
 }
 
-/// Why work under a lock came to nothing.
+/// The error of [`Admin::with_lock`]. `E` is the closure's error type.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError<E> {
-    /// Somebody else holds the lock, or the cluster does not answer: the work was not begun.
-    #[error("lock not taken: {0}")]
+    /// The lock is held by another holder, or the request failed. The closure did not run.
+    #[error("failed to acquire the lock: {0}")]
     NotAcquired(ClientError),
-    /// The work failed. It was begun once, and the lock was given back.
+    /// The closure ran once and returned this error.
     #[error(transparent)]
     Work(E),
 }
 
 impl Admin {
-    /// Takes a lock, does the work, and gives the lock back, whatever came of the work. `holder` is who works: two with the same
-    /// name are one.
+    /// Acquires the lock `name`, runs `work` once, and releases the lock whether `work` succeeded or failed.
+    ///
+    /// The lock is not renewed, so it expires after `options.ttl` even if `work` is still running. It is also
+    /// left to expire if the release fails, `work` panics or this future is dropped. Callers that pass the
+    /// same `holder` do not exclude each other. [`Admin::lock`] describes the limits and the fencing token.
+    ///
+    /// # Errors
+    /// * [`LockError::NotAcquired`] if the lock could not be acquired. If the inner error is indeterminate,
+    ///   `holder` may hold the lock until it expires; calling again with the same `holder` is safe.
+    /// * [`LockError::Work`] if `work` failed.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// use flotilla_client::{LockError, LockGrant, LockOptions};
+    ///
+    /// let work = async |grant: LockGrant| client.put("report:token", grant.token.to_string()).await;
+    /// match client.admin().with_lock("report", "worker-1", LockOptions::default(), work).await {
+    ///     Ok(_) => println!("done"),
+    ///     Err(LockError::NotAcquired(error)) => println!("skipped: {error}"),
+    ///     Err(LockError::Work(error)) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn with_lock<T, E>(
         &self,
         name: &str,
@@ -61,7 +85,7 @@ impl Admin {
     ) -> Result<T, LockError<E>> {
         let grant = self.acquire_with_retry(name, holder, options).await.map_err(LockError::NotAcquired)?;
         let result = work(grant).await;
-        // Where it cannot be given back it runs out.
+        // If the release fails, the lock expires after its TTL.
         let _ = self.unlock(name, grant.token).await;
         result.map_err(LockError::Work)
     }
@@ -79,7 +103,7 @@ impl Admin {
                 result => return result,
             };
             attempt += 1;
-            tracing::debug!(name, holder, attempt, %refused, "lock not taken yet");
+            tracing::debug!(name, holder, attempt, %refused, "failed to acquire the lock; retrying");
             tokio::time::sleep(options.jittered_delay(self.random_below(1001))).await;
         }
     }

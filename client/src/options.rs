@@ -1,4 +1,4 @@
-//! How a client is started.
+//! Client options and their validation.
 
 use std::time::Duration;
 
@@ -6,25 +6,30 @@ use flotilla_types::ClusterId;
 
 use crate::error::ClientError;
 
-/// How a client is started. Every field has a default but `endpoints`.
+/// Options for [`Client::connect_with`](crate::Client::connect_with). Only `endpoints` is required.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Where to ask first, `host:port` each; any nodes of the cluster, the rest is learned from them.
+    /// The `host:port` addresses of one or more nodes. The client discovers the other nodes from them.
     pub endpoints: Vec<String>,
-    /// How long one call may take, retries included.
+    /// The time limit of each call, retries included. Must not be zero. Default: 10 seconds.
     pub timeout: Duration,
-    /// How many writes may be in flight to one group at once: each needs a lane, and the cluster remembers the last write of
-    /// each lane, so more lanes cost it memory. A write waits for a free one.
+    /// The maximum number of concurrent writes to one group, from 1 to [`LANES_MAX`]. Further writes wait.
+    /// Default: 64.
+    ///
+    /// Each write in flight occupies a *lane*. The cluster stores the latest write of every lane to
+    /// deduplicate retries, so more lanes mean more server-side state.
     pub lanes: usize,
-    /// How many calls may be in flight to one group at once; the next one waits.
+    /// The maximum number of concurrent calls (reads and writes) to one group, from 1 to [`IN_FLIGHT_MAX`].
+    /// Further calls wait. Default: 1024.
     pub max_in_flight: usize,
-    /// The cluster that the endpoints must belong to; none: whichever they belong to.
+    /// The id of the cluster that the endpoints must belong to. The default, `None`, accepts the first
+    /// cluster that responds.
     pub cluster: Option<ClusterId>,
 }
 
-/// The most lanes of one client to one group: the cluster keeps a row for each.
+/// The largest allowed value of `lanes` in [`ClientOptions`].
 pub const LANES_MAX: usize = 4096;
-/// The most calls in flight of one client to one group.
+/// The largest allowed value of `max_in_flight` in [`ClientOptions`].
 pub const IN_FLIGHT_MAX: usize = 65_536;
 
 impl Default for ClientOptions {
@@ -40,40 +45,40 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
-    /// The defaults with these endpoints.
+    /// Returns the default options with the given endpoints.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         Self { endpoints: endpoints.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
-    /// Another timeout for each call.
+    /// Sets the time limit of each call.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Another number of lanes.
+    /// Sets the maximum number of concurrent writes to one group.
     pub fn lanes(self, lanes: usize) -> Self {
         Self { lanes, ..self }
     }
 
-    /// Another number of calls in flight.
+    /// Sets the maximum number of concurrent calls to one group.
     pub fn max_in_flight(self, max_in_flight: usize) -> Self {
         Self { max_in_flight, ..self }
     }
 
-    /// Only this cluster will do.
+    /// Requires the endpoints to belong to `cluster`.
     pub fn cluster(self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self }
     }
 
-    /// Checks every field; gives the endpoints as bare `host:port`.
+    /// Validates every field and returns the endpoints normalized to `host:port`.
     pub(crate) fn validate(&self) -> Result<Vec<String>, ClientError> {
         if self.endpoints.is_empty() {
-            return Err(ClientError::Invalid("no endpoints: name at least one node as host:port".into()));
+            return Err(ClientError::Invalid("no endpoints: specify at least one node as host:port".into()));
         }
         check_range("lanes", self.lanes, LANES_MAX)?;
         check_range("max_in_flight", self.max_in_flight, IN_FLIGHT_MAX)?;
         if self.timeout.is_zero() {
-            return Err(ClientError::Invalid("timeout is 0: give a call some time, e.g. 10 s".into()));
+            return Err(ClientError::Invalid("timeout is 0: it must be positive, for example 10 s".into()));
         }
         self.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
     }
@@ -86,12 +91,12 @@ fn check_range(name: &str, value: usize, max: usize) -> Result<(), ClientError> 
     Err(ClientError::Invalid(format!("{name} is {value}: it must be 1 to {max}")))
 }
 
-/// `host:port`, also if it was written as `http://host:port/`.
+/// Normalizes `host:port` or `http://host:port/` to `host:port`.
 fn parse_endpoint(endpoint: &str) -> Result<String, ClientError> {
     let invalid = |reason: &str| ClientError::Invalid(format!("endpoint {endpoint:?} {reason}"));
     let bare = endpoint.trim();
     if bare.starts_with("https://") {
-        return Err(invalid("asks for TLS, which is not supported: write host:port"));
+        return Err(invalid("requires TLS, which is not supported: use host:port"));
     }
     let bare = bare.strip_prefix("http://").unwrap_or(bare).trim_end_matches('/');
     let (host, port) = bare.rsplit_once(':').ok_or_else(|| invalid("is not host:port"))?;

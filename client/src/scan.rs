@@ -1,8 +1,7 @@
-//! Reading keys in order.
+//! Ordered scans across all shards.
 //!
-//! Keys are spread over all shards by hash, so a scan reads every shard and merges: it holds the next few rows of each
-//! and gives out the smallest. Each page of a shard is exact for its moment; pages of different moments may show
-//! different states of the cluster, though never a key twice.
+//! Keys are distributed over shards by hash, so a scan is a k-way merge. It buffers the next rows of every
+//! shard and repeatedly emits the smallest key. Each fetch from a shard is a separate linearizable read.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -24,37 +23,38 @@ use crate::retry::Target;
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 
-/// How many shards are read at once.
+/// The maximum number of shards that one scan fetches from concurrently.
 const CONCURRENT_READS_MAX: usize = 32;
-/// A shard is asked for at least so many rows at a time.
+/// The minimum number of rows requested from a shard, unless the page size is smaller.
 const SHARD_ROWS_MIN: usize = 16;
-/// A page ends with the row that makes it so long: it has to come within one timeout, and to fit into memory.
+/// The size at which a page is cut off. A page must fit in memory and arrive within one timeout.
 const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
 
-/// Which keys.
+/// The keys to scan. A prefix or bound may be up to 4 KiB.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScanRange {
     /// Every key.
     All,
-    /// Keys that begin so.
+    /// The keys that start with this prefix.
     Prefix(Bytes),
-    /// Keys from `start` on, up to but without `end`; an empty `end` is no end.
+    /// The keys in the half-open range `start..end`, in byte order.
     Range {
-        /// The first key.
+        /// The inclusive lower bound. Empty means unbounded.
         start: Bytes,
-        /// The first key that is out.
+        /// The exclusive upper bound. Empty means unbounded.
         end: Bytes,
     },
 }
 
-/// How to read.
+/// Options for [`Client::scan`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScanOptions {
-    /// How many rows a page has, 1 to 10000; fewer if they come to more than 16 MiB.
+    /// The number of rows per page, from 1 to 10,000. A page ends early once it reaches 16 MiB.
+    /// Default: 1000.
     pub page: usize,
-    /// Leave the values out.
+    /// Whether to return empty values instead of the stored ones. Default: false.
     pub keys_only: bool,
-    /// End after so many rows; none: read everything.
+    /// The maximum number of rows in the whole scan. The default, `None`, means no limit.
     pub limit: Option<usize>,
 }
 
@@ -64,28 +64,36 @@ impl Default for ScanOptions {
     }
 }
 
-/// A scan in progress. It holds a few rows of each shard: at most a page of about 1 MiB, or one row, for each of them.
+/// A scan in progress, returned by [`Client::scan`].
+///
+/// Keys are returned in ascending order and at most once. Every key that exists for the whole duration of the
+/// scan is returned, even if its shard moves. A scan is not a snapshot: it may or may not see concurrent
+/// writes, and it may see only part of a concurrent batch.
+///
+/// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each shard. It holds no
+/// state on the server.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
     range: ScanRange,
     options: ScanOptions,
-    /// How many rows may still be given out.
+    /// The number of rows that `options.limit` still allows.
     remaining: usize,
     buffers: Vec<ShardBuffer>,
-    /// The first row of each feed that has any.
+    /// A min-heap of the first key of each non-empty buffer, with the buffer's index.
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
-    /// The next page, as far as it has come. It stays here when a call fails or is given up.
+    /// The partially built next page. It is stored here so that no rows are lost if `next_page` fails or is
+    /// cancelled.
     page: Vec<(Bytes, VersionedValue)>,
     page_bytes: usize,
 }
 
-/// One shard's rows.
+/// The rows fetched from one shard and not yet merged.
 #[derive(Debug)]
 struct ShardBuffer {
     shard: ShardId,
     rows: VecDeque<(Bytes, VersionedValue)>,
-    /// Where its next page starts; empty: at the beginning.
+    /// The cursor for the next fetch. It is empty before the first fetch.
     cursor: Bytes,
     exhausted: bool,
 }
@@ -111,8 +119,15 @@ impl Scan {
         }
     }
 
-    /// The next page: its keys follow those of the page before. None: there are no more. The client's timeout holds for
-    /// each page; after an error, or when the call was dropped, the same page can be asked for again.
+    /// Returns the next page of keys and values, or `None` at the end of the scan. A page is never empty.
+    ///
+    /// The client's timeout applies to each call. The method is cancel-safe: after an error, or if its future
+    /// is dropped, calling it again resumes the scan without losing or repeating rows.
+    ///
+    /// # Errors
+    /// * [`ClientError::Invalid`] if the page size is out of range, or a bound is longer than 4 KiB.
+    /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if any shard that must be read is
+    ///   unavailable for the whole timeout.
     pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, VersionedValue)>>, ClientError> {
         self.validate()?;
         let deadline = self.client.deadline();
@@ -134,7 +149,7 @@ impl Scan {
         if !(1..=SCAN_ROWS_MAX).contains(&self.options.page) {
             let page = self.options.page;
             return Err(ClientError::Invalid(format!(
-                "the page is {page} rows: it must be 1 to {SCAN_ROWS_MAX}"
+                "the page size is {page} rows: it must be 1 to {SCAN_ROWS_MAX}"
             )));
         }
         let bounds = match &self.range {
@@ -149,7 +164,8 @@ impl Scan {
         self.page.len() < self.options.page.min(self.remaining) && self.page_bytes < PAGE_BYTES
     }
 
-    /// Moves rows into the page, smallest key first, until it is full or a shard must be read first; `false` at the end.
+    /// Moves rows into the page in key order until the page is full or a buffer needs a refill. Returns
+    /// `false` when all shards are exhausted.
     fn merge(&mut self) -> bool {
         while self.page_has_capacity() {
             let Some(Reverse((_, index))) = self.heads.pop() else { return false };
@@ -159,14 +175,14 @@ impl Scan {
             match buffer.rows.front() {
                 Some((key, _)) => self.heads.push(Reverse((key.clone(), index))),
                 None if buffer.exhausted => {}
-                // Its next key may be the smallest of all.
+                // This shard's next key may be the smallest, so refill before merging further.
                 None => return true,
             }
         }
         true
     }
 
-    /// Reads on in every shard that has run out, or is about to.
+    /// Fetches more rows for every shard whose buffer is empty or low.
     async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
         let rows =
             (self.options.page.min(self.remaining) * 2 / self.buffers.len().max(1)).max(SHARD_ROWS_MIN);
@@ -181,7 +197,8 @@ impl Scan {
             let page = this.fetch_page(&this.buffers[index], rows, deadline).await?;
             Ok::<_, ClientError>((index, page))
         });
-        // Nothing is taken over unless everything came, so that an error leaves the scan where it was.
+        // Update the buffers only after every fetch has succeeded, so that an error leaves the scan
+        // unchanged.
         let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
         for (index, (rows, cursor)) in pages {
             self.store_page(index, rows, cursor);
@@ -199,7 +216,7 @@ impl Scan {
         buffer.cursor = cursor;
     }
 
-    /// A shard's next rows and the cursor behind them; no rows only at the shard's end.
+    /// Fetches a shard's next rows and the cursor after them. Returns no rows only at the end of the shard.
     async fn fetch_page(
         &self,
         buffer: &ShardBuffer,
@@ -241,7 +258,7 @@ impl Scan {
 }
 
 impl ShardBuffer {
-    /// Nothing is known of its next key.
+    /// Returns whether the shard's next key is unknown, which blocks the merge.
     fn needs_refill(&self) -> bool {
         self.rows.is_empty() && !self.exhausted
     }
@@ -262,14 +279,14 @@ fn to_versioned_rows(
     rows.into_iter().map(versioned).collect()
 }
 
-/// One page of one shard, as an exchange.
+/// The `Scan` RPC for one page of one shard.
 struct ScanPageCall {
     shard: ShardId,
     request: ScanRequest,
 }
 
 impl Request for ScanPageCall {
-    /// The group that answered, too.
+    /// The gid of the group that responded, and its response.
     type Response = (u64, ScanResponse);
 
     fn describe(&self) -> String {

@@ -1,4 +1,4 @@
-//! Asking every node how it is.
+//! Collects the status of all nodes and the digests of a group's replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,61 +16,61 @@ use crate::controller;
 use crate::endpoint_error::EndpointError;
 use crate::retry::Target;
 
-/// How many nodes are asked at once.
+/// The maximum number of nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 64;
-/// How long one node may take; the client's timeout, if that is less.
+/// The timeout of a status request, unless the client's timeout is shorter.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The whole cluster, as its nodes describe it.
+/// The status of the cluster, returned by [`Client::status`].
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// The newest configuration.
+    /// The latest config that the client could obtain.
     pub config: Arc<ShardConfig>,
-    /// The newest directory.
+    /// The latest registry that the client could obtain.
     pub registry: Arc<Registry>,
-    /// Every node of the directory, by id.
+    /// The status of every node in the registry, ordered by node id.
     pub nodes: Vec<NodeStatus>,
 }
 
-/// One node.
+/// The status of one node.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
-    /// Its id.
+    /// The node id.
     pub node: u64,
-    /// Where it is asked.
+    /// The node's address in the registry.
     pub address: String,
-    /// Its failure domain.
+    /// The node's zone (failure domain).
     pub zone: String,
-    /// What it said, or why it did not.
+    /// The node's response, or the reason why the request failed.
     pub response: Result<GetStatusResponse, EndpointError>,
 }
 
-/// The digest of one replica.
+/// One replica's entry in the result of [`Client::digests`].
 #[derive(Clone, Debug)]
 pub struct ReplicaDigest {
-    /// The replica's node.
+    /// The id of the node that hosts the replica.
     pub node: u64,
-    /// What it said, or why it did not.
+    /// The digest, or the reason why the request failed.
     pub response: Result<Digest, EndpointError>,
 }
 
 /// A digest of a replica's rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest {
-    /// Whether the node has a replica of the group at all.
+    /// Whether the node hosts a replica of the group. If not, the other fields are meaningless.
     pub found: bool,
-    /// How far the replica had applied its log. At equal numbers, digests are equal.
+    /// The replica's applied Raft index. Replicas with the same index must have the same digest.
     pub applied: u64,
-    /// The digest.
+    /// The hash of the replica's rows at that index.
     pub digest: u64,
 }
 
 pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
     let context = client.context();
     let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
-    // Without a leader the last known directory has to do.
+    // If the controller has no leader, fall back to a stale read, and then to the cached registry.
     if controller::refresh_topology(context, false, deadline).await.is_err() {
         drop(
             controller::refresh_topology(context, true, Instant::now() + client.timeout().min(NODE_TIMEOUT))

@@ -1,4 +1,4 @@
-//! One long-lived stream of operations to one node, shared by all callers.
+//! The long-lived `CommandStream` to one node, which multiplexes the operations of all callers.
 //!
 //! ```text
 //!   callers --queue--> worker --outbox--> CommandStream --> node
@@ -6,9 +6,10 @@
 //!      +---- by tag -----+<--------------------------------- replies
 //! ```
 //!
-//! The worker puts all that waits into one message, so the busier the client, the fewer messages per operation. When
-//! the stream breaks, everything in flight fails at once, each operation knowing whether it may have reached the node;
-//! the next operation opens a new stream. While the node is silent, the worker asks others whether they took over (`failover`).
+//! The worker packs all queued operations into one message, so batches grow with load. When the stream
+//! breaks, every pending operation fails immediately, with an error that says whether it may have reached the
+//! node. The next operation opens a new stream. While the node is unresponsive, the worker probes the other
+//! replicas for a new leader (see `failover`).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,21 +31,21 @@ use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::failover::{find_new_leaders, should_probe, superseded_error};
 use crate::inflight::{InFlight, QueuedCommand};
 
-/// How many operations may wait for the worker; past this callers wait.
+/// The capacity of the worker's queue. Callers wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;
-/// One message is with HTTP/2 while the next one fills.
+/// One message waits for HTTP/2 while the worker fills the next one.
 const OUTBOX_CAPACITY: usize = 1;
-/// How often the worker looks whether the stream has fallen silent.
+/// The interval at which the worker checks whether the node has stopped replying.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The way to the stream of one node.
+/// A handle for sending operations to one node's stream worker.
 pub(crate) struct NodeStream {
     address: Arc<str>,
     queue: mpsc::Sender<QueuedCommand>,
 }
 
 impl NodeStream {
-    /// Starts the worker. It connects when there is something to send.
+    /// Spawns the worker, which connects when the first operation is queued.
     pub fn open(address: Arc<str>, client: KvClient, context: &ClientContext) -> Self {
         let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
         let worker =
@@ -53,7 +54,8 @@ impl NodeStream {
         Self { address, queue }
     }
 
-    /// Sends one operation, and waits for its reply until `deadline`. It is made once there is room for it, for the time it is then.
+    /// Sends one operation and waits for its reply until `deadline`. `command` is called with the current
+    /// time once the queue has capacity, so that the server-side timeout excludes that wait.
     pub async fn call(
         &self,
         command: impl FnOnce(Instant) -> CommandRequest,
@@ -61,7 +63,7 @@ impl NodeStream {
     ) -> Result<Reply, EndpointError> {
         let unsent = |kind, detail: &str| Err(EndpointError::unsent(&self.address, kind, detail));
         let permit = match wait_until(deadline, self.queue.reserve()).await {
-            None => return unsent(EndpointErrorKind::TimedOut, "too many operations wait to be sent there"),
+            None => return unsent(EndpointErrorKind::TimedOut, "the send queue for this node is full"),
             Some(Err(_)) => return unsent(EndpointErrorKind::Broken, "the client was stopped"),
             Some(Ok(permit)) => permit,
         };
@@ -70,7 +72,7 @@ impl NodeStream {
         permit.send(QueuedCommand { command: command(enqueued_at), enqueued_at, deadline, reply });
         let lost = |kind, detail: &str| Err(EndpointError::sent(&self.address, kind, detail));
         match timeout_at(deadline, reply_rx).await {
-            Err(_) => lost(EndpointErrorKind::TimedOut, "no answer in time"),
+            Err(_) => lost(EndpointErrorKind::TimedOut, "request timed out"),
             Ok(Err(_)) => lost(EndpointErrorKind::Broken, "the client was stopped"),
             Ok(Ok(result)) => result,
         }
@@ -80,7 +82,8 @@ impl NodeStream {
 struct StreamWorker {
     address: Arc<str>,
     client: KvClient,
-    /// The worker ends with the client's spawner, not when the queue closes: its own pipe is in here.
+    /// This context holds a sender for `queue`, so the queue never closes. The worker stops when the client's
+    /// spawner is cancelled.
     context: ClientContext,
     queue: mpsc::Receiver<QueuedCommand>,
 }
@@ -92,16 +95,16 @@ impl StreamWorker {
             in_flight.add(first);
             let (status, sent) = self.run_stream(&mut in_flight).await;
             let mut failure = EndpointError::from_status(&self.address, &status);
-            // Unless HTTP/2 asked for the first message, nothing left.
+            // If HTTP/2 never polled the first message, nothing was sent.
             failure.sent &= sent;
-            tracing::debug!(node = %self.address, %failure, in_flight = in_flight.len(), "operation stream ended");
-            // What still waits fails as well: its callers know whom else to ask.
+            tracing::debug!(node = %self.address, %failure, in_flight = in_flight.len(), "command stream ended");
+            // Fail the queued operations too, so that their callers can try another node.
             in_flight.fill_batch(&mut self.queue);
             in_flight.fail(&failure, |_| true);
         }
     }
 
-    /// Runs one stream until it breaks; says why, and whether anything of it was sent.
+    /// Runs one stream until it fails. Returns the failure and whether any message was passed to HTTP/2.
     async fn run_stream(&mut self, in_flight: &mut InFlight) -> (Status, bool) {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
         let sent = Arc::new(AtomicBool::new(false));
@@ -112,12 +115,12 @@ impl StreamWorker {
         let mut replies: Option<Streaming<CommandStreamResponse>> = None;
         let mut check = tokio::time::interval(SILENCE_CHECK_INTERVAL);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A node that says nothing may have lost its groups to others.
+        // The state of the search for new leaders while this node is unresponsive.
         let mut last_probe = None;
         let mut leader_probe = Fuse::terminated();
         let status = loop {
-            // Biased: the same in every run. Replies come first since they end waits; sending comes last so that all
-            // that waits travels together.
+            // `biased` keeps simulations deterministic. Replies are handled first because they unblock
+            // callers. Sending comes after queueing, so that each message includes all queued operations.
             tokio::select! {
                 biased;
                 opened = &mut opening, if replies.is_none() => match opened {
@@ -134,7 +137,8 @@ impl StreamWorker {
                 },
                 Some(first) = self.queue.recv(), if !in_flight.has_batch() => {
                     in_flight.add(first);
-                    // Callers that were answered together go on together: their next operations join this one.
+                    // Callers whose replies arrived together wake up together. Yield so that their next
+                    // operations can join this message.
                     tokio::task::yield_now().await;
                 }
                 permit = outbox.reserve(), if in_flight.has_batch() => match permit {
@@ -146,9 +150,10 @@ impl StreamWorker {
                 },
                 _ = check.tick(), if in_flight.has_batch() || in_flight.len() > 0 => {
                     if in_flight.is_stuck() {
-                        break Status::deadline_exceeded("no answer in time, and none to anything else");
+                        break Status::deadline_exceeded("request timed out and the stream is unresponsive");
                     }
-                    // While nothing can be sent, what waits in the queue may run out of time as well.
+                    // Even if sending is blocked, track the queued operations so that `is_stuck` sees their
+                    // deadlines.
                     in_flight.fill_batch(&mut self.queue);
                     if leader_probe.is_terminated() && should_probe(in_flight.silent_for(), last_probe) {
                         last_probe = Some(Instant::now());
@@ -158,10 +163,11 @@ impl StreamWorker {
                 }
                 failed_over = &mut leader_probe => if !failed_over.is_empty() {
                     in_flight.fail(&superseded_error(&self.address), |gid| failed_over.contains(&gid));
-                    // The other groups may be led by others yet.
+                    // The remaining groups may have new leaders on other nodes, so probe again at the next
+                    // check.
                     last_probe = None;
                     if in_flight.len() == 0 {
-                        break Status::deadline_exceeded("no answer, and other nodes took over");
+                        break Status::deadline_exceeded("no reply, and other nodes are now the leaders");
                     }
                 }
             }

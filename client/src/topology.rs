@@ -1,5 +1,8 @@
-//! What this client knows of the cluster: the newest configuration and directory it has seen, and beliefs about who leads
-//! and who still serves a shard. Beliefs only choose whom to ask first; every node checks for itself.
+//! The client's cache of the cluster topology: the latest config and registry, the leader of each group, and
+//! the group that serves each moving shard.
+//!
+//! The cache only determines where a request is sent first. Every node checks leadership and shard ownership
+//! itself, so a stale entry costs a retry but never causes a wrong result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,55 +13,56 @@ use flotilla_types::{ShardId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The newest configuration and directory. Cheap to clone.
+/// The latest config and registry known to the client. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TopologyView {
-    /// Who owns each shard.
+    /// The assignment of shards to groups.
     pub config: Arc<ShardConfig>,
-    /// Who is where.
+    /// The nodes, the groups and the placement of their replicas.
     pub registry: Arc<Registry>,
 }
 
 impl TopologyView {
-    /// The shard of a key; none before anything is known of the cluster.
+    /// Returns the shard of `key`, or `None` if the shard count is not known yet.
     pub(crate) fn shard(&self, key: &[u8]) -> Option<ShardId> {
         let shards = self.registry.shards;
         (1..=SHARDS_MAX).contains(&shards).then(|| shard_of_key(key, shards))
     }
 
-    /// The addresses of a group's replicas. None of one that is torn down: hints may still name it, and its machines may be off.
+    /// Returns the addresses of a group's replicas. Returns none for a torn-down group: redirects may still
+    /// name it, but its hosts may be switched off.
     pub(crate) fn addresses(&self, gid: u64) -> Vec<Arc<str>> {
         let group = self.registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
         let replicas = group.map_or(&[][..], |group| &group.replicas);
         replicas.iter().filter_map(|replica| self.address(replica.node)).collect()
     }
 
-    /// A node's address.
     pub(crate) fn address(&self, node: u64) -> Option<Arc<str>> {
         let record = self.registry.node(node)?;
         (!record.address.is_empty()).then(|| record.address.as_str().into())
     }
 }
 
-/// How many old configurations are remembered: they are asked for only to find a shard's earlier owners.
+/// The maximum number of cached old configs. They are used only to find a shard's previous owners.
 const OLD_CONFIGS_MAX: usize = 64;
-/// How many addresses of controllers are remembered from answers.
+/// The maximum number of controller addresses cached from leader hints.
 const CONTROLLERS_MAX: usize = 16;
 
 pub(crate) struct TopologyCache {
-    /// Where to ask when nothing better is known.
+    /// The endpoints from the client's options, which are the last resort for reaching the controller.
     pub endpoints: Vec<Arc<str>>,
     views: watch::Sender<TopologyView>,
-    /// Wakes the task that keeps the view fresh.
+    /// Tells the `watch` task to query the controller for the latest topology.
     pub refresh_needed: Notify,
     cache: Mutex<LeaderCache>,
 }
 
 #[derive(Default)]
 struct LeaderCache {
-    /// Who leads each group.
+    /// The address of each group's last known leader, by gid.
     leaders: BTreeMap<u64, Arc<str>>,
-    /// Shards that another group than the configuration's owner serves: they are moving.
+    /// The serving group of each shard that is served by a group other than its owner in the config, usually
+    /// because it is moving.
     owner_overrides: BTreeMap<u32, u64>,
     controllers: Vec<Arc<str>>,
     old_configs: BTreeMap<u64, Arc<ShardConfig>>,
@@ -78,7 +82,7 @@ impl TopologyCache {
         self.views.subscribe()
     }
 
-    /// Takes over what is newer. Both numbers only grow.
+    /// Stores `config` and `registry` if they are newer than the cached ones.
     pub fn update(&self, config: Option<ShardConfig>, registry: Option<Registry>) {
         self.views.send_if_modified(|view| {
             let config =
@@ -97,14 +101,14 @@ impl TopologyCache {
         });
     }
 
-    /// The group to ask for a shard; none if nobody owns it.
+    /// Returns the group to send requests for `shard` to, or `None` if the shard is unassigned.
     pub fn owner(&self, shard: ShardId) -> Option<u64> {
         let owner = self.views.borrow().config.owner(shard).get();
         let owner_override = self.cache.lock().owner_overrides.get(&shard.get()).copied();
         owner_override.or((owner != 0).then_some(owner))
     }
 
-    /// `gid` serves (or is said to serve) this shard.
+    /// Records that group `gid` serves `shard`, according to a reply or a redirect.
     pub fn set_serving_group(&self, shard: ShardId, gid: u64) {
         let owner = self.views.borrow().config.owner(shard).get();
         let owner_overrides = &mut self.cache.lock().owner_overrides;
@@ -115,7 +119,7 @@ impl TopologyCache {
         }
     }
 
-    /// `gid` does not serve this shard.
+    /// Removes the override for `shard` if it points to `gid`.
     pub fn clear_serving_group(&self, shard: ShardId, gid: u64) {
         let owner_overrides = &mut self.cache.lock().owner_overrides;
         if owner_overrides.get(&shard.get()) == Some(&gid) {
@@ -127,7 +131,7 @@ impl TopologyCache {
         self.cache.lock().leaders.get(&gid).cloned()
     }
 
-    /// The replica at `address` leads the group.
+    /// Caches `address` as the leader of group `gid`.
     pub fn set_leader(&self, gid: u64, address: &Arc<str>) {
         let leaders = &mut self.cache.lock().leaders;
         if leaders.get(&gid) != Some(address) {
@@ -135,7 +139,7 @@ impl TopologyCache {
         }
     }
 
-    /// The replica at `address` does not lead the group, or does not answer.
+    /// Removes the cached leader of group `gid` if it is `address`.
     pub fn clear_leader(&self, gid: u64, address: &Arc<str>) {
         let leaders = &mut self.cache.lock().leaders;
         if leaders.get(&gid) == Some(address) {
@@ -143,7 +147,7 @@ impl TopologyCache {
         }
     }
 
-    /// Where controllers are said to be.
+    /// Caches the controller addresses from a leader hint.
     pub fn set_controllers(&self, addresses: &[String]) {
         if addresses.is_empty() {
             return;
@@ -152,7 +156,8 @@ impl TopologyCache {
         self.cache.lock().controllers = addresses.map(|address| address.as_str().into()).collect();
     }
 
-    /// Everybody to ask for something of `gid`, without repetition; for the controller (0) any node may know more.
+    /// Returns the distinct addresses to try for group `gid`. For the controller (gid 0) these include the
+    /// hinted addresses and the initial endpoints, because any node can redirect to it.
     pub fn candidates(&self, gid: u64) -> Vec<Arc<str>> {
         let mut found = self.views.borrow().addresses(gid);
         if gid == 0 {
@@ -189,7 +194,7 @@ mod tests {
         topology.update(config(1, 8), None);
         assert_eq!(topology.owner(ShardId(3)), Some(7));
         topology.update(config(3, 0), None);
-        assert_eq!(topology.owner(ShardId(3)), None, "nobody");
+        assert_eq!(topology.owner(ShardId(3)), None, "unassigned shard");
         assert_eq!(topology.owner(ShardId(4)), None, "no such shard");
     }
 

@@ -1,4 +1,4 @@
-//! Limits, checked before anything is sent. The servers check them again.
+//! Checks operations against the size limits before they are sent. The server repeats these checks.
 
 use flotilla_proto::kv_v1::Op;
 use flotilla_proto::kv_v1::op::{Expected, Kind};
@@ -8,14 +8,14 @@ use flotilla_types::shard_of_key;
 use crate::error::ClientError;
 
 /// Checks an operation against the limits of a cluster of `shards` shards.
-pub(crate) fn validate_op(validate_op: &Op, shards: u32) -> Result<(), ClientError> {
-    match &validate_op.kind {
+pub(crate) fn validate_op(op: &Op, shards: u32) -> Result<(), ClientError> {
+    match &op.kind {
         Some(Kind::Batch(batch)) => validate_batch(&batch.ops, shards),
-        _ => validate_single_op(validate_op).map(drop),
+        _ => validate_single_op(op).map(drop),
     }
 }
 
-/// The first key that an operation names; it decides the shard.
+/// Returns the first key of `op`, which determines its shard.
 pub(crate) fn first_key(op: &Op) -> Option<&[u8]> {
     match op.kind.as_ref()? {
         Kind::Get(get) => Some(&get.key),
@@ -27,9 +27,9 @@ pub(crate) fn first_key(op: &Op) -> Option<&[u8]> {
     }
 }
 
-/// Checks an operation that is no batch; gives the bytes of its key and values.
+/// Checks a non-batch operation and returns the total size of its key and values.
 fn validate_single_op(op: &Op) -> Result<usize, ClientError> {
-    let key = first_key(op).ok_or_else(|| invalid("an operation that is none: give it a kind"))?;
+    let key = first_key(op).ok_or_else(|| invalid("the operation is empty: set its `kind`"))?;
     validate_key(key)?;
     for value in values(op) {
         if value.len() > VALUE_BYTES_MAX {
@@ -40,16 +40,16 @@ fn validate_single_op(op: &Op) -> Result<usize, ClientError> {
     // Only a compare-and-set has two values.
     if bytes > BATCH_BYTES_MAX {
         return Err(invalid(format!(
-            "a compare-and-set of {bytes} bytes, {BATCH_BYTES_MAX} is the limit: compare by version"
+            "compare-and-set of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX}: compare by version"
         )));
     }
     Ok(bytes)
 }
 
-/// Checks a key alone.
+/// Checks that `key` is neither empty nor too long.
 pub(crate) fn validate_key(key: &[u8]) -> Result<(), ClientError> {
     match key.len() {
-        0 => Err(invalid(format!("an empty key: a key has 1 to {KEY_BYTES_MAX} bytes"))),
+        0 => Err(invalid(format!("the key is empty: keys must be 1 to {KEY_BYTES_MAX} bytes"))),
         len if len > KEY_BYTES_MAX => Err(too_large("key", len, KEY_BYTES_MAX)),
         _ => Ok(()),
     }
@@ -58,7 +58,7 @@ pub(crate) fn validate_key(key: &[u8]) -> Result<(), ClientError> {
 fn validate_batch(ops: &[Op], shards: u32) -> Result<(), ClientError> {
     if ops.is_empty() || ops.len() > BATCH_OPS_MAX {
         return Err(invalid(format!(
-            "a batch of {} operations: a batch has 1 to {BATCH_OPS_MAX}",
+            "the batch has {} operations: it must have 1 to {BATCH_OPS_MAX}",
             ops.len()
         )));
     }
@@ -66,20 +66,20 @@ fn validate_batch(ops: &[Op], shards: u32) -> Result<(), ClientError> {
     let shard = ops.first().and_then(first_key).map(|key| shard_of_key(key, shards));
     for (index, op) in ops.iter().enumerate() {
         if matches!(op.kind, Some(Kind::Batch(_))) {
-            return Err(invalid("a batch inside a batch: put its operations in the outer one"));
+            return Err(invalid("batches cannot be nested: move the operations to the outer batch"));
         }
         bytes += validate_single_op(op)?;
         if first_key(op).map(|key| shard_of_key(key, shards)) != shard {
             return Err(invalid(format!(
-                "operation {index} of a batch is on another shard than the first: a hashtag, as in {{tag}}key, puts \
-                 keys together"
+                "operation {index} of the batch is in a different shard than operation 0: give the keys a \
+                 common hash tag, as in {{tag}}key"
             )));
         }
     }
     if bytes > BATCH_BYTES_MAX { Err(too_large("batch", bytes, BATCH_BYTES_MAX)) } else { Ok(()) }
 }
 
-/// The values that an operation carries.
+/// Returns the values in `op`: the new value and, for a compare-and-set, the expected value.
 fn values(op: &Op) -> impl Iterator<Item = &[u8]> {
     let values: [&[u8]; 2] = match &op.kind {
         Some(Kind::Put(put)) => [&put.value, b""],
@@ -96,8 +96,8 @@ fn values(op: &Op) -> impl Iterator<Item = &[u8]> {
     values.into_iter()
 }
 
-fn too_large(what: &str, len: usize, max: usize) -> ClientError {
-    invalid(format!("{what} of {len} bytes is over the limit of {max} bytes: make it smaller"))
+fn too_large(subject: &str, len: usize, max: usize) -> ClientError {
+    invalid(format!("{subject} of {len} bytes exceeds the limit of {max} bytes"))
 }
 
 fn invalid(message: impl Into<String>) -> ClientError {

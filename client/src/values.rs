@@ -1,64 +1,65 @@
-//! What calls take and give back.
+//! The argument and result types of key-value operations.
 
 use flotilla_proto::kv_v1::{Code, Reply, op};
 use flotilla_types::Bytes;
 
-/// A value that was read.
+/// A key's value and version, returned by a read or a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionedValue {
-    /// The value; empty where only keys were asked for.
+    /// The value. It is empty in a `keys_only` scan.
     pub value: Bytes,
-    /// The key's version: its shard's write counter at its last write. Only grows.
+    /// The key's version: the shard's write counter at the key's last write. It increases with every write to
+    /// the key.
     pub version: u64,
-    /// The last configuration at which the answering group owned the shard.
+    /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,
-    /// The group that answered.
+    /// The group that served the request.
     pub gid: u64,
 }
 
-/// What a read saw, also where there was nothing to see.
+/// The result of [`Client::read`](crate::Client::read), which has metadata even if the key does not exist.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadResult {
-    /// The value; none: there is no such key.
+    /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// The key's version; for an absent key the shard's write counter.
+    /// The key's version, or the shard's write counter if the key does not exist.
     pub version: u64,
-    /// The last configuration at which the answering group owned the shard.
+    /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,
-    /// The group that answered.
+    /// The group that served the request.
     pub gid: u64,
 }
 
-/// A write that was done.
+/// The result of an applied write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteResult {
     /// The key's version after the write.
     pub version: u64,
-    /// The last configuration at which the answering group owned the shard.
+    /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,
-    /// The group that answered.
+    /// The group that served the request.
     pub gid: u64,
 }
 
-/// What a key must be for a compare-and-set to write.
+/// The condition of a compare-and-set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expected {
-    /// Not there.
+    /// The key must not exist.
     Absent,
-    /// Exactly this value.
+    /// The key must exist and have exactly this value.
     Value(Bytes),
-    /// Exactly this version.
+    /// The key must exist and have exactly this version.
     Version(u64),
 }
 
-/// What became of a compare-and-set.
+/// The outcome of a compare-and-set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CasResult {
-    /// The key was as expected, and was written.
+    /// The condition held and the write was applied.
     Done(WriteResult),
-    /// The key was not as expected; nothing was written.
+    /// The condition did not hold, so nothing was written.
     Failed {
-        /// The key's present version; for an absent key the shard's write counter.
+        /// The key's current version, or the shard's write counter if the key does not exist.
         version: u64,
     },
 }
@@ -78,7 +79,7 @@ impl From<Reply> for ReadResult {
 }
 
 impl ReadResult {
-    /// The value with its version, if there is one.
+    /// Converts the result into a [`VersionedValue`], or `None` if the key does not exist.
     pub fn versioned(self) -> Option<VersionedValue> {
         let Self { value, version, config, gid } = self;
         value.map(|value| VersionedValue { value, version, config, gid })

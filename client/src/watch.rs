@@ -1,7 +1,8 @@
-//! Keeping the configuration and directory fresh.
+//! The background task that keeps the cached config and registry current.
 //!
-//! Some controller pushes them over a `WatchConfig` stream. When a call meets somebody who knows of a newer configuration, the
-//! task asks at once; when the stream ends, it asks, and opens another one at the next controller.
+//! One controller replica pushes updates over a `WatchConfig` stream. The task also queries the controller
+//! whenever a call signals that the cache may be stale. When the stream ends, the task queries once and then
+//! opens a stream to the next controller address.
 
 use std::time::Duration;
 
@@ -14,38 +15,38 @@ use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
-/// How long opening a stream may take.
+/// The timeout for opening a `WatchConfig` stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one question may take.
+/// The timeout of one topology query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Calls may cry for news as often as they like; this is the least time between two questions.
+/// The minimum interval between queries while a stream is open, however often calls request a refresh.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Between two streams, and so between two questions while no stream comes about.
+/// The delay before reopening the stream, in addition to the backoff.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs until the client is dropped.
+/// Keeps the topology cache current until the last clone of the client is dropped.
 pub(crate) async fn watch_topology(context: ClientContext) {
     let mut backoff = BACKOFF;
-    // Many clients spread over the controllers.
+    // Start at a random address to spread clients over the controller replicas.
     let first = usize::try_from(context.env.random.below(64)).unwrap_or(0);
     for turn in first.. {
         let candidates = context.topology.candidates(0);
         let address = candidates[turn % candidates.len()].clone();
         let started = Instant::now();
         if let Err(failure) = read_stream(&context, &address).await {
-            tracing::debug!(%failure, "configuration stream ended");
+            tracing::debug!(%failure, "WatchConfig stream failed; reconnecting");
         }
         if started.elapsed() > OPEN_TIMEOUT {
             backoff = BACKOFF;
         }
         refresh(&context).await;
         let delay = RECONNECT_DELAY + backoff.next_delay(&*context.env.random);
-        // A cry for news ends the wait.
+        // A refresh request ends the delay early.
         let _ = timeout(delay, context.topology.refresh_needed.notified()).await;
     }
 }
 
-/// Reads one stream to its end.
+/// Opens a stream to `address` and applies its updates until it ends. Serves refresh requests meanwhile.
 async fn read_stream(context: &ClientContext, address: &str) -> Result<(), EndpointError> {
     let mut stream = open(context, address).await?;
     let broken = |status: Status| EndpointError::from_status(address, &status);
@@ -55,7 +56,7 @@ async fn read_stream(context: &ClientContext, address: &str) -> Result<(), Endpo
         }
         Ok(())
     };
-    // Beside it: a controller that does not answer must not hold up what another one pushes.
+    // Refresh concurrently, so that a query to an unresponsive replica does not delay pushed updates.
     let refresh_loop = async {
         loop {
             context.topology.refresh_needed.notified().await;
@@ -81,7 +82,7 @@ async fn open(
     match timeout(OPEN_TIMEOUT, opening).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(EndpointError::from_status(address, &status)),
-        Err(_) => Err(EndpointError::sent(address, EndpointErrorKind::TimedOut, "no answer in time")),
+        Err(_) => Err(EndpointError::sent(address, EndpointErrorKind::TimedOut, "request timed out")),
     }
 }
 
@@ -97,11 +98,11 @@ fn apply_update(
         .map_err(|detail| EndpointError::unsent(address, EndpointErrorKind::WrongCluster, detail))
 }
 
-/// Asks the leader; while there is none, anybody.
+/// Queries the controller's leader, and falls back to any replica if that fails.
 async fn refresh(context: &ClientContext) {
     let latest = controller::refresh_topology(context, false, Instant::now() + QUERY_TIMEOUT).await;
     if latest.is_err() {
-        // Then the next round tries again.
+        // A failure is ignored, because the next refresh tries again.
         drop(controller::refresh_topology(context, true, Instant::now() + QUERY_TIMEOUT).await);
     }
 }

@@ -1,4 +1,4 @@
-//! Why a node does not start, or stopped.
+//! Errors that prevent a node from starting, or stop a running node.
 
 use std::path::PathBuf;
 
@@ -7,63 +7,66 @@ use flotilla_raft_store::StoreError;
 
 use crate::options::OptionsError;
 
-/// Why a node does not start, or stopped.
+/// An error that prevents a node from starting, or stops a running node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// An option or setting is out of bounds.
+    /// An option or node setting is invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The data directory cannot be used.
+    /// The data directory or a replica in it cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The network cannot be used.
+    /// A listener cannot be bound, or has failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// The controller does not take this node.
-    #[error("the controller refused this node: {message}")]
+    /// The controller permanently rejected this node's registration.
+    #[error("the controller refused to register this node: {message}")]
     RegistrationRefused {
-        /// Its words.
+        /// The controller's reason.
         message: String,
     },
-    /// Asked to create a cluster that exists and knows this node by another disk.
+    /// The node was asked to bootstrap a cluster that already exists and knows it under another disk id.
     #[error(
-        "cluster {cluster} exists already ({address} says so) and node {node} had another disk there: \
-         start it without --bootstrap, and it comes back under a new identity"
+        "cluster {cluster} already exists (reported by {address}) and node {node} was registered with \
+         another \
+         disk: start it without --bootstrap, and it will rejoin as a new member"
     )]
     AlreadyBootstrapped {
-        /// The cluster.
+        /// The cluster id.
         cluster: String,
-        /// Who said so.
+        /// The address of the controller node that reported the existing cluster.
         address: String,
-        /// This node.
+        /// This node's id.
         node: u64,
     },
-    /// A file of the node's own cannot be read or written.
+    /// A file in the data directory cannot be read or written.
     #[error("cannot {operation} {}", path.display())]
     File {
-        /// What was tried.
+        /// The failed operation, as a verb phrase such as "read".
         operation: &'static str,
-        /// Which file.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// The log of all replicas cannot be written any more.
+    /// A write to the Raft log that all replicas on this node share has failed.
     #[error(
-        "the log cannot be written: {reason}; nothing more is promised from this disk until the node is started again: see to the disk, then start it"
+        "cannot write the Raft log: {reason}; the node cannot vote or acknowledge entries: check the disk \
+         and \
+         its free space, then restart the node"
     )]
     LogFailed {
-        /// What the first write failed on.
+        /// The error of the first failed write.
         reason: String,
     },
-    /// Every replica of the node has stopped: its log or its disk cannot be used any more.
-    #[error("every replica of this node has stopped: {reason}")]
+    /// Every open replica on this node has stopped with an error.
+    #[error("all replicas on this node have stopped: {reason}")]
     ReplicasStopped {
-        /// What the last one said.
+        /// The error of one of the replicas.
         reason: String,
     },
-    /// What stopped the running node.
+    /// The error that stopped a running node, as returned by [`Node::stopped`](crate::Node::stopped).
     #[error(transparent)]
     Fatal(std::sync::Arc<NodeError>),
 }

@@ -58,7 +58,13 @@ impl Node {
     /// Starts a node. It validates the options, binds the port, opens the data directory and the replicas,
     /// and begins to serve. Registration with the controller continues in the background.
     ///
-    /// The future is boxed so that the node's code is compiled in this crate only, not in each dependant.
+    /// The future is boxed so that the node's code is compiled in this crate only, not in each dependent
+    /// crate.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::Options`] for an invalid option, [`NodeError::Network`] if a port cannot be
+    /// bound, [`NodeError::Store`] or [`NodeError::File`] if the data directory cannot be used, and
+    /// [`NodeError::AlreadyBootstrapped`] if a wiped node tries to bootstrap an existing cluster.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
         let rocks = RocksOptions {
             cache_bytes: options.settings.block_cache_bytes,
@@ -69,6 +75,9 @@ impl Node {
     }
 
     /// Like [`Node::start`], on the given disk. The simulator supplies its own.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Node::start`].
     pub fn start_on(
         options: NodeOptions,
         env: Environment,
@@ -127,8 +136,11 @@ impl Node {
         self.local_addr
     }
 
-    /// Resolves when the node cannot continue: the controller rejected it, its listener or its log failed, or
-    /// all of its replicas stopped.
+    /// Resolves when the node cannot continue: the controller rejected it, its listener or its Raft log
+    /// failed, or all of its replicas stopped.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::Fatal`] with the cause.
     pub async fn stopped(&self) -> Result<(), NodeError> {
         let mut fatal = self.fatal.clone();
         let error = tokio::select! {
@@ -175,17 +187,17 @@ impl Node {
     }
 
     async fn stop_inner(self) {
-        info!(node = %self.status.identity.node, "node stops");
+        info!(node = %self.status.identity.node, "shutting down gracefully");
         self.replicas.begin_shutdown();
         // The heartbeat keeps the scheduler from moving leaders to this node while the others leave it.
         let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.heartbeat.send());
         let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships());
         self.replicas.stop().await;
         self.stop_serving.cancel();
-        // A watch or a stream may stay open for ever. Acknowledged writes are durable, so cutting it is safe.
+        // A watch or a stream may stay open forever. Acknowledged writes are durable, so closing it is safe.
         let mut server_task = self.server_task;
         if timeout(DRAIN_TIMEOUT, &mut server_task).await.is_err() {
-            info!("connections still open after 3 s are cut");
+            info!("closing connections that are still open after 3 s");
             server_task.abort();
         }
         self.spawner.stop().await;

@@ -1,39 +1,40 @@
-//! What a node is told when it starts. Every value is checked before anything is touched.
+//! The startup options and node settings. They are validated before the node opens any file or socket.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use flotilla_raft_store::GroupLimits;
+use flotilla_shardctrler::api::ClusterSettings;
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
 use flotilla_shardkv::KvLimits;
 use flotilla_types::limits::{MESSAGE_BYTES_MAX, SHARDS_MAX};
 use flotilla_types::{ClusterId, DiskId, NodeId};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-/// Who this node is and whom it belongs to.
+/// The identity, addresses and settings that a node starts with.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Its id, from 1, unique in the cluster.
+    /// The node id: at least 1, and unique in the cluster.
     pub node: NodeId,
-    /// The cluster it belongs to.
+    /// The id of the cluster, which is the same on all of its nodes.
     pub cluster: ClusterId,
-    /// Its data directory; created if it is not there.
+    /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Where it listens for gRPC; port 0 takes any free one.
+    /// The gRPC listen address. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Where others reach it, `host:port`; none: the listening address.
+    /// The `host:port` at which peers and clients reach this node; `None` advertises the listen address.
     pub advertise: Option<String>,
-    /// Where it listens for HTTP (health, readiness, metrics); none: nowhere.
+    /// The HTTP listen address, for health, readiness, metrics and the REST API; `None` disables HTTP.
     pub http: Option<SocketAddr>,
-    /// The nodes that ran the controller when the cluster was created, with their addresses.
+    /// The initial members of the controller and their addresses.
     pub controllers: Vec<(NodeId, String)>,
-    /// Create the cluster: this node's directory is empty and it is one of `controllers`.
+    /// Whether to create the cluster. The data directory must be empty and the node must be in `controllers`.
     pub bootstrap: bool,
-    /// How many shards the new cluster has (only with `bootstrap`).
+    /// The number of shards of the new cluster. Used only with `bootstrap`.
     pub shards: u32,
-    /// Its failure domain; may be empty.
+    /// The failure domain, such as a rack; may be empty.
     pub zone: String,
-    /// Everything that has a sensible default.
+    /// The tuning parameters.
     pub settings: NodeSettings,
 }
 
@@ -48,51 +49,59 @@ pub(crate) struct NodeIdentity {
     pub address: String,
 }
 
-/// What can be tuned. Times in milliseconds, sizes in bytes.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+/// The tuning parameters of one node. Each has a default, a flag, an environment variable and a settings-file
+/// key.
+///
+/// The fields that [`NodeSettings::cluster_fallbacks`] returns are overridden by the cluster setting of the
+/// same name, if that is set.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeSettings {
-    /// How often a leader says that it is there; a third as often while all members answer, if `election_max_ms` is at least
-    /// 6.5 times this.
+    /// The Raft heartbeat interval. It is tripled while all members respond, provided that `election_max_ms`
+    /// is at least 6.5 times this value.
     pub heartbeat_ms: u64,
-    /// The shortest wait of a follower that hears nothing before it asks for an election.
+    /// The lower bound of the randomized election timeout; at least twice `heartbeat_ms`.
     pub election_min_ms: u64,
-    /// The longest one; also the leader's lease.
+    /// The upper bound of the randomized election timeout, which is also the duration of the leader lease.
     pub election_max_ms: u64,
     /// How long a leader with at least 8 concurrent writes may hold back a small log entry, so that more
     /// writes share it. 0 turns that off.
     pub linger_ms: u64,
-    /// A snapshot is taken, and the log before it dropped, after at most so many entries...
+    /// The number of applied entries after which a replica takes a snapshot and compacts its Raft log.
     pub snapshot_log_entries: u64,
-    /// ... or so many bytes of log.
+    /// The size of appended entries after which a replica takes a snapshot and compacts its Raft log.
     pub snapshot_log_bytes: u64,
     /// The maximum size of a chunk of a moving shard. Chunks are smaller while there is client traffic.
     pub chunk_bytes: usize,
-    /// Pieces with so many bytes of new rows go to replicas as tables, which they keep as they are.
+    /// The size of new rows from which a chunk of a shard move or restore is replicated as an SST. Replicas
+    /// ingest the SST instead of writing each row.
     pub bulk_bytes_min: usize,
-    /// How fast this node pulls moving shards, all together; 0: as fast as it can.
+    /// The rate limit for all shards that this node pulls; 0 is unlimited.
     pub move_bytes_per_second: u64,
-    /// How many shards this node pulls at a time.
+    /// The maximum number of shards that this node pulls concurrently.
     pub moves_max: usize,
-    /// How fast this node sends snapshots to other replicas, all together; 0: as fast as it can.
+    /// The rate limit for all Raft snapshots that this node sends; 0 is unlimited.
     pub snapshot_bytes_per_second: u64,
-    /// After so long a silence, at least 8000, a node is given up, and its replicas are placed elsewhere; so is a replica that has been
-    /// stopped for as long. 0: never. Of the node that leads the controller it counts, where the cluster's settings say nothing.
+    /// The time after which the scheduler replaces the replicas of an unresponsive node, or a stopped
+    /// replica: at least 8000, or 0 for never. Used only while this node leads the controller.
     pub node_lost_after_ms: u64,
-    /// How many groups may be changing their replicas by themselves at a time; likewise.
+    /// The maximum number of groups with a concurrent automatic replica change; 0 disables such changes. Used
+    /// only while this node leads the controller.
     pub replica_changes_max: u64,
-    /// How long leaders must have been unevenly spread before one is moved; 0: they stay; likewise.
+    /// The time for which leaders must be unbalanced before one is transferred; 0 disables leader balancing.
+    /// Used only while this node leads the controller.
     pub balance_leaders_after_ms: u64,
-    /// How long nodes must have hosted unequally many replicas before one is moved; 0: they stay; likewise.
+    /// The time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
+    /// balancing. Used only while this node leads the controller.
     pub balance_replicas_after_ms: u64,
-    /// RocksDB's block cache, shared by all replicas of the node.
+    /// The size of the RocksDB block cache, which all replicas on the node share.
     pub block_cache_bytes: usize,
-    /// How many client commands may be in work at a time on one connection.
+    /// The maximum number of client commands in flight on one connection.
     pub stream_in_flight_max: usize,
-    /// For tests only: acknowledge writes that are not on disk. A power cut loses them.
+    /// Whether to acknowledge writes without fsync, so that a power failure can lose them. For tests only.
     pub unsafe_no_fsync: bool,
-    /// No setting, so neither a flag nor in the file: replicas with different ones would come to differ. A simulation gives all of its
-    /// nodes smaller ones.
+    /// The limits of the shardkv state machine. They have no flag or settings-file key, because replicas with
+    /// different limits would diverge. The simulator lowers them on all nodes.
     #[serde(skip)]
     pub kv_limits: KvLimits,
 }
@@ -123,15 +132,15 @@ impl Default for NodeSettings {
     }
 }
 
-/// A setting or option that cannot be.
+/// An invalid option or node setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} = {value}: {problem}")]
 pub struct OptionsError {
-    /// The field.
+    /// The name of the option or setting.
     pub field: &'static str,
-    /// What it was given.
+    /// The rejected value.
     pub value: String,
-    /// What is wrong, with the limit.
+    /// The constraint that the value violates.
     pub problem: String,
 }
 
@@ -144,24 +153,47 @@ fn check<T: ToString>(field: &'static str, value: T, ok: bool, problem: &str) ->
 }
 
 impl NodeSettings {
+    /// Returns the node settings that take effect while the cluster setting of the same name is unset.
+    /// Cluster settings without a corresponding node setting are `None`.
+    pub fn cluster_fallbacks(&self) -> ClusterSettings {
+        ClusterSettings {
+            move_bytes_per_second: Some(self.move_bytes_per_second),
+            moves_max: Some(self.moves_max as u64),
+            snapshot_bytes_per_second: Some(self.snapshot_bytes_per_second),
+            node_lost_after_ms: Some(self.node_lost_after_ms),
+            replica_changes_max: Some(self.replica_changes_max),
+            balance_leaders_after_ms: Some(self.balance_leaders_after_ms),
+            balance_replicas_after_ms: Some(self.balance_replicas_after_ms),
+            ..ClusterSettings::default()
+        }
+    }
+
     /// Checks every value against its limits.
+    ///
+    /// # Errors
+    /// Returns an [`OptionsError`] for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), OptionsError> {
         let s = self;
-        check("heartbeat_ms", s.heartbeat_ms, (5..=10_000).contains(&s.heartbeat_ms), "must be 5 to 10000")?;
-        check("linger_ms", s.linger_ms, s.linger_ms <= 100, "must be 0 to 100")?;
+        check(
+            "heartbeat_ms",
+            s.heartbeat_ms,
+            (5..=10_000).contains(&s.heartbeat_ms),
+            "must be from 5ms to 10s",
+        )?;
+        check("linger_ms", s.linger_ms, s.linger_ms <= 100, "must be from 0 to 100ms")?;
         let min_ok = s.election_min_ms >= 2 * s.heartbeat_ms && s.election_min_ms <= 60_000;
         check(
             "election_min_ms",
             s.election_min_ms,
             min_ok,
-            "must be at least twice heartbeat_ms and at most 60000",
+            "must be at least twice heartbeat_ms and at most 1m",
         )?;
         let max_ok = s.election_max_ms > s.election_min_ms && s.election_max_ms <= 120_000;
         check(
             "election_max_ms",
             s.election_max_ms,
             max_ok,
-            "must be more than election_min_ms and at most 120000",
+            "must be greater than election_min_ms and at most 2m",
         )?;
         check(
             "snapshot_log_entries",
@@ -171,33 +203,36 @@ impl NodeSettings {
         )?;
         check("snapshot_log_bytes", s.snapshot_log_bytes, s.snapshot_log_bytes >= 1, "must be at least 1")?;
         let chunk_ok = (1..=MESSAGE_BYTES_MAX / 4).contains(&s.chunk_bytes);
-        check("chunk_bytes", s.chunk_bytes, chunk_ok, "must be 1 to 4194304")?;
+        check("chunk_bytes", s.chunk_bytes, chunk_ok, "must be from 1B to 4MiB")?;
         let lost_ok = s.node_lost_after_ms == 0 || s.node_lost_after_ms >= NODE_LOST_AFTER_MS_MIN;
-        let problem = "must be at least 8000, or 0 for never";
+        let problem = "must be at least 8s, or 0 to never replace nodes";
         check("node_lost_after_ms", s.node_lost_after_ms, lost_ok, problem)?;
-        check("moves_max", s.moves_max, (1..=1024).contains(&s.moves_max), "must be 1 to 1024")?;
+        check("moves_max", s.moves_max, (1..=1024).contains(&s.moves_max), "must be from 1 to 1024")?;
         let cache_ok = s.block_cache_bytes >= 1024 * 1024;
-        check("block_cache_bytes", s.block_cache_bytes, cache_ok, "must be at least 1048576")?;
+        check("block_cache_bytes", s.block_cache_bytes, cache_ok, "must be at least 1MiB")?;
         let stream_ok = (1..=65_536).contains(&s.stream_in_flight_max);
-        check("stream_in_flight_max", s.stream_in_flight_max, stream_ok, "must be 1 to 65536")
+        check("stream_in_flight_max", s.stream_in_flight_max, stream_ok, "must be from 1 to 65536")
     }
 }
 
 impl NodeOptions {
-    /// Checks every value against its limits.
+    /// Checks every option, and then every node setting, against its limits.
+    ///
+    /// # Errors
+    /// Returns an [`OptionsError`] for the first value that is missing, out of range or inconsistent.
     pub fn validate(&self) -> Result<(), OptionsError> {
         check("node id", self.node, self.node.get() >= 1, "must be at least 1")?;
         check("zone", &self.zone, self.zone.len() <= 64, "must be at most 64 bytes")?;
         let non_empty = !self.controllers.is_empty();
-        check("controllers", "", non_empty, "at least one controller node is needed, as ID=HOST:PORT")?;
+        check("controllers", "", non_empty, "must list at least one controller node as N=HOST:PORT")?;
         let mut ids: Vec<_> = self.controllers.iter().map(|(node, _)| *node).collect();
         ids.sort_unstable();
         ids.dedup();
         let unique = ids.len() == self.controllers.len();
-        check("controllers", format!("{:?}", self.controllers), unique, "names a node twice")?;
+        check("controllers", format!("{:?}", self.controllers), unique, "must not list a node twice")?;
         if self.bootstrap {
             let shards_ok = (1..=SHARDS_MAX).contains(&self.shards);
-            check("shards", self.shards, shards_ok, "must be 1 to 16384")?;
+            check("shards", self.shards, shards_ok, "must be from 1 to 16384")?;
             let listed = ids.contains(&self.node);
             check(
                 "bootstrap",
@@ -217,8 +252,8 @@ mod tests {
     #[test]
     fn defaults_are_valid_and_errors_name_the_field() {
         assert_eq!(NodeSettings::default().validate(), Ok(()));
-        let wrong = NodeSettings { election_min_ms: 100, ..NodeSettings::default() };
-        let error = wrong.validate().expect_err("too short");
+        let invalid = NodeSettings { election_min_ms: 100, ..NodeSettings::default() };
+        let error = invalid.validate().expect_err("too short");
         assert_eq!(error.field, "election_min_ms");
         let too_short = NodeSettings { node_lost_after_ms: 7999, ..NodeSettings::default() };
         assert_eq!(too_short.validate().expect_err("too short").field, "node_lost_after_ms");

@@ -1,6 +1,7 @@
-//! Protobuf for tonic, with room made before a message is written.
+//! A protobuf codec for tonic that reserves the buffer before it encodes a message.
 //!
-//! tonic's own encoder lets its buffer grow. A checksum that follows megabytes of rows then doubles the buffer, and copies them all.
+//! tonic's own encoder grows the buffer on demand. A small field after megabytes of rows, such as a checksum,
+//! then doubles the buffer and copies all the rows.
 
 use std::marker::PhantomData;
 
@@ -9,7 +10,7 @@ use tonic::Status;
 use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// Sends `T` and receives `U`. It is its own encoder.
+/// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`].
 pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for ReservingCodec<T, U> {

@@ -1,31 +1,33 @@
-//! The opaque cursor of a scan: where the next page starts. Neither replicated nor durable: it lives between two
-//! calls of one client, who must not look inside. The one corner of the project that uses bincode.
+//! The opaque cursor that a scan returns for its next page.
+//!
+//! A cursor is neither replicated nor stored, and clients must not interpret it. It is a version byte
+//! followed by bincode.
 
 use bincode::Options;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of every cursor; another one means another version of this software.
+/// The format version, which is the first byte of every cursor.
 const VERSION: u8 = 1;
-/// The longest cursor: a key and its framing.
+/// The maximum size of a cursor: the longest key plus encoding overhead.
 const CURSOR_BYTES_MAX: u64 = flotilla_types::limits::KEY_BYTES_MAX as u64 + 64;
 
-/// Where the next page of a shard's scan starts.
+/// The position at which the scan of a shard continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanCursor {
-    /// The shard.
+    /// The shard being scanned.
     pub shard: u32,
     /// The first key of the next page.
     pub key: Vec<u8>,
 }
 
-/// A cursor that this server did not hand out.
+/// The error for an invalid scan cursor.
 #[derive(Debug, thiserror::Error)]
 pub enum CursorError {
-    /// Another version of the software made it.
-    #[error("scan cursor has version {0}, this server knows version {VERSION}: start the scan again")]
+    /// The cursor has another format version.
+    #[error("scan cursor has version {0}, but this node supports version {VERSION}: restart the scan")]
     Version(u8),
-    /// It does not decode, or is too long.
-    #[error("scan cursor is damaged or longer than {CURSOR_BYTES_MAX} bytes: start the scan again")]
+    /// The cursor is malformed or too long.
+    #[error("scan cursor is malformed or longer than {CURSOR_BYTES_MAX} bytes: restart the scan")]
     Damaged(#[source] Option<bincode::Error>),
 }
 
@@ -34,13 +36,20 @@ fn codec() -> impl Options {
 }
 
 impl ScanCursor {
-    /// The cursor's bytes.
+    /// Encodes the cursor.
+    ///
+    /// # Errors
+    /// Returns [`CursorError::Damaged`] if the key is too long.
     pub fn encode(&self) -> Result<Vec<u8>, CursorError> {
         let body = codec().serialize(self).map_err(|error| CursorError::Damaged(Some(error)))?;
         Ok([&[VERSION], body.as_slice()].concat())
     }
 
-    /// Reads what [`ScanCursor::encode`] wrote. Safe on any bytes: the limit bounds what is allocated.
+    /// Decodes a cursor. The input may be untrusted, because the size limit bounds the allocation.
+    ///
+    /// # Errors
+    /// Returns [`CursorError::Version`] for another format version, and [`CursorError::Damaged`] if `bytes`
+    /// is empty, malformed or too long.
     pub fn decode(bytes: &[u8]) -> Result<Self, CursorError> {
         let (version, body) = bytes.split_first().ok_or(CursorError::Damaged(None))?;
         if *version != VERSION {
@@ -57,8 +66,8 @@ mod tests {
     #[test]
     fn round_trips_and_refuses_foreign_bytes() {
         let cursor = ScanCursor { shard: 7, key: vec![0, 255, 9] };
-        let bytes = cursor.encode().expect("small");
-        assert_eq!(ScanCursor::decode(&bytes).expect("own bytes"), cursor);
+        let bytes = cursor.encode().expect("encode");
+        assert_eq!(ScanCursor::decode(&bytes).expect("decode"), cursor);
         assert!(matches!(ScanCursor::decode(&[9, 9]), Err(CursorError::Version(9))));
         assert!(ScanCursor::decode(&[]).is_err() && ScanCursor::decode(&bytes[..bytes.len() - 1]).is_err());
         let huge = [&[VERSION][..], &7u32.to_le_bytes(), &u64::MAX.to_le_bytes()].concat();

@@ -1,4 +1,5 @@
-//! Which cluster a request is meant for, and which protocol it speaks: every request between processes carries both in its metadata.
+//! The gRPC metadata that names a request's cluster and protocol version. Both are optional, and a node
+//! rejects a mismatch with `FAILED_PRECONDITION`.
 
 use std::cmp::Ordering;
 
@@ -6,7 +7,7 @@ use flotilla_types::ClusterId;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-/// The metadata key; the value is the cluster's id as 32 hex digits.
+/// The metadata key of the cluster id, whose value is 32 lowercase hex digits.
 pub const CLUSTER_METADATA: &str = "flotilla-cluster-id";
 
 /// The metadata key of the protocol version. A request without it, such as one from grpcurl, is taken to be current.
@@ -32,7 +33,8 @@ pub fn check_protocol(found: u32) -> Result<(), String> {
     }
 }
 
-/// A request for this cluster; none: for whichever cluster answers.
+/// Wraps `message` in a request with this build's protocol version and the id of `cluster`. With `None`, any
+/// cluster accepts the request.
 pub fn with_identity<T>(message: T, cluster: Option<ClusterId>) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(PROTOCOL_METADATA, MetadataValue::from(PROTOCOL));

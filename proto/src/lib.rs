@@ -1,9 +1,23 @@
-//! The gRPC protocol: `.proto` files and the code generated from them.
+//! Flotilla's gRPC protocol: the `.proto` files and the code generated from them.
 //!
-//! * `proto/*.proto` are the contract. Messages that are replicated are defined once, in an `api` crate, and
-//!   mapped here by name ([`kv_v1`], [`ctrl_v1`] use them directly), so no conversion can lose a field.
-//! * [`identity`]: which cluster a request is meant for.
-//! * [`cursor`]: the opaque cursor of a scan, the one corner that uses bincode.
+//! The files in `proto/` are the contract, and a test requires a comment on each of their elements. To write
+//! a client in another language, start with `ShardKvService` in `kv.proto`. Every node serves all services on
+//! one port:
+//!
+//! | module | service | callers |
+//! |---|---|---|
+//! | [`kv_v1`] | reads, writes and shard moves | clients, nodes |
+//! | [`ctrl_v1`] | configs, the registry, administration and locks | clients, nodes |
+//! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
+//! | [`restore_v1`] | restoring a dump | clients, nodes |
+//! | [`freeze_v1`] | making a group read-only | nodes |
+//! | [`raft_v1`] | Raft | nodes |
+//!
+//! Messages that a state machine also uses are not generated. They are defined by hand in `flotilla-types` or
+//! an `api` crate, and `build.rs` maps them by name, so there is no conversion that could lose a field. Tests
+//! check that each such definition matches its `.proto` declaration.
+//!
+//! [`identity`] defines the request metadata, and [`cursor`] the opaque cursor of a scan.
 
 mod codec;
 pub mod cursor;
@@ -15,26 +29,26 @@ pub mod raft_v1 {
     tonic::include_proto!("flotilla.raft.v1");
 }
 
-/// What a shard group serves: `ShardKvService`.
+/// `ShardKvService`: reads, writes and shard moves.
 pub mod kv_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.kv.v1");
     pub use flotilla_shardkv_api::*;
 }
 
-/// How a cloud migration makes groups read-only: `FreezeService`.
+/// `FreezeService`: makes groups read-only for a cloud migration.
 pub mod freeze_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.freeze.v1");
 }
 
-/// How a dump comes back: `RestoreService`.
+/// `RestoreService`: restores a dump into an empty cluster.
 pub mod restore_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.restore.v1");
 }
 
-/// What the controller serves: `ShardCtrlerService`.
+/// `ShardCtrlerService`: the controller's API.
 pub mod ctrl_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.ctrl.v1");
@@ -50,7 +64,7 @@ pub mod ctrl_v1 {
     pub use flotilla_types::ShardConfig;
 }
 
-/// What any node serves about cloud migrations: `MigrationService`.
+/// `MigrationService`: starts and monitors cloud migrations.
 pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
@@ -60,9 +74,9 @@ pub mod migration_v1 {
         MultipartUpload, UploadedPart,
     };
 
-    /// A response that a node which does not lead the controller answers with a redirect.
+    /// A response that may redirect the caller to the controller's leader.
     pub trait Redirect {
-        /// Returns the redirect, or `None` if the response is the answer.
+        /// Returns the redirect, or `None` if the node handled the request.
         fn redirect(&self) -> Option<&LeaderHint>;
     }
 
@@ -78,5 +92,5 @@ pub mod migration_v1 {
     redirect!(ChangeResponse, FilesResponse, GetResponse, ListResponse, PartsResponse, PreflightResponse);
 }
 
-/// The descriptors of every service, for gRPC reflection.
+/// The encoded `FileDescriptorSet` of all `.proto` files, with their comments, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

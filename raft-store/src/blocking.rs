@@ -1,4 +1,4 @@
-//! Calling code that may block on the disk from an async task.
+//! Runs blocking disk I/O from an async task.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 

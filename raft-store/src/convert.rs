@@ -1,4 +1,6 @@
-//! openraft's types and their protobuf form, on disk and on the wire.
+//! Conversions between openraft's types and the protobuf messages used on disk and on the wire.
+//!
+//! openraft's own serde format is not stable across versions, so it is never stored or sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +17,16 @@ use crate::raft_types::{
 type LeaderId = openraft::alias::LeaderIdOf<C>;
 type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<C>;
 
-/// A message that lacks a field or contradicts itself.
+/// A message that lacks a required field or is inconsistent.
 #[derive(Debug, thiserror::Error)]
-#[error("malformed raft message: {0}")]
+#[error("malformed Raft message: {0}")]
 pub(crate) struct MalformedError(pub String);
 
 pub(crate) fn required<T>(field: Option<T>, name: &str) -> Result<T, MalformedError> {
     field.ok_or_else(|| MalformedError(format!("{name} is missing")))
 }
 
-/// Who speaks to whom.
+/// The sender and recipient of a Raft message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Route {
     pub cluster: ClusterId,
@@ -68,12 +70,8 @@ pub(crate) fn log_id_from_pb(id: &pb::LogId) -> LogId {
     LogId::new(CommittedLeaderId::new(id.term), id.index)
 }
 
-pub(crate) fn vote_to_pb(vote_to_pb: &Vote) -> pb::Vote {
-    pb::Vote {
-        term: vote_to_pb.leader_id.term,
-        member: vote_to_pb.leader_id.voted_for.get(),
-        committed: vote_to_pb.committed,
-    }
+pub(crate) fn vote_to_pb(vote: &Vote) -> pb::Vote {
+    pb::Vote { term: vote.leader_id.term, member: vote.leader_id.voted_for.get(), committed: vote.committed }
 }
 
 pub(crate) fn vote_from_pb(vote: &pb::Vote) -> Vote {
@@ -81,7 +79,7 @@ pub(crate) fn vote_from_pb(vote: &pb::Vote) -> Vote {
     Vote { leader_id, committed: vote.committed }
 }
 
-fn membership(membership: &Membership) -> pb::Membership {
+fn membership_to_pb(membership: &Membership) -> pb::Membership {
     let ids = |set: &BTreeSet<MemberId>| pb::MemberSet { members: set.iter().map(|id| id.get()).collect() };
     let member = |(id, peer): (&MemberId, &Peer)| pb::Member {
         member: id.get(),
@@ -110,7 +108,7 @@ fn membership_from_pb(membership: pb::Membership) -> Result<Membership, Malforme
 pub(crate) fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMembership {
     pb::StoredMembership {
         log_id: stored.log_id().as_ref().map(log_id_to_pb),
-        membership: Some(membership(stored.membership())),
+        membership: Some(membership_to_pb(stored.membership())),
     }
 }
 
@@ -127,7 +125,9 @@ pub(crate) fn entry(entry: &Entry) -> pb::Entry {
         Payload::Normal(Commands { batch, sst }) => {
             (pb::entry::Payload::Commands(batch.clone()), sst.clone())
         }
-        Payload::Membership(members) => (pb::entry::Payload::Membership(membership(members)), Bytes::new()),
+        Payload::Membership(members) => {
+            (pb::entry::Payload::Membership(membership_to_pb(members)), Bytes::new())
+        }
     };
     pb::Entry {
         log_id: Some(log_id_to_pb(&entry.log_id)),
@@ -147,18 +147,20 @@ pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, MalformedError> {
     Ok(Entry { log_id, payload })
 }
 
+/// Converts an AppendEntries request. Rejects it unless its entries follow `prev_log_id` with consecutive
+/// indexes and non-decreasing terms.
 pub(crate) fn append_request_from_pb(
     request: pb::AppendRequest,
 ) -> Result<openraft::raft::AppendEntriesRequest<C>, MalformedError> {
     let entries = request.entries.into_iter().map(entry_from_pb).collect::<Result<Vec<Entry>, _>>()?;
-    // After the greatest index there is, nothing can follow.
+    // `None` if `prev_log_id` has index `u64::MAX`, which no entry can follow.
     let first = request.prev_log_id.as_ref().map_or(Some(0), |previous| previous.index.checked_add(1));
     let expected_index = |nth: u64| first.and_then(|first| first.checked_add(nth));
     if let Some((_, entry)) =
         (0..).zip(&entries).find(|(nth, entry)| expected_index(*nth) != Some(entry.log_id.index))
     {
         return Err(MalformedError(format!(
-            "entry {} does not follow the one before it",
+            "entry index {} is not consecutive with the previous one",
             entry.log_id.index
         )));
     }

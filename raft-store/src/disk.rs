@@ -1,4 +1,5 @@
-//! The seam to the disk: production opens RocksDB databases beside the system's files, a simulation its own.
+//! The storage abstraction of a node. Production uses RocksDB and the OS file system ([`RocksDisk`]). The
+//! simulator supplies an in-memory implementation.
 
 use std::io;
 use std::path::Path;
@@ -16,43 +17,55 @@ use crate::state::engine::DataEngine;
 use crate::state::memory::SharedResources;
 use crate::state::rocks::RocksDataEngine;
 
-/// Everything that a node keeps.
+/// A node's storage backend: opens its databases and provides its file system.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens or creates a node's log database.
+    /// Opens or creates the node's Raft log database.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::InvalidData`] if the database is corrupt, or with the underlying I/O
+    /// error.
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>>;
 
-    /// Opens or creates a replica's data database.
+    /// Opens or creates a replica's data database, which holds its state machine's key-value pairs.
+    ///
+    /// # Errors
+    /// Fails if the database is corrupt, locked or inaccessible.
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError>;
 
-    /// Opens a checkpoint without changing a byte of it.
+    /// Opens a checkpoint without modifying any of its files.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is missing, incomplete or corrupt.
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError>;
 
-    /// A table is about to be appended to the log: gives the same, and may have written it meanwhile, so that the log's writer need not.
+    /// Optionally writes an SST to disk before its entry is appended, so that the shared log writer only has
+    /// to rename the file. Returns the same content; the caller must append the returned `Bytes`, which own
+    /// the staged file.
     fn stage_sst(&self, sst: Bytes) -> Bytes {
         sst
     }
 
-    /// The small files beside the databases (identity, mark, `CURRENT`), and the files that databases are made of when
-    /// they are copied, sent and received.
+    /// Returns the file system for the metadata files (`identity`, `mark`, `CURRENT`), and for copying,
+    /// sending and receiving database files.
     fn files(&self) -> &dyn FileSystem {
         &OsFileSystem
     }
 
-    /// What a write to the log must wait for, before it and again before it is acknowledged, if the writer is a task
-    /// ([`crate::Writer::Task`]): a simulation's slow or stalled sync.
+    /// Returns a simulated I/O delay, to model a slow or stalled fsync. In [`crate::LogWriterMode::Task`]
+    /// mode the log writer awaits it before each write and again before acknowledging the write.
     fn io_delay(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// How much memory the databases of a node share, and whether they keep their promises.
+/// Memory budgets and durability of a node's RocksDB databases.
 #[derive(Clone, Debug)]
 pub struct RocksOptions {
-    /// Cache of table blocks, all data databases together.
+    /// Size of the block cache that all data databases share.
     pub cache_bytes: usize,
-    /// Rows not yet in tables, all data databases together.
+    /// Total memtable budget of all data databases.
     pub write_buffer_bytes: usize,
-    /// Acknowledges writes that a power cut would lose. For tests.
+    /// Skips the fsync of the Raft log, so a power failure can lose acknowledged writes. For tests only.
     pub unsafe_no_fsync: bool,
 }
 
@@ -62,7 +75,7 @@ impl Default for RocksOptions {
     }
 }
 
-/// RocksDB databases.
+/// The production [`Disk`]: RocksDB databases on the OS file system.
 pub struct RocksDisk {
     memory: SharedResources,
     fsync: bool,
@@ -70,7 +83,7 @@ pub struct RocksDisk {
 }
 
 impl RocksDisk {
-    /// Databases that share memory as `options` say.
+    /// Creates a backend whose data databases share one block cache and one memtable budget.
     pub fn new(options: &RocksOptions) -> Self {
         crate::rocks::configure_flush_threads();
         let memory = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);

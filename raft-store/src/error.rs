@@ -1,4 +1,4 @@
-//! What can go wrong, by who has to deal with it.
+//! Errors of storage, proposals, reads and membership changes.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,88 +8,94 @@ use flotilla_types::{EngineError, MemberId};
 
 use crate::ids::{Peer, ReplicaId};
 
-/// The disk cannot be used, or what is on it must not be.
+/// A failure to open or use a node's data directory or one of its replicas.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// An operation on files failed.
+    /// A file system or database operation failed. The stored data may still be intact.
     #[error("cannot {what}: {source}")]
     Io {
-        /// What was being done, with its path.
+        /// The operation, including its path.
         what: String,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Another process uses the directory.
+    /// Another process holds the data directory's lock.
     #[error(
-        "data directory {dir} is in use by another process (it holds {dir}/LOCK): stop that process or choose another directory"
+        "data directory {dir} is in use by another process, which holds {dir}/LOCK: stop that process or \
+         choose another directory"
     )]
     Locked {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The directory belongs to another cluster or node.
+    /// The data directory belongs to another cluster or node.
     #[error(
-        "data directory {dir} belongs to {found}, not to {expected}: start that node with it, or choose an empty directory"
+        "data directory {dir} belongs to {found}, not to {expected}: check the node and cluster ids, or \
+         choose an empty directory"
     )]
     IdentityMismatch {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The node and cluster recorded in the directory.
         found: String,
-        /// Who asked.
+        /// The node and cluster that tried to open it.
         expected: String,
     },
-    /// The directory has an older or a newer data format.
+    /// The data directory has an older or newer on-disk format.
     #[error(
-        "data directory {dir} has format {found}, this software knows {supported}: {}",
+        "data directory {dir} has format {found}, but this version supports only format {supported}: {}",
         format_advice(.found < .supported)
     )]
     UnsupportedFormat {
-        /// The directory.
+        /// The data directory, or the log directory inside it.
         dir: PathBuf,
-        /// What is written there.
+        /// The format version found on disk.
         found: u32,
-        /// The format of this build.
+        /// The only format version that this build supports.
         supported: u32,
     },
-    /// The log database lost writes that were once on disk.
+    /// The Raft log has lost writes that were fsynced, so the node may have forgotten votes or acknowledged
+    /// entries.
     #[error(
-        "the log in {dir} has rotted: round {marked} was synced, only round {recovered} can be read; promises may be forgotten, so this disk must not serve: wipe the directory and add the node again"
+        "Raft log in {dir} is corrupt: batch {marked} was fsynced but recovery ended at batch {recovered}. \
+         Votes or acknowledged entries may be lost; refusing to start. Wipe the data directory and re-add \
+         the node"
     )]
     LogCorrupted {
-        /// The log's directory.
+        /// The log directory.
         dir: PathBuf,
-        /// The newest round found.
+        /// Sequence number of the last write batch that was recovered.
         recovered: u64,
-        /// The newest round known to have been there.
+        /// Sequence number of the last write batch that the sync marker records as fsynced.
         marked: u64,
     },
-    /// Stored bytes contradict themselves.
-    #[error("{what} is corrupt: {detail}; it must not serve: destroy this replica and add a new member")]
+    /// Stored data fails its checksum, cannot be decoded or is inconsistent.
+    #[error("{what} is corrupt: {detail}; refusing to use it: remove the affected replica and add a new one")]
     Corrupt {
-        /// What.
+        /// The corrupt file, directory or replica.
         what: String,
-        /// How.
+        /// The check that failed.
         detail: String,
     },
-    /// The replica is open already.
+    /// The replica is already open, or is being destroyed.
     #[error("replica {0} is already open in this process")]
     AlreadyOpen(ReplicaId),
-    /// The replica was removed from this disk. Made anew it would have forgotten its votes and entries.
+    /// The replica was destroyed on this disk. Recreating it under the same member id would be unsafe,
+    /// because it would have forgotten its vote and entries.
     #[error(
-        "replica {0} was removed from this disk and never comes back: add a member with a new id instead"
+        "replica {0} was removed from this disk and cannot be recreated: add a member with a new id instead"
     )]
     Destroyed(ReplicaId),
-    /// Settings that contradict each other.
-    #[error("raft settings: {0}")]
+    /// openraft rejected the configured Raft timings.
+    #[error("invalid Raft settings: {0}")]
     InvalidSettings(String),
     /// The replica stopped while it was being opened or used.
     #[error("replica {replica} stopped: {reason}")]
     Stopped {
-        /// Which.
+        /// The replica that stopped.
         replica: ReplicaId,
-        /// Why.
+        /// The cause of the stop.
         reason: String,
     },
 }
@@ -97,8 +103,8 @@ pub enum StoreError {
 fn format_advice(is_older: bool) -> &'static str {
     match is_older {
         true => {
-            "it cannot be upgraded in place; dump the cluster with the version that wrote it, and restore the \
-             dump into a new cluster"
+            "it cannot be upgraded in place; back up the cluster with the version that wrote it, and restore \
+             the dump into a new cluster"
         }
         false => "start the node with the newer version that wrote it",
     }
@@ -113,12 +119,12 @@ impl StoreError {
         Self::Corrupt { what: what.to_string(), detail: detail.to_string() }
     }
 
-    /// A failed read or write of stored bytes: corrupt if they contradict themselves, else the system's failure,
-    /// after which they may well be intact.
+    /// Classifies a failed read or write of `what`: `InvalidData` becomes [`Self::Corrupt`]. Any other kind
+    /// becomes [`Self::Io`], because the data may be intact.
     pub(crate) fn from_io(what: impl ToString, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::InvalidData => Self::corrupt(what, error),
-            _ => Self::io(format!("use {}", what.to_string()), error),
+            _ => Self::io(format!("access {}", what.to_string()), error),
         }
     }
 
@@ -127,7 +133,7 @@ impl StoreError {
     }
 }
 
-/// An error with its causes in one line.
+/// Formats an error and its chain of sources on one line.
 pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();
@@ -139,12 +145,12 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     message
 }
 
-/// An engine's failure as openraft wants it. Keeps whether the bytes or the system are to blame.
+/// Converts an engine error to the `io::Error` that openraft expects. Corruption maps to `InvalidData`.
 pub(crate) fn engine_error_to_io(error: EngineError) -> io::Error {
     io::Error::new(engine_error_kind(&error), error_chain(&error))
 }
 
-/// Whether stored bytes contradict themselves.
+/// Returns whether the error reports corrupt data, as opposed to an I/O failure.
 pub(crate) fn is_corrupt(error: &EngineError) -> bool {
     engine_error_kind(error) == io::ErrorKind::InvalidData
 }
@@ -158,66 +164,68 @@ fn engine_error_kind(error: &EngineError) -> io::ErrorKind {
     }
 }
 
-/// A member and where it lives.
+/// A leader's member id, with its node and address.
 pub type LeaderInfo = (MemberId, Peer);
 
-/// A proposal was not answered by an applied command.
+/// A proposal that failed or whose outcome is unknown.
+///
+/// After [`ProposeError::Unknown`] the command may still be applied. After any other variant it never is.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing was submitted: another member leads, or nobody does.
-    #[error("this replica does not lead its group")]
+    /// This replica is not the leader.
+    #[error("this replica is not the leader of its group")]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// Nothing was submitted: the queue is full.
+    /// The proposal queue or the node's log write queue is full, or the proposal timed out while queued.
     #[error("the group's proposal queue is full, retry in {retry_after_ms} ms")]
     Overloaded {
-        /// When to try again.
+        /// Suggested delay before a retry.
         retry_after_ms: u64,
     },
-    /// Nothing was submitted: longer than a log entry may be.
-    #[error("a proposal of {bytes} bytes is over the limit of {limit}")]
+    /// The proposal exceeds the maximum size of a log entry.
+    #[error("a proposal of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
-        /// Its size.
+        /// Encoded size of the proposal.
         bytes: usize,
-        /// The limit.
+        /// Maximum size in bytes.
         limit: usize,
     },
-    /// Nothing was submitted: no replica could read the command from the log.
+    /// The command was rejected before replication because replicas could not decode or apply it.
     #[error("the command cannot be replicated: {0}")]
     Invalid(String),
     /// The proposal may or may not take effect, now or later.
     #[error("the outcome of the proposal is unknown: {0}")]
     Unknown(String),
-    /// The replica has stopped. Nothing was submitted.
+    /// The replica had stopped before the proposal was submitted.
     #[error("the replica has stopped")]
     Stopped,
 }
 
 impl ProposeError {
-    /// Whether the command may have been, or may yet be, applied.
+    /// Returns whether the command may have been applied, or may still be.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Unknown(_))
     }
 }
 
-/// A read was not answered.
+/// A failed read. Reads have no side effects, so a retry is always safe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Another member leads, or nobody does.
-    #[error("this replica does not lead its group")]
+    /// This replica is not the leader.
+    #[error("this replica is not the leader of its group")]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// No majority confirmed the leadership in time.
-    #[error("no majority of the group answered in time")]
+    /// The read timed out waiting for a quorum to confirm leadership, or for the read index to be applied.
+    #[error("timed out waiting for a quorum to confirm the read")]
     NoQuorum,
-    /// Too many reads are waiting.
+    /// The read queue is full.
     #[error("the group's read queue is full, retry in {retry_after_ms} ms")]
     Overloaded {
-        /// When to try again.
+        /// Suggested delay before a retry.
         retry_after_ms: u64,
     },
     /// The storage failed, or the query panicked.
@@ -228,23 +236,23 @@ pub enum ReadError {
     Stopped,
 }
 
-/// A change of members did not happen, or nobody knows.
+/// A membership change or leader transfer that failed or whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Another member leads, or nobody does.
-    #[error("this replica does not lead its group")]
+    /// This replica is not the leader.
+    #[error("this replica is not the leader of its group")]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// Another change is under way.
-    #[error("another change of members is under way: {0}")]
+    /// An earlier membership change has not been committed yet.
+    #[error("another membership change is in progress: {0}")]
     InProgress(String),
-    /// Raft's rules forbid it.
-    #[error("the change of members is refused: {0}")]
+    /// The change is invalid, or the target of a leader transfer is not eligible.
+    #[error("the membership change was refused: {0}")]
     Refused(String),
-    /// It may or may not take effect.
-    #[error("the outcome of the change of members is unknown: {0}")]
+    /// The change may or may not take effect.
+    #[error("the outcome of the membership change is unknown: {0}")]
     Unknown(String),
     /// The replica has stopped.
     #[error("the replica has stopped")]

@@ -1,8 +1,9 @@
-//! The seam to small files: identity, mark, `CURRENT`, snapshots on their way. Production uses the operating system's,
-//! a simulation its own, which forgets at a crash what was not synced.
+//! The file system abstraction for metadata files (`identity`, `mark`, `CURRENT`) and snapshot transfers.
+//! Production uses the OS. The simulator's implementation drops unsynced data on a crash.
 //!
-//! The contract is the one of a careful program on a POSIX system. Bytes are durable after [`File::sync`], names (made,
-//! renamed or removed) after [`FileSystem::sync_dir`] of the directory that holds them; before that a crash keeps any part.
+//! Durability follows POSIX. File contents are durable after [`File::sync`]. The creation, renaming or
+//! removal of a file is durable after [`FileSystem::sync_dir`] on its parent directory. Until then, a crash
+//! may keep any subset of the changes.
 
 use std::any::Any;
 use std::fs;
@@ -10,100 +11,155 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// How a file is opened.
+/// The access and creation mode for [`FileSystem::open`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// An existing one, to read.
+    /// Opens an existing file read-only.
     Read,
-    /// An existing one, to read and overwrite in place.
+    /// Opens an existing file for reading and overwriting in place.
     Update,
-    /// An empty one, to read and write, whether there was one or not.
+    /// Creates or truncates a file, for reading and writing.
     Create,
-    /// A new one, to write; fails if there is one.
+    /// Creates a file for writing, and fails if it already exists.
     CreateNew,
-    /// As `Create`, and nobody else may read it.
+    /// Like `Create`, but a new file is accessible only to its owner (mode 0600).
     CreatePrivate,
 }
 
-/// An open file.
+/// An open file with positional reads and writes.
 pub trait File: Send + Sync {
-    /// Fills `buffer` with the bytes from `offset` on.
+    /// Fills `buffer` from the file, starting at `offset`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the file ends before `buffer` is full.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` from `offset` on.
+    /// Writes all of `bytes` at `offset`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error such as a full disk. A prefix of `bytes` may have been written.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts the file, or fills it up with zeros.
+    /// Truncates the file to `bytes`, or extends it with zeros.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the file is read-only.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 
-    /// How many bytes it has.
+    /// Returns the file's size in bytes.
+    ///
+    /// # Errors
+    /// Fails if the file's metadata cannot be read.
     fn size(&self) -> io::Result<u64>;
 
-    /// Makes the file's bytes and length durable.
+    /// Fsyncs the file's contents and length.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. Writes since the last successful sync may then be lost.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// One name in a directory.
+/// An entry of a directory listing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DirEntry {
-    /// The name.
+    /// The file name, without its directory.
     pub name: String,
-    /// Whether it is a directory.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
-    /// How many bytes the file has.
+    /// The file's size. Not meaningful for a directory.
     pub bytes: u64,
 }
 
-/// Held as long as a directory is in use; given up when dropped, and when the process dies.
+/// An exclusive file lock, released when it is dropped or the process exits.
 pub type FileLock = Box<dyn Any + Send + Sync>;
 
-/// Files by path.
+/// The file system operations that this crate needs.
 pub trait FileSystem: Send + Sync + 'static {
-    /// Opens a file.
+    /// Opens or creates a file according to `mode`.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` or `AlreadyExists` if `mode` requires otherwise, or on an I/O error.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
 
-    /// All the bytes of a file.
+    /// Reads a whole file.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if the file does not exist, or on an I/O error.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// What is in a directory, by name. What vanishes meanwhile is left out.
+    /// Lists a directory, sorted by name. Entries that are deleted during the listing are skipped.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or cannot be read.
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// Whether there is a file.
+    /// Returns whether `path` is an existing file.
     fn is_file(&self, path: &Path) -> bool;
 
-    /// Whether there is a directory.
+    /// Returns whether `path` is an existing directory.
     fn is_dir(&self, path: &Path) -> bool;
 
-    /// Makes a directory; fails if there is one.
+    /// Creates a directory.
+    ///
+    /// # Errors
+    /// Fails if `path` already exists or its parent does not, or on an I/O error.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes a directory and those above it, as far as they are not there.
+    /// Creates a directory and any missing ancestors. An existing directory is not an error.
+    ///
+    /// # Errors
+    /// Fails if one of the directories cannot be created.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// The same, and nobody else may look into those that are made.
+    /// Like [`Self::create_dir_all`], but new directories are accessible only to their owner (mode 0700).
+    ///
+    /// # Errors
+    /// Fails if one of the directories cannot be created.
     fn create_private_dir(&self, path: &Path) -> io::Result<()> {
         self.create_dir_all(path)
     }
 
-    /// Gives a file or directory another name, in place of a file that has it.
+    /// Renames a file or directory, atomically replacing any file at `to`.
+    ///
+    /// # Errors
+    /// Fails if `from` does not exist or `to` cannot be replaced, or on an I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file's name.
+    /// Unlinks a file.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if the file does not exist, or on an I/O error.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a directory and everything in it.
+    /// Removes a directory recursively.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if the directory does not exist, or on an I/O error.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name. Fails where the system cannot.
+    /// Creates `to` as a hard link to `from`.
+    ///
+    /// # Errors
+    /// Fails if `from` is missing, `to` exists, or the file system cannot link the two paths.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Copies a file's bytes into a new one.
+    /// Copies the contents of `from` to `to`, without an fsync.
+    ///
+    /// # Errors
+    /// Fails if `from` cannot be read or `to` cannot be written.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Fsyncs a directory, which makes creations, renames and removals in it durable.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be opened or synced.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Locks the file at `path`, made if it is not there; none if another process holds it.
+    /// Takes an exclusive lock on `path`, creating the file if necessary. Returns `None` without blocking if
+    /// the lock is already held.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or the file system does not support locks.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 }
 
@@ -118,8 +174,11 @@ fn is_sync_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported)
 }
 
-/// Makes a directory, and those above it, that a power cut does not take back. Where a directory above cannot be synced
-/// (this process may not read it, or its file system knows no such thing), it was most likely made by somebody else.
+/// Creates a directory and its missing ancestors, and fsyncs their parents so that they survive a power
+/// failure.
+///
+/// A parent that cannot be fsynced (no read permission, or no support in its file system) is skipped: the
+/// directory in it was most likely created beforehand, by an administrator.
 pub(crate) fn create_dir_durably(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     let missing = path
         .ancestors()
@@ -136,7 +195,8 @@ pub(crate) fn create_dir_durably(files: &dyn FileSystem, path: &Path) -> io::Res
     Ok(())
 }
 
-/// Replaces the file at `path` by one that holds `bytes`: afterwards the old or the new one is there, whole.
+/// Atomically and durably replaces the file at `path`. After a crash it holds either the old or the new
+/// contents in full.
 pub(crate) fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     let file = files.open(&temp_path, OpenMode::Create)?;
@@ -146,7 +206,7 @@ pub(crate) fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -
     sync_parent_dir(files, path)
 }
 
-/// The bytes of all files below a directory. What cannot be read does not count.
+/// Returns the total size of all files under `dir`. Unreadable directories count as empty.
 pub(crate) fn dir_size_bytes(files: &dyn FileSystem, dir: &Path) -> u64 {
     let size = |entry: DirEntry| match entry.is_dir {
         true => dir_size_bytes(files, &dir.join(&entry.name)),
@@ -155,7 +215,7 @@ pub(crate) fn dir_size_bytes(files: &dyn FileSystem, dir: &Path) -> u64 {
     files.list(dir).unwrap_or_default().into_iter().map(size).sum()
 }
 
-/// The operating system's files.
+/// The OS file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsFileSystem;
 

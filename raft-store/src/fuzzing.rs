@@ -1,5 +1,5 @@
-//! Fuzz targets for the decoders that are private here. Each takes any bytes and must not panic; `fuzz/` runs them, and
-//! the test below replays their corpus.
+//! Fuzz targets for this crate's private decoders. Each accepts arbitrary bytes and must not panic.
+//! `tests/fuzz` runs them, and the tests below replay the corpus.
 
 use std::fs;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use crate::state::dir::DirGuard;
 use crate::store::Store;
 use crate::transport::snapshot::recv::SnapshotReceiver;
 
-/// The wire between members: what converts, converts back to the same.
+/// Fuzzes Raft messages. Any message that decodes must survive a round trip unchanged.
 pub fn raft(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     match kind % 4 {
@@ -40,7 +40,7 @@ fn append(body: &[u8]) {
     let route = request.route.map(convert::Route::from);
     let Ok(request) = convert::append_request_from_pb(request) else { return };
     let encoded = convert::append_request_to_pb(&request, route);
-    let decoded = convert::append_request_from_pb(encoded.clone()).expect("what was converted converts");
+    let decoded = convert::append_request_from_pb(encoded.clone()).expect("a re-encoded request decodes");
     assert_eq!(convert::append_request_to_pb(&decoded, route), encoded);
 }
 
@@ -58,8 +58,8 @@ fn snapshot_meta(body: &[u8]) {
     assert_eq!(decoded.ok(), Some(meta));
 }
 
-/// Keys and values of the log, its WAL, the mark and the identity: what the disk may hold after rot. The checksum is usually
-/// made right, or nothing would be reached behind it.
+/// Fuzzes the decoding of corrupt on-disk data: log keys and records, the WAL, the sync marker and the
+/// identity file. Most cases get a valid checksum, so that the fuzzer reaches the code behind the check.
 pub fn log(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     match kind % 9 {
@@ -75,9 +75,9 @@ pub fn log(data: &[u8]) {
     }
 }
 
-/// A file that has rotted stays rotten, whatever is written behind it.
+/// Checks that a WAL detected as corrupt is still detected after more data is appended.
 fn wal(body: &[u8]) {
-    // A bad place is told by what follows in another block.
+    // A bad record counts as corruption only if a later block has valid records, so use at least two blocks.
     let mut file = body[body.len() / 2..].to_vec();
     file.resize(wal::BLOCK_BYTES, 0);
     file.extend(body);
@@ -86,7 +86,7 @@ fn wal(body: &[u8]) {
     assert!(wal::is_corrupt(8, &file) || !was_corrupt);
 }
 
-/// As if `body` had been sealed under a key.
+/// Prefixes `body` with the checksum that `encode_record` would compute for `key`.
 fn with_checksum(key: &[u8], body: &[u8]) -> Bytes {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), body);
     Bytes::from([&crc.to_le_bytes()[..], body].concat())
@@ -112,22 +112,23 @@ fn applied_state(body: &[u8]) {
 fn sync_marker(body: &[u8]) {
     let dir = TempDir::new();
     let path = dir.0.join("mark");
-    fs::write(&path, body).expect("a temporary directory takes a file");
+    fs::write(&path, body).expect("write the temporary file");
     if let Ok((marker, sequence)) = SyncMarker::open(&OsFileSystem, &path) {
-        marker.write(sequence.wrapping_add(1)).expect("it is open for writing");
+        marker.write(sequence.wrapping_add(1)).expect("the marker is writable");
         drop(SyncMarker::open(&OsFileSystem, &path).expect("the other slot was written"));
     }
 }
 
 fn identity(body: &[u8]) {
     let dir = TempDir::new();
-    fs::write(dir.0.join("identity"), with_checksum(b"identity", body))
-        .expect("a temporary directory takes a file");
+    fs::write(dir.0.join("identity"), with_checksum(b"identity", body)).expect("write the temporary file");
     drop(Store::peek_identity(&dir.0));
 }
 
-/// The frames of a snapshot: the begin, then frames, each behind its length. Whatever comes, only announced files
-/// appear, and they go unless all are whole. A chunk with an even checksum gets the right one.
+/// Fuzzes the snapshot receiver with length-prefixed frames, the first of which is the begin frame.
+///
+/// Only announced files may be created, and they must be removed unless all are complete. A chunk whose
+/// checksum is even gets the correct checksum, so that the fuzzer can pass that check.
 pub fn snapshot(data: &[u8]) {
     let mut frames = split_frames(data);
     let Some(Ok(begin)) = frames.next().map(pb::SnapshotBegin::decode) else { return };
@@ -149,15 +150,15 @@ pub fn snapshot(data: &[u8]) {
             Some(Frame::End(end)) => {
                 let Ok(snapshot) = files.finish(&end, meta) else { return assert!(!path.exists()) };
                 let found: u64 =
-                    snapshot.files().expect("they are there").iter().map(|(_, bytes)| bytes).sum();
-                return assert_eq!(found, end.bytes, "whole files and no others");
+                    snapshot.files().expect("list the snapshot's files").iter().map(|(_, bytes)| bytes).sum();
+                return assert_eq!(found, end.bytes, "only the announced files exist, all complete");
             }
             _ => break,
         }
     }
 }
 
-// Only its files are used; it opens no database.
+// Only the disk's file system is used. No database is opened.
 fn disk() -> Arc<dyn Disk> {
     static DISK: OnceLock<Arc<RocksDisk>> = OnceLock::new();
     DISK.get_or_init(|| Arc::new(RocksDisk::new(&RocksOptions::default()))).clone()
@@ -172,7 +173,7 @@ fn split_frames(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// A directory that goes when it is dropped.
+/// A temporary directory that is removed on drop.
 struct TempDir(PathBuf);
 
 impl TempDir {
@@ -180,7 +181,7 @@ impl TempDir {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("flotilla-fuzz-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
-        fs::create_dir(&path).expect("the temporary directory takes another one");
+        fs::create_dir(&path).expect("create a temporary directory");
         Self(path)
     }
 }
@@ -195,7 +196,7 @@ impl Drop for TempDir {
 mod tests {
     use super::*;
 
-    // Says which file it was, if one panics.
+    // Runs `target` on every corpus file and names the file on a panic.
     fn replay(name: &str, target: fn(&[u8])) {
         let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(name);
         let entries = fs::read_dir(&dir).expect("the corpus is part of the repository");

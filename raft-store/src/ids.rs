@@ -1,18 +1,19 @@
-//! What replicas and peers are called.
+//! Identifiers of replicas and peers.
 
 use std::fmt;
 use std::str::FromStr;
 
 use flotilla_types::{GroupId, Incarnation, MemberId, NodeId};
 
-/// One replica: one member of one life of one group. Never reused, also not after the replica is destroyed.
+/// Identifies a replica: one member of one incarnation of a group. An id is never reused, even after the
+/// replica is destroyed. Displayed as `g1-i2-m3`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReplicaId {
-    /// The group.
+    /// The replica's group.
     pub gid: GroupId,
-    /// The life of the group: the config number of its Join.
+    /// The group's incarnation: the number of the config that its Join created.
     pub incarnation: Incarnation,
-    /// The Raft member.
+    /// The Raft member id (openraft's node id).
     pub member: MemberId,
 }
 
@@ -22,7 +23,7 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Text that is not `g<gid>-i<incarnation>-m<member>`.
+/// The error for a string that is not of the form `g<gid>-i<incarnation>-m<member>`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("replica id {0:?} is not of the form g1-i2-m3")]
 pub struct ParseReplicaIdError(String);
@@ -42,12 +43,12 @@ impl FromStr for ReplicaId {
     }
 }
 
-/// Where a member lives: what the group's membership remembers of it.
+/// A member's location, as recorded in the group's Raft membership.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Peer {
-    /// The node.
+    /// The node that hosts the member.
     pub node: NodeId,
-    /// Its gRPC address, `host:port`.
+    /// The node's gRPC address, as `host:port`.
     pub address: String,
 }
 

@@ -1,4 +1,4 @@
-//! The invariants of the log and of apply, checked before every change that openraft asks for.
+//! Invariants of the Raft log and of apply, checked before every change that openraft requests.
 //!
 //! A violation means a bug in openraft or in this crate, or a peer that does not follow the protocol. Going
 //! on would corrupt the replica, so [`enforce`] refuses the change and the replica stops. A release build
@@ -26,7 +26,7 @@ fn require(condition: bool, violation: impl FnOnce() -> String) -> InvariantResu
     if condition { Ok(()) } else { Err(violation()) }
 }
 
-/// Entries follow `last` without a gap or an overlap, and their terms do not decrease.
+/// Checks that `entries` follow `last` without a gap or an overlap, and that their terms do not decrease.
 pub(crate) fn entries_follow(
     mut last: Option<LogId>,
     entries: impl IntoIterator<Item = LogId>,
@@ -39,7 +39,7 @@ pub(crate) fn entries_follow(
     })
 }
 
-/// The term never decreases. Within a term, a vote changes only to the candidate that has won.
+/// Checks that the term never decreases, and that within a term the vote changes only to the elected leader.
 pub(crate) fn vote_advances(old: Option<Vote>, new: Vote) -> InvariantResult {
     // Term 0 has no election: openraft uses it for a new replica's placeholder vote.
     let Some(old) = old.filter(|old| old.leader_id.term > 0) else { return Ok(()) };
@@ -50,8 +50,8 @@ pub(crate) fn vote_advances(old: Option<Vote>, new: Vote) -> InvariantResult {
     require(advances, || format!("vote {new} cannot replace {old}"))
 }
 
-/// Truncating a log that ends at `last`, so that it ends at `keep`, removes no applied entry. Since only
-/// applied entries are purged, it does not reach into the purged prefix either.
+/// Checks that truncating the log from `last` back to `keep` removes no applied entry. Only applied entries
+/// are purged, so such a truncation cannot reach into the purged prefix either.
 pub(crate) fn truncation_keeps_applied(
     keep: Option<LogId>,
     last: Option<LogId>,
@@ -63,14 +63,14 @@ pub(crate) fn truncation_keeps_applied(
     })
 }
 
-/// Only entries that a snapshot on disk covers are purged.
+/// Checks that a snapshot on disk covers every entry to be purged.
 pub(crate) fn purge_is_covered(upto: LogId, snapshot: Option<LogId>) -> InvariantResult {
     require(upto.index < next_index(&snapshot), || {
         format!("purging up to {upto} passes the snapshot {snapshot:?}")
     })
 }
 
-/// Installing a snapshot does not move the applied index back.
+/// Checks that installing a snapshot does not move the applied index back.
 pub(crate) fn snapshot_advances(snapshot: Option<LogId>, applied_next: u64) -> InvariantResult {
     let advances = next_index(&snapshot) >= applied_next;
     require(advances, || format!("snapshot {snapshot:?} lacks applied entries before {applied_next}"))

@@ -1,4 +1,9 @@
-//! Raft groups stored in RocksDB. This is the only crate that names openraft and rocksdb.
+//! Multi-Raft replication on top of openraft and RocksDB. No other crate depends on either library.
+//!
+//! A node opens one [`Store`] (its data directory), and one [`Group`] for each Raft group that it has a
+//! replica of. A `Group` replicates the commands of a deterministic
+//! [`StateMachine`](flotilla_types::StateMachine), and serves linearizable reads with ReadIndex. One
+//! [`RaftServer`] receives the Raft RPCs for all of the node's groups.
 //!
 //! ```text
 //!                 Group<M> (one replica of a group; M is its state machine)
@@ -10,7 +15,15 @@
 //!     every write fsynced    no WAL: the Raft log is its WAL
 //! ```
 //!
-//! Invariants:
+//! All groups of a node share one log database, so one fsync covers the entries of many groups. Each replica
+//! has its own data database, which runs without a WAL: after a restart, the entries since its last flush are
+//! applied again. A Raft snapshot is a RocksDB checkpoint of that database, and is sent as files.
+//!
+//! All storage goes through the [`Disk`] trait, so the deterministic simulator runs the same Raft code on an
+//! in-memory disk.
+//!
+//! # Invariants
+//!
 //! * A write is acknowledged after a quorum has fsynced it and this replica has applied it. A vote is granted
 //!   after it is fsynced.
 //! * A read uses only a leadership confirmation that started after the read arrived, and sees the state
@@ -18,13 +31,19 @@
 //! * The applied index is written in the same batch as the data it produced. The log is never purged past
 //!   what the data database has flushed. A sideloaded SST is durable before that batch, so after a crash its
 //!   keys may be present until their entry is applied again.
-//! * An engine error is never a response. It stops the replica, and [`Group::stopped`] gives the reason.
+//! * A storage engine error never becomes a command's response. It stops the replica, and [`Group::stopped`]
+//!   returns the reason.
 //! * A command with fields that this build does not know also stops the replica.
-//! * Every request between members names the cluster, the group, its incarnation and both members, and the
-//!   receiver checks all of them.
-//! * A disk that has lost fsynced data is refused ([`StoreError::Rot`], [`StoreError::Corrupt`]).
+//! * Every request between members carries the cluster id, the group, its incarnation and both member ids.
+//!   The receiver rejects a request that is not addressed to one of its replicas.
+//! * A disk that has lost fsynced data is refused ([`StoreError::LogCorrupted`], [`StoreError::Corrupt`]).
 //!
-//! There are deliberately no lease reads, no snapshots in memory and no WAL of our own.
+//! # Limits
+//!
+//! * There are no lease reads, so every linearizable read waits for a round trip to a quorum. In return,
+//!   reads do not depend on clocks.
+//! * Idle groups are not quiesced. Their heartbeats are coalesced per pair of nodes instead.
+//! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]).
 
 mod blocking;
 mod convert;

@@ -1,4 +1,4 @@
-//! The types that openraft is instantiated with. Its names stay inside this crate.
+//! The type configuration for openraft. No openraft type is part of this crate's public API.
 
 use std::any::Any;
 use std::fmt;
@@ -11,9 +11,11 @@ use crate::ids::Peer;
 use crate::runtime::ProcessRuntime;
 use crate::state::state_machine::RaftStateMachineImpl;
 
-/// Where Raft's own tasks and timers run: tokio. Its random numbers (election timeouts) derive from the seed of
-/// the scope that a task was spawned in, and the seeds come from the environment: whatever calls into openraft and
-/// makes it spawn does so inside `Runtime::scope`.
+/// openraft's async runtime: tokio with a deterministic RNG.
+///
+/// A task's random numbers (election timeouts) derive from the seed of the scope in which it was spawned. Any
+/// call that makes openraft spawn a task must therefore run inside `Runtime::scope`, with a seed from the
+/// `Environment`.
 pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<ProcessRuntime>;
 
 openraft::declare_raft_types!(
@@ -23,7 +25,8 @@ openraft::declare_raft_types!(
         R = Responses,
         NodeId = MemberId,
         Node = Peer,
-        // As in the Raft paper, a term has one leader at most. (The other kind orders several by their ids.)
+        // At most one leader per term, as in the Raft paper. openraft's default allows several, ordered by
+        // id.
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>,
         AsyncRuntime = Runtime,
 );
@@ -38,17 +41,18 @@ pub(crate) type Membership = openraft::Membership<MemberId, Peer>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<C>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<C>;
 
-/// What one log entry carries. Encoded once, shared by the log, every peer and apply.
+/// The payload of a normal log entry. It is encoded once and shared by the log, replication and apply.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Commands {
     /// An encoded `CommandBatch`.
     pub batch: Bytes,
-    /// The rows that its last command brings, as [`crate::DataEngine::build_sst`] made them; empty: none.
+    /// The sideloaded key-value pairs of the last command, built by [`crate::DataEngine::build_sst`]. Empty
+    /// if the entry has no SST.
     pub sst: Bytes,
 }
 
 impl Commands {
-    /// How many bytes it has.
+    /// Returns the payload size in bytes.
     pub fn len(&self) -> usize {
         self.batch.len() + self.sst.len()
     }
@@ -66,8 +70,8 @@ impl fmt::Display for Commands {
     }
 }
 
-/// What applying an entry answered: a machine's `Vec<Response>`, its type erased so that openraft needs no
-/// type parameter for it. Responses never leave the process.
+/// The result of applying an entry: the state machine's `Vec<Response>`. It is type-erased so that openraft
+/// needs no type parameter for the state machine. Responses never leave the process.
 #[derive(Default)]
 pub(crate) struct Responses(Option<Box<dyn Any + Send + Sync>>);
 

@@ -1,11 +1,11 @@
-//! What the log and the data databases share of RocksDB.
+//! RocksDB options and helpers shared by the log database and the data databases.
 
 use std::io;
 
 use flotilla_types::{EngineError, WriteBatch, WriteOp};
 use rocksdb::{DB, Env, Options};
 
-/// RocksDB's failure, as one of the bytes or one of the system.
+/// Converts a RocksDB error to an `io::Error`. Corruption maps to `InvalidData`.
 pub(crate) fn rocks_error_to_io(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         rocksdb::ErrorKind::Corruption => io::ErrorKind::InvalidData,
@@ -14,7 +14,8 @@ pub(crate) fn rocks_error_to_io(error: rocksdb::Error) -> io::Error {
     io::Error::new(kind, error)
 }
 
-/// Opens a database again for a while if this very process has not quite closed it yet.
+/// Opens a database, retrying for up to 3 seconds while a previous instance in this process is still closing
+/// and holds the lock.
 pub(crate) fn open_with_retry<T>(
     mut open: impl FnMut() -> Result<T, rocksdb::Error>,
 ) -> Result<T, rocksdb::Error> {
@@ -42,7 +43,7 @@ pub(crate) fn to_rocks_batch(batch: &WriteBatch) -> rocksdb::WriteBatch {
         WriteOp::Delete { key } => key.len() + OP_OVERHEAD_BYTES,
         WriteOp::DeleteRange { start, end } => start.len() + end.len() + OP_OVERHEAD_BYTES,
     };
-    // Growing, it would copy everything again and again.
+    // Preallocate, to avoid copying the batch each time it grows.
     let mut rocks_batch = rocksdb::WriteBatch::with_capacity_bytes(batch.ops.iter().map(size).sum());
     for op in &batch.ops {
         match op {
@@ -54,25 +55,27 @@ pub(crate) fn to_rocks_batch(batch: &WriteBatch) -> rocksdb::WriteBatch {
     rocks_batch
 }
 
-/// What a batch needs for a row besides its bytes, at most.
+/// Upper bound of a write batch's encoding overhead per operation.
 const OP_OVERHEAD_BYTES: usize = 16;
 
-/// Tables reach the disk as they are written. All at once, they would hold up the syncs of the log for a fifth of a second.
+/// Interval of incremental SST syncs. Syncing a whole SST at once delayed the log's fsyncs by about 200 ms.
 const BYTES_PER_SYNC: u64 = 1024 * 1024;
-/// So much a flush or a compaction hands to the system at a time, and so much a compaction reads ahead. A kernel may not let go of the
-/// processor while it finds pages for them, and in a virtual machine that took 5 ms for RocksDB's megabyte.
+/// Size of each write by a flush or compaction. This and the readahead below are smaller than RocksDB's
+/// defaults, because a kernel may not preempt a thread while it allocates page cache for the request. In a
+/// VM, that took 5 ms for 1 MiB.
 const FILE_BUFFER_BYTES: u64 = 128 * 1024;
 const COMPACTION_READAHEAD_BYTES: usize = 256 * 1024;
 
-/// What every database begins with.
+/// Returns the base options of every database.
 pub(crate) fn common_options() -> Options {
-    // Who writes a table waits until the disk has taken what came before. Otherwise syncs of the log would wait behind all of it.
+    // Make SST writers wait for their previous range to reach the disk. Otherwise dirty pages accumulate, and
+    // log fsyncs queue behind them.
     let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
-    let mut options = strict.expect("an option of RocksDB");
+    let mut options = strict.expect("a valid RocksDB option string");
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_writable_file_max_buffer_size(FILE_BUFFER_BYTES);
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
-    // A reader that is the last to use some tables does not remove them itself.
+    // Delete obsolete SSTs in the background, not in the thread that drops the last iterator on them.
     options.set_avoid_unnecessary_blocking_io(true);
     options.create_if_missing(true);
     options.set_paranoid_checks(true);
@@ -81,16 +84,18 @@ pub(crate) fn common_options() -> Options {
     options
 }
 
-/// How many flushes and compactions may run at a time, over all databases of this process: RocksDB shares the threads.
+/// Returns the limit of concurrent flushes and compactions. All databases of the process share the same
+/// thread pools.
 fn background_jobs() -> i32 {
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     i32::try_from(cores).unwrap_or(i32::MAX).clamp(2, 8)
 }
 
-/// Lets databases of this process write out their buffers beside each other. On small machines RocksDB has one thread for that, which
-/// mostly waits for the disk; the log would wait there behind every group, and be slowed down for all of them.
+/// Enlarges the process-wide flush thread pool. On a small host RocksDB has one flush thread, which mostly
+/// waits for the disk. The log's flushes would queue behind those of the data databases and stall writes for
+/// all groups.
 pub(crate) fn configure_flush_threads() {
-    // It is the environment that all databases share.
+    // `Env::new` returns the default environment, which all databases share.
     if let Ok(mut env) = Env::new() {
         env.set_high_priority_background_threads(FLUSH_THREADS);
     }
@@ -98,7 +103,7 @@ pub(crate) fn configure_flush_threads() {
 
 const FLUSH_THREADS: i32 = 3;
 
-/// What the database takes: files, and what is still in memory.
+/// Returns the total size of the database's SSTs and memtables.
 pub(crate) fn size_bytes(db: &DB) -> u64 {
     let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
     property("rocksdb.total-sst-files-size") + property("rocksdb.cur-size-all-mem-tables")

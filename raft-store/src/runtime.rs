@@ -1,5 +1,5 @@
-//! tokio for openraft, as openraft has it but for one thing: a task belongs to the process of whoever starts it, which a
-//! simulation may pause.
+//! openraft's tokio runtime with one change: a spawned task belongs to the spawner's [`Process`], so that the
+//! simulator can pause all tasks of a node.
 
 use std::future::Future;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_env::process::Process;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
-/// Where openraft's tasks run.
+/// Delegates everything except `spawn` to [`TokioRuntime`].
 #[derive(Debug)]
 pub(crate) struct ProcessRuntime(TokioRuntime);
 

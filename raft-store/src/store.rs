@@ -1,12 +1,18 @@
-//! What a node has on disk, opened once: its identity, the log of all its groups, its replicas' directories.
+//! A node's data directory: its identity, the Raft log shared by all its groups, and each replica's data.
 //!
 //! ```text
-//!   DIR/LOCK         held while a process uses the directory
-//!   DIR/identity     whose directory this is; written once
-//!   DIR/log/         the log database, with the tables of its entries in tables/
-//!   DIR/mark         how far the log was synced
-//!   DIR/data/g1-i1-m3/   one replica's data
+//!   DIR/LOCK             locked while a process uses the directory
+//!   DIR/identity         format version, cluster id, node id and disk id; written once
+//!   DIR/log/             the log database; sideloaded SSTs are in log/tables/
+//!   DIR/mark             the sync marker: the last log batch known to be fsynced
+//!   DIR/data/g1-i1-m3/   one replica's data database and snapshots
 //! ```
+//!
+//! A new directory is created in the order `log`, `mark`, `identity`, `data`. If `identity` is missing, the
+//! creation was interrupted and starts over, unless `data` exists, which means corruption.
+//!
+//! Opening compares the recovered log with the sync marker. This distinguishes a torn write at the tail,
+//! which was never acknowledged, from the loss of fsynced data, which makes the node unsafe to start.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -41,48 +47,49 @@ use flotilla_env::RateLimiter;
 /// The only data format that this build reads and writes. Formats 1 to 3 were never released.
 const FORMAT_VERSION: u32 = 4;
 const IDENTITY_FILE: &str = "identity";
-/// The directory with one for each replica.
+/// Holds one subdirectory per replica.
 const DATA_DIR: &str = "data";
-/// The longest wait of a snapshot chunk for the rate limiter. The receiver gives up on a stream that is silent for long.
+/// The longest time that the rate limiter may delay a snapshot chunk. It must stay below the receiver's chunk
+/// timeout.
 const SNAPSHOT_CHUNK_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// How to open a node's directory.
+/// Options for [`Store::open`].
 #[derive(Clone)]
 pub struct StoreOptions {
-    /// The directory.
+    /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
     /// The cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// The node.
+    /// The id of this node.
     pub node: NodeId,
-    /// The databases and files; RocksDB and the system's with default options if not said otherwise.
+    /// The storage backend. Defaults to [`RocksDisk`] with default options.
     pub disk: Arc<dyn Disk>,
-    /// Who writes the log.
+    /// Whether the log writer runs as a thread (production) or as a task (simulation).
     pub writer_mode: LogWriterMode,
 }
 
 impl StoreOptions {
-    /// RocksDB in `dir`.
+    /// Returns the production options: RocksDB in `dir`, with a log writer thread.
     pub fn new(dir: impl Into<PathBuf>, cluster: ClusterId, node: NodeId) -> Self {
         let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
         Self { dir: dir.into(), cluster, node, disk, writer_mode: LogWriterMode::Thread }
     }
 }
 
-/// Whose directory it is.
+/// The contents of a data directory's `identity` file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskIdentity {
-    /// The layout's version.
+    /// The on-disk format version.
     pub format: u32,
-    /// The cluster.
+    /// The cluster that the directory belongs to.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node that the directory belongs to.
     pub node: NodeId,
-    /// This life of the directory: a wiped one gets another.
+    /// A random id chosen when the directory is created. A wiped directory gets a new one.
     pub disk: DiskId,
 }
 
-/// [`DiskIdentity`] on disk.
+/// The on-disk encoding of [`DiskIdentity`].
 #[derive(Clone, PartialEq, prost::Message)]
 struct StoredIdentity {
     #[prost(uint32, tag = "1")]
@@ -97,18 +104,18 @@ struct StoredIdentity {
     disk: u64,
 }
 
-/// A node's storage. One for a process and directory; shared by all its groups.
+/// A node's open data directory, shared by all of the node's groups.
 pub struct Store {
     dir: PathBuf,
     identity: DiskIdentity,
     pub(crate) disk: Arc<dyn Disk>,
-    // The writer stops before the log closes, and the directory is given up last.
+    // Field order is drop order: the writer stops before the log closes, and the lock is released last.
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) log: Arc<dyn LogEngine>,
     pub(crate) snapshot_limiter: RateLimiter,
     pub(crate) addresses: Arc<NodeAddresses>,
     pub(crate) heartbeat_senders: Arc<HeartbeatSenders>,
-    /// Its leaders count their heartbeats from here.
+    /// The origin of the node-wide heartbeat ticks.
     pub(crate) heartbeat_origin: Instant,
     open_replicas: Mutex<BTreeSet<ReplicaId>>,
     _lock: FileLock,
@@ -130,7 +137,14 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Opens the directory, or makes it if it is new or empty.
+    /// Opens and locks the data directory, initializing it if it is missing or empty.
+    ///
+    /// # Errors
+    /// - [`StoreError::Locked`] if another process uses the directory.
+    /// - [`StoreError::IdentityMismatch`] if it belongs to another cluster or node.
+    /// - [`StoreError::UnsupportedFormat`] if it has another format version.
+    /// - [`StoreError::LogCorrupted`] or [`StoreError::Corrupt`] if fsynced data is lost or damaged.
+    /// - [`StoreError::Io`] on any other I/O failure.
     pub fn open(options: StoreOptions, env: &Environment) -> Result<Arc<Self>, StoreError> {
         let dir = options.dir.clone();
         let failed = |what: &str| {
@@ -147,7 +161,7 @@ impl Store {
         let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
         let writer =
             LogWriter::start(log.clone(), Some(marker), sequence, options.writer_mode, &options.disk, env)
-                .map_err(failed("start the log's writer for"))?;
+                .map_err(failed("start the log writer for"))?;
         let data = dir.join(DATA_DIR);
         files.create_dir_all(&data).map_err(failed("create the replicas' directory in"))?;
         sync_parent_dir(files, &data).map_err(failed("sync"))?;
@@ -166,27 +180,36 @@ impl Store {
         }))
     }
 
-    /// Limits how fast this node's replicas send snapshots, all together; 0: not at all.
+    /// Limits the total rate at which this node's replicas send snapshots. 0 means unlimited.
     pub fn set_snapshot_rate_limit(&self, bytes_per_second: u64) {
         self.snapshot_limiter.set_rate(bytes_per_second);
     }
 
-    /// Tells this node's replicas where other nodes are reached now: that counts, not what their groups' members remember.
+    /// Records the current addresses of other nodes. They take precedence over the addresses stored in each
+    /// group's Raft membership.
     pub fn update_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         self.addresses.write().extend(addresses);
     }
 
-    /// Whose directory this is.
+    /// Returns the data directory's identity.
     pub fn identity(&self) -> &DiskIdentity {
         &self.identity
     }
 
-    /// The identity in `dir` without opening it; none if the directory is new.
+    /// Reads the identity in `dir` without locking or opening the directory. Returns `None` if it has not
+    /// been initialized.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`], [`StoreError::Corrupt`] or [`StoreError::UnsupportedFormat`] if the identity file
+    /// is unreadable, is damaged or has another format version.
     pub fn peek_identity(dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
         read_identity(&OsFileSystem, dir)
     }
 
-    /// The replicas that were made on this disk and not destroyed.
+    /// Returns the replicas that are registered in the log: created on this disk and not destroyed.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`] if the log cannot be scanned.
     pub fn replicas(&self) -> Result<Vec<ReplicaId>, StoreError> {
         let (start, end) = LogKey::state_range();
         let mut found = Vec::new();
@@ -200,8 +223,11 @@ impl Store {
         Ok(found)
     }
 
-    /// The replicas of which anything is on this disk: [`Store::replicas`], and those whose data the log has forgotten. The latter cannot be
-    /// opened, only destroyed.
+    /// Returns [`Store::replicas`] plus any replica that has a data directory but no record in the log. Such
+    /// an orphan cannot be opened, only destroyed.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`] if the directory cannot be listed or the log cannot be scanned.
     pub fn replicas_on_disk(&self) -> Result<BTreeSet<ReplicaId>, StoreError> {
         let data = self.dir.join(DATA_DIR);
         let listed = self.disk.files().list(&data);
@@ -209,24 +235,34 @@ impl Store {
         Ok(listed.iter().filter_map(|entry| entry.name.parse().ok()).chain(self.replicas()?).collect())
     }
 
-    /// Whether a replica was removed from this disk: then it is never made again. The log says so, for all else that
-    /// knows of members may be older than the removal, the caller's own notes after a power cut included.
+    /// Returns whether the log has a tombstone for `replica`, in which case it can never be recreated.
+    ///
+    /// The tombstone is authoritative. Any other membership information may predate the removal, including
+    /// the caller's own cached topology after a power failure.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`] or [`StoreError::Corrupt`] if the tombstone cannot be read or decoded.
     pub fn is_destroyed(&self, replica: ReplicaId) -> Result<bool, StoreError> {
         let key = LogKey::Tombstone(replica).encode();
         let stored = self.log.get(&key).and_then(|stored| match stored {
             Some(stored) => decode_record::<ReplicaTombstone>(&key, &stored).map(|_| true),
             None => Ok(false),
         });
-        stored.map_err(|error| StoreError::from_io(format!("the log's note on replica {replica}"), error))
+        stored.map_err(|error| StoreError::from_io(format!("the tombstone of replica {replica}"), error))
     }
 
-    /// Removes what a replica has on this disk, and leaves a note that it was here. It must have been shut down. A
-    /// member id is never used again, so there is no way back.
+    /// Deletes a replica's data and log entries, and writes a tombstone for it. The replica must be shut
+    /// down. This is irreversible, because member ids are never reused.
+    ///
+    /// # Errors
+    /// [`StoreError::AlreadyOpen`] if the replica is open. [`StoreError::Io`] if its directory cannot be
+    /// removed or the log write fails.
     pub async fn destroy_replica(self: &Arc<Self>, replica: ReplicaId) -> Result<(), StoreError> {
-        // Held to the end: nobody may open what is half gone.
+        // Hold the claim throughout, so that the half-deleted replica cannot be opened.
         let _claim = self.claim(replica)?;
         let failed = |source| StoreError::io(format!("destroy replica {replica}"), source);
-        // Data first, and durably: a crash in between leaves a replica that is still listed.
+        // Delete the data durably first. After a crash in between, the log still lists the replica, so the
+        // deletion can be retried.
         let path = self.replica_path(replica);
         let removed = blocking(|| match self.disk.files().remove_dir_all(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -246,38 +282,40 @@ impl Store {
         self.writer.write(ops).await.map_err(failed)
     }
 
-    /// How many bytes the log takes on disk, about.
+    /// Returns the approximate size of the log database.
     pub fn log_bytes(&self) -> u64 {
         self.log.size_bytes()
     }
 
-    /// How many bytes all files of the directory take together.
+    /// Returns the total size of all files in the data directory. Walks the whole directory tree.
     pub fn directory_bytes(&self) -> u64 {
         blocking(|| dir_size_bytes(self.disk.files(), &self.dir))
     }
 
-    /// Whether a write to the log has failed: then no replica of this node will ever be of use, until the directory is
-    /// opened again.
+    /// Returns whether a log write has failed. No replica of this node can make progress after that, until
+    /// the store is reopened.
     pub fn is_poisoned(&self) -> bool {
         self.writer.is_poisoned()
     }
 
-    /// Resolves, with the reason, once [`Store::is_poisoned`]. An idle replica would not notice by itself.
+    /// Waits until [`Store::is_poisoned`] and returns the reason. An idle replica does not write, so it would
+    /// not notice the failure by itself.
     pub async fn poisoned(&self) -> String {
         self.writer.poisoned().await
     }
 
-    /// A moment about `wait` from now at which this node wakes anyway, for its heartbeats.
+    /// Returns the node-wide heartbeat tick closest to `wait` from now. Periodic work scheduled for that
+    /// instant causes no extra wake-up on an idle node.
     pub fn aligned_deadline(&self, wait: Duration) -> Instant {
         heartbeat::aligned_deadline(self.heartbeat_origin, wait)
     }
 
-    /// The disk below.
+    /// Returns the storage backend.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
-    /// Writes what is queued and stops the log. Shut the groups down first.
+    /// Writes all queued operations and stops the log writer. Shut the groups down first.
     pub fn close(&self) {
         self.writer.close();
     }
@@ -286,12 +324,12 @@ impl Store {
         self.dir.join(DATA_DIR).join(replica.to_string())
     }
 
-    /// Whether a replica's data is on this disk.
+    /// Returns whether the replica has a data database on this disk.
     pub(crate) fn has_data(&self, replica: ReplicaId) -> bool {
         ReplicaDir::exists(self.disk.files(), &self.replica_path(replica))
     }
 
-    /// Claims a replica for one `Group`.
+    /// Claims exclusive use of a replica, in order to open or destroy it.
     pub(crate) fn claim(self: &Arc<Self>, replica: ReplicaId) -> Result<ReplicaClaim, StoreError> {
         match self.open_replicas.lock().insert(replica) {
             true => Ok(ReplicaClaim { store: self.clone(), replica }),
@@ -300,7 +338,7 @@ impl Store {
     }
 }
 
-/// A replica that is open; given up when dropped.
+/// Exclusive use of a replica within this process. Released on drop.
 pub(crate) struct ReplicaClaim {
     store: Arc<Store>,
     replica: ReplicaId,
@@ -312,9 +350,10 @@ impl Drop for ReplicaClaim {
     }
 }
 
-/// A moment that is the same for all nodes of a machine: they wake together for their heartbeats, and answer each other at once.
+/// Returns the origin of the heartbeat ticks. It is derived from the wall clock, so all nodes on a host wake
+/// at the same instants and reply to each other without another wake-up.
 fn heartbeat_origin(clock: &dyn Clock) -> Instant {
-    // Also with other settings than the default.
+    // A multiple of the default interval, so that many non-default intervals also divide it.
     let elapsed = clock.now_ms() % (10 * heartbeat::IDLE_INTERVAL.as_millis() as u64);
     let (now, elapsed) = (Instant::now(), Duration::from_millis(elapsed));
     now.checked_sub(elapsed).unwrap_or(now)
@@ -368,16 +407,17 @@ fn check_identity(
 }
 
 fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<DiskIdentity, StoreError> {
-    // The identity is written last but for `data`: where only that is missing, the creation was interrupted.
+    // The identity is written after the log and the sync marker, but before `data`. So a missing identity
+    // means an interrupted creation, unless `data` exists.
     let files = options.disk.files();
     if files.is_dir(&dir.join(DATA_DIR)) {
-        let detail = format!("it holds data and no file {IDENTITY_FILE}");
+        let detail = format!("it contains replica data but no {IDENTITY_FILE} file");
         return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail));
     }
     if files.is_dir(&dir.join("log")) {
         files
             .remove_dir_all(&dir.join("log"))
-            .map_err(|source| StoreError::io("remove an unfinished log", source))?;
+            .map_err(|source| StoreError::io("remove a partially created log", source))?;
     }
     let failed = |what: &'static str| {
         move |source| StoreError::io(format!("create {what} in {}", dir.display()), source)
@@ -386,11 +426,11 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
         .disk
         .open_log(&dir.join("log"))
         .and_then(|log| write_format_version(&*log))
-        .map_err(failed("a log"))?;
-    drop(SyncMarker::create(files, &dir.join("mark")).map_err(failed("the log's mark"))?);
+        .map_err(failed("the Raft log"))?;
+    drop(SyncMarker::create(files, &dir.join("mark")).map_err(failed("the sync marker"))?);
     let identity =
         DiskIdentity { format: FORMAT_VERSION, cluster: options.cluster, node: options.node, disk };
-    write_identity(files, dir, identity).map_err(failed("an identity"))?;
+    write_identity(files, dir, identity).map_err(failed("the identity file"))?;
     Ok(identity)
 }
 
@@ -415,17 +455,19 @@ fn write_format_version(log: &dyn LogEngine) -> io::Result<()> {
 
 type OpenLog = (Arc<dyn LogEngine>, SyncMarker, u64);
 
-/// Opens the log and compares it with its mark.
+/// Opens the log and checks against the sync marker that no fsynced batch was lost. Also returns the sequence
+/// number of the last recovered batch.
 fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
     let path = dir.join("log");
-    let corrupt = |error: io::Error| StoreError::from_io(format!("the log in {}", path.display()), error);
-    // The mark was made before the identity: a directory without it is incomplete.
+    let corrupt =
+        |error: io::Error| StoreError::from_io(format!("the Raft log in {}", path.display()), error);
+    // The sync marker is created before the identity, so a missing marker is corruption.
     let marker_failed = |error: io::Error| {
         let kind = match error.kind() {
             io::ErrorKind::NotFound => io::ErrorKind::InvalidData,
             kind => kind,
         };
-        StoreError::from_io(format!("the log's mark in {}", dir.display()), io::Error::new(kind, error))
+        StoreError::from_io(format!("the sync marker in {}", dir.display()), io::Error::new(kind, error))
     };
     let (marker, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(marker_failed)?;
     let log = disk.open_log(&path).map_err(corrupt)?;
@@ -455,7 +497,7 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
 mod tests {
     use super::*;
 
-    /// Other formats, and the advice that the refusal must give for each.
+    /// Unsupported format versions, each with the advice that its error must contain.
     const UNSUPPORTED_FORMATS: [(u32, &str); 2] =
         [(FORMAT_VERSION - 1, "dump"), (FORMAT_VERSION + 1, "newer version")];
 

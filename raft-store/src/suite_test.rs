@@ -1,4 +1,5 @@
-//! openraft's own storage suite on our log and our data, over RocksDB.
+//! Runs openraft's storage conformance suite, and further storage tests, against the RocksDB log store and
+//! state machine.
 
 use std::sync::Arc;
 
@@ -93,14 +94,14 @@ async fn vote_is_synced_and_committed_flag_rides_on_next_batch() {
     let (store, log, _machine) = STRICT_BUILDER.build().await.expect("build");
     let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
     let vote = |committed| pb::Vote { term: 2, member: 3, committed };
-    let stored = || read_log_record(&*store.1.log, id).expect("it can be read").and_then(|state| state.vote);
+    let stored = || read_log_record(&*store.1.log, id).expect("readable log").and_then(|state| state.vote);
     for committed in [false, true] {
         log.log.save_vote(vote_from_pb(&vote(committed))).await.expect("saved");
         assert_eq!(stored(), Some(vote(false)));
         assert_eq!(log.log.bounds().vote, Some(vote_from_pb(&vote(committed))));
     }
     log.log.append([entry(0)], Completion::None);
-    // What was queued before is on disk as well then.
+    // Waiting for an empty write also waits for all writes queued before it.
     store.1.writer.write(Vec::new()).await.expect("written");
     assert_eq!(stored(), Some(vote(true)));
 }
@@ -110,7 +111,7 @@ async fn verify_rejects_mismatched_or_incomplete_snapshot() {
     let (_store, _log, mut machine) = suite_builder(0).build().await.expect("build");
     machine.apply(stream::iter([Ok((entry(0), None))])).await.expect("apply");
     let snapshot = machine.replica.build_snapshot().expect("a snapshot");
-    machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
+    machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("an intact snapshot");
     let copy = |name: &str, meta| {
         let path = machine.replica.dir().path().join(name);
         crate::state::dir::copy_database(&crate::files::OsFileSystem, snapshot.path(), &path).expect("copy");
@@ -118,8 +119,8 @@ async fn verify_rejects_mismatched_or_incomplete_snapshot() {
     };
     let other =
         copy("tmp-other", SnapshotMeta { last_log_id: Some(entry(1).log_id), ..snapshot.meta.clone() });
-    assert!(machine.replica.verify_snapshot(&other, &CancellationToken::new()).is_err(), "another moment");
-    let corrupt = copy("tmp-rotten", snapshot.meta.clone());
+    assert!(machine.replica.verify_snapshot(&other, &CancellationToken::new()).is_err(), "log id mismatch");
+    let corrupt = copy("tmp-corrupt", snapshot.meta.clone());
     std::fs::remove_file(corrupt.path().join("CURRENT")).expect("remove");
     assert!(machine.replica.verify_snapshot(&corrupt, &CancellationToken::new()).is_err(), "incomplete");
 }

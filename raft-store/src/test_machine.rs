@@ -7,19 +7,20 @@ use bytes::Bytes;
 use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{EngineError, Hints, Reader, StateMachine, Txn, Wire};
 
-/// What to do with a key.
+/// A write command of [`TestKv`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
-    /// One of the constants.
+    /// The operation: one of this module's constants, such as [`PUT`].
     #[prost(uint32, tag = "1")]
     pub op: u32,
-    /// The key.
+    /// The key to write, or the key prefix for [`FILL`].
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// The value.
+    /// The value to write. [`FILL`] uses only its length.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: Bytes,
-    /// Noise: encoders nest as deeply as they are told, decoders do not follow.
+    /// Ignored by apply. Tests nest it deeply to build a command that encodes but exceeds the decoder's
+    /// recursion limit.
     #[prost(message, optional, boxed, tag = "4")]
     pub inner: Option<Box<Command>>,
 }
@@ -30,24 +31,25 @@ pub const PUT: u32 = 0;
 pub const APPEND: u32 = 1;
 /// Panics in apply.
 pub const PANIC: u32 = 2;
-/// Fails in apply, as a broken disk would.
+/// Returns an engine error from apply, like a corrupt disk.
 pub const FAIL: u32 = 3;
-/// Declares every row under `dead/` garbage.
+/// Marks every key under `dead/` as garbage.
 pub const MARK_GARBAGE: u32 = 4;
 
-/// Stores as many rows under a key as the value has bytes: [`FILL_VALUE_BYTES`] of noise each.
+/// Writes `value.len()` key-value pairs under the prefix `key`, each with [`FILL_VALUE_BYTES`] incompressible
+/// bytes.
 pub const FILL: u32 = 5;
-/// The same, parted from its rows.
+/// A [`FILL`] whose key-value pairs are sideloaded as an SST.
 pub const FILL_SIDELOADED: u32 = 6;
-/// How long each row of [`FILL`] is.
+/// The size of each value that [`FILL`] writes.
 pub const FILL_VALUE_BYTES: usize = 1000;
 
-/// A command without its noise.
+/// Builds a command with no `inner` command.
 pub fn command(op: u32, key: &str, value: impl Into<Bytes>) -> Command {
     Command { op, key: Bytes::copy_from_slice(key.as_bytes()), value: value.into(), inner: None }
 }
 
-/// Bytes that no compression makes fewer, others for each `seed`.
+/// Returns `len` pseudo-random bytes, determined by `seed`.
 pub fn incompressible_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -59,40 +61,40 @@ pub fn incompressible_bytes(seed: u64, len: usize) -> Vec<u8> {
     (0..len).map(|_| next()).collect()
 }
 
-/// How many commands were applied before, and the length of the value now.
+/// The response to a [`Command`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Response {
-    /// Commands applied, with this one.
+    /// The number of commands applied so far, including this one.
     #[prost(uint64, tag = "1")]
     pub applied: u64,
-    /// Bytes under the key.
+    /// The length of the value after the command.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
 
-/// What can be asked.
+/// A read query of [`TestKv`].
 #[derive(Clone, Debug)]
 pub enum Query {
-    /// The value under a key.
+    /// Returns the value of a key.
     Get(&'static str),
-    /// How many rows start with this.
+    /// Counts the keys with this prefix.
     Count(&'static str),
     /// Panics.
     Panic,
-    /// Meet rows that contradict themselves.
+    /// Returns a corruption error.
     Fail,
 }
 
-/// What is answered.
+/// The response to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryResponse {
-    /// A value.
+    /// The result of [`Query::Get`]. `None` if the key does not exist.
     Value(Option<Bytes>),
-    /// A number.
+    /// The result of [`Query::Count`].
     Count(usize),
 }
 
-/// The machine.
+/// The test state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TestKv {
     applied: u64,
@@ -102,7 +104,7 @@ pub struct TestKv {
 const STATE_KEY: &[u8] = b"\x01state";
 
 impl TestKv {
-    /// How many commands were applied.
+    /// Returns the number of commands applied.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -202,7 +204,7 @@ impl StateMachine for TestKv {
     }
 }
 
-/// Whether a value round-trips; used so that every test sees the machine's encoding work.
+/// Returns whether `command` decodes to itself after encoding.
 pub fn round_trips(command: &Command) -> bool {
     Command::decode_from(command.to_bytes()).is_ok_and(|decoded| decoded == *command)
 }

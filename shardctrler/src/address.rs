@@ -1,12 +1,13 @@
-//! Where a node is reached: `host:port`.
+//! Validation of the `host:port` address that a node registers.
 
-/// The longest address: a DNS name of 255 bytes, a colon and a port.
+/// The maximum address length: a 255-byte DNS name, a colon and a 5-digit port.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Says what is wrong with `text` as `host:port`; an IPv6 host stands in brackets.
+/// Checks that `text` has the form `host:port`, with an IPv6 host in brackets. The error is the reason why it
+/// does not.
 pub(crate) fn check(text: &str) -> Result<(), &'static str> {
     if text.len() > ADDRESS_BYTES_MAX {
-        return Err("it is longer than 261 bytes");
+        return Err("the address is longer than 261 bytes");
     }
     let (host, port) = text.rsplit_once(':').ok_or("the port is missing")?;
     check_host(host)?;
@@ -22,12 +23,12 @@ fn check_host(host: &str) -> Result<(), &'static str> {
         return Err("the host is missing");
     }
     if host.chars().any(|c| c.is_whitespace() || c.is_control() || c == '/' || c == '@') {
-        return Err("the host holds a space, a slash or another character that no host has");
+        return Err("the host contains whitespace, a control character, '/' or '@'");
     }
     match host.strip_prefix('[') {
         Some(rest) if rest.len() > 1 && rest.ends_with(']') => Ok(()),
         Some(_) => Err("the bracket around the host is not closed"),
-        None if host.contains(':') => Err("an IPv6 host stands in brackets"),
+        None if host.contains(':') => Err("an IPv6 host must be enclosed in brackets"),
         None => Ok(()),
     }
 }

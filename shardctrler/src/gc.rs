@@ -1,16 +1,19 @@
-//! What is forgotten: configurations that everybody settled, and groups that were torn down long ago.
+//! Garbage collection of settled configs and of the records of torn-down groups.
 
 use crate::api::GroupState;
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
 
-/// The configuration that every present group has settled. A group reads configurations from this one on: the next one it
-/// adopts, and this one, to see what the next one changes. A group that joins at `n` starts at `n - 1`.
+/// Returns the highest config that every active group has settled, or the latest config if there is no active
+/// group.
+///
+/// No group reads an older config. A group reads the next config to adopt it, and its settled config to
+/// compute the difference. A group that joins in config `n` starts as settled at `n - 1`.
 pub(crate) fn min_settled_config(state: &ShardCtrler) -> u64 {
     state.active_groups().map(|group| group.settled).min().unwrap_or(state.counters.config)
 }
 
-/// Forgets what is no longer asked for.
+/// Deletes the configs and group records that are no longer needed and are beyond the retention limits.
 pub(crate) fn run(txn: &mut CtrlerTxn<'_, '_, '_>) {
     let settled = min_settled_config(txn);
     compact_configs(txn, settled);
@@ -25,8 +28,11 @@ fn compact_configs(txn: &mut CtrlerTxn<'_, '_, '_>, settled: u64) {
     }
 }
 
-/// The oldest go first, so that nodes had time to see them. A record stays while a present group has not settled the
-/// Leave: it may still have to learn that this group did all it was asked (see `Registry::departed`).
+/// Deletes the oldest records of torn-down groups beyond the retention limit. The newest are kept so that
+/// nodes have time to see them and delete their replicas.
+///
+/// A record is also kept until every active group has settled its Leave, because such a group may still need
+/// the record to conclude that its deletion request succeeded (see `Registry::has_departed`).
 fn remove_torn_down_groups(txn: &mut CtrlerTxn<'_, '_, '_>, settled: u64) {
     let groups = txn.registry.groups.iter();
     let mut torn_down: Vec<_> = groups

@@ -1,38 +1,50 @@
-//! Who should lead: leaders spread evenly over the nodes, by count first, then by load.
+//! Plans Raft leader transfers that spread leaders evenly over the nodes.
 //!
-//! Each transfer lowers, strictly, first the sum of the squares of the nodes' counts and then, at equal counts, the greater load of its
-//! two nodes by a good part; where no single one does, two leaders may do so by changing places. So for counts and loads that stand still it ends, and none is taken back.
+//! Each step takes the first of these that applies:
+//!
+//! 1. Move a leader off a drained node.
+//! 2. Balance by count: move a leader to a node that leads at least two groups fewer.
+//! 3. Balance by load: move a leader to a node that leads exactly one group fewer, if that lowers the higher
+//!    load of the two nodes by more than an eighth.
+//! 4. Swap two leaders between two nodes, under the same condition on load.
+//!
+//! Step 2 strictly lowers the sum of squares of the nodes' leader counts. Steps 3 and 4 keep that sum and
+//! strictly lower the higher load of the two nodes. While loads are constant, balancing therefore terminates
+//! and does not oscillate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::{GroupRecord, GroupState, Registry};
 
-/// Who leads a group.
+/// The current leader of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GroupLeader {
-    /// The node.
+    /// The node that hosts the leader.
     pub node: u64,
-    /// What leading it costs, in any unit; none: not known yet. Its node is then not compared with others by load.
+    /// The load of leading the group, in any unit that all groups share. `None` means not measured yet, and
+    /// excludes the node from balancing by load.
     pub load: Option<u64>,
 }
 
-/// One group's leader goes elsewhere.
+/// A planned transfer of one group's leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaderTransfer {
-    /// The group.
+    /// The group whose leadership moves.
     pub gid: u64,
-    /// The node that leads.
+    /// The node of the current leader.
     pub from: u64,
-    /// The node that is to lead.
+    /// The node of the new leader.
     pub to: u64,
 }
 
-/// What part of a node's load a transfer must gain to be worth it: one in so many.
+/// A transfer by load must lower the source node's load by more than `1 / GAIN_DIVISOR`.
 const GAIN_DIVISOR: u64 = 8;
 
-/// At most `transfers_max` transfers that make leaders more even, the best first, each of another group: they may be made at once.
-/// `fit` says whether a node could lead a group now: it is alive and its replica has caught up. `pinned` groups stay where they are, unless
-/// their node is drained.
+/// Returns up to `transfers_max` transfers that improve the leader balance, best first. Each is for a
+/// different group, so they can run concurrently.
+///
+/// `leaders` is keyed by gid. `can_lead` returns whether a node could lead a group now, that is, whether it
+/// is alive and its replica has caught up. The leaders of `pinned` groups move only off a drained node.
 pub fn plan_transfers(
     registry: &Registry,
     leaders: &BTreeMap<u64, GroupLeader>,
@@ -63,7 +75,7 @@ struct LeaderBalancer<'a, F> {
 }
 
 impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
-    /// One transfer, or two that are an exchange.
+    /// Returns the best next step: one transfer, or two that swap leaders between two nodes.
     fn next_transfers(&self) -> Option<Vec<LeaderTransfer>> {
         let loads = self.node_loads();
         let candidates: Vec<_> = self.candidates().collect();
@@ -102,7 +114,7 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
         single.or_else(|| loads.best_swap(measured()).map(Vec::from))
     }
 
-    /// Every transfer there could be, with the group's load.
+    /// Returns every possible transfer, each with the load of its group.
     fn candidates(&self) -> impl Iterator<Item = (LeaderTransfer, u64)> {
         let groups = self.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
         groups.filter_map(|group| Some((group, *self.leaders.get(&group.gid)?))).flat_map(
@@ -131,7 +143,7 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
     }
 }
 
-/// How many groups each node leads, and what that costs it.
+/// The leader count and the total leader load of each node.
 struct NodeLoads(BTreeMap<u64, (u64, u64)>);
 
 impl NodeLoads {
@@ -139,19 +151,21 @@ impl NodeLoads {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
-    /// The load of the heavier one of the two nodes after a transfer.
+    /// Returns the higher load of the two nodes after `transfer` has moved `load`.
     fn peak_after(&self, transfer: &LeaderTransfer, load: u64) -> u64 {
         let (from, to) = (self.get(transfer.from).1, self.get(transfer.to).1);
         from.saturating_sub(load).max(to.saturating_add(load))
     }
 
-    /// Whether so much load on a transfer's way takes a good part off the heavier node.
+    /// Returns whether moving `load` leaves both nodes below the source's current load by the required
+    /// margin.
     fn is_improvement(&self, transfer: &LeaderTransfer, load: u64) -> bool {
         let from = self.get(transfer.from).1;
         self.peak_after(transfer, load).saturating_add(from / GAIN_DIVISOR) < from
     }
 
-    /// The best two of these transfers, with their loads, that go opposite ways and are worth it together.
+    /// Returns the pair of opposite transfers with the lowest resulting peak load, among those that are an
+    /// improvement together.
     fn best_swap<'o>(
         &self,
         candidates: impl Iterator<Item = &'o (LeaderTransfer, u64)>,

@@ -1,41 +1,55 @@
-//! The shard controller: configurations, rebalancing, nodes, locks. Pure.
+//! The shard controller: the replicated state machine that holds the cluster's metadata.
 //!
-//! [`ShardCtrler`] is the machine that the controller's group (gid 0) replicates. It decides who owns each shard
-//! and who is where; it moves no data and sends nothing. Groups and nodes ask it, adopt what it says at their own pace, and
-//! report back.
+//! [`ShardCtrler`] is replicated by the Raft group with gid 0. It stores the numbered configs that assign
+//! shards to groups, the registry of nodes and groups, the cluster settings, named locks and cloud migration
+//! jobs. It moves no data and sends no messages. Nodes and shard groups read from it, adopt each config
+//! independently and report their progress back.
 //!
 //! ```text
-//!   a group:          Join                    Leave                   settled >= its Leave
-//!             (none) ------> Live -----------------------> Leaving ------------------------> TornDown
-//!                              owns shards       gives its shards away            nodes remove it;
-//!                                                stays addressable                the gid may join again
+//!   group:             Join                     Leave                  settles its Leave config
+//!              (none) ------> Live -----------------------> Leaving ---------------------------> TornDown
+//!                          owns shards               moves its shards away,      nodes delete its replicas,
+//!                                                    still reachable             the gid may join again
 //!
-//!   a configuration:  0 (nobody owns anything) -> 1 -> 2 -> ...   each immutable once numbered
-//!                     [ forgotten | kept: not yet settled by all, or among the newest 1000 ]
+//!   configs:   0 (no shard has an owner) -> 1 -> 2 -> ...      each is immutable
+//!              [ compacted | retained: still needed by a group, or among the newest 1000 ]
 //! ```
 //!
-//! * Numbers of configurations grow by one, and only if something changed. From the first Join on each shard belongs to
-//!   a live group. After a Join or a Leave the shards are balanced, and as few as possible moved ([`rebalance()`]).
-//! * A member id is issued once, for (group, node, disk), and never again. A node that comes with another disk gets
-//!   new member ids in the same places: the wiped replica is a new member. If the old disk comes back before the group has
-//!   changed its members, so does the old member.
-//! * The directory's revision grows by one with each change of a group or a node, a report that changes something included.
-//! * A refusal changes nothing but the memory of its request id. The same request id again gives the same answer, unless the
-//!   refusal only meant "not yet": [`Code::Paused`], or a lock that is not to be had.
-//! * `open` over the stored rows gives a machine equal to the one in memory ([`RowKey`] lists every row).
-//! * Time is what lock commands were stamped with, the greatest so far; nothing else looks at it.
+//! A group has *settled* a config once it has finished all shard moves up to that config.
 //!
-//! Cloud migrations are judged by the crate `flotilla-cloud-migration`; here are their rows, and the pause: while one holds the
-//! configuration still, Join, Leave and Move are refused as [`Code::Paused`].
+//! # Invariants
 //!
-//! Which nodes host a group changes by commands too ([`api::Change`]); what to change when nodes are lost or drained, and who should lead,
-//! is worked out by [`placement`] and [`leader_balance`] from the directory and from what the controller's leader has heard.
+//! - Config numbers increase by one, and a Move that changes no owner creates no config. From the first Join
+//!   on, the latest config assigns every shard to a live group. A Join or a Leave balances the shard counts
+//!   with the fewest possible moves ([`rebalance()`]).
+//! - A member id is issued once, for one (group, node, disk), and is never reused. A node that registers with
+//!   a different disk keeps its replicas, but they get new member ids and join Raft as new members. If the
+//!   old disk returns before the membership change has finished, its member is reinstated.
+//! - The registry revision increases by one with each command that changes the registry, including a group's
+//!   progress report.
+//! - A refused command changes nothing except the response cache. A repeated request id gets the cached
+//!   response, unless the refusal was transient: [`Code::Paused`], or a failed attempt to acquire a lock.
+//! - Reopening from the stored rows yields a state equal to the one in memory. [`RowKey`] lists every row.
+//! - Replicated time is the greatest timestamp of any successful lock command. Only locks use it.
 //!
-//! Code map: `apply` holds one file for each family of commands, each of which judges first and writes after;
-//! `txn` writes mirror and rows together; `gc` forgets old configurations and torn-down groups.
+//! # Code map
 //!
-//! Absent, on purpose: *last seen* (the leader's memory, not state), work for the leader ([`Action`] has no
-//! values: a cloud migration is driven by its owner, which claims it), clocks, randomness and hash-ordered collections.
+//! - `apply` has one module per family of commands. `txn` updates the in-memory state and the rows together.
+//!   `gc` deletes old configs and the records of torn-down groups.
+//! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
+//!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and
+//!   shard moves from the registry and from the health and load that the leader has observed.
+//! - The `flotilla-cloud-migration` crate implements the cloud migration commands, and this crate stores
+//!   their jobs. While a migration or a restore has paused config changes, Join, Leave and Move are refused
+//!   with [`Code::Paused`].
+//!
+//! # Limits
+//!
+//! The crate is deterministic: it has no clock, randomness, I/O or hash-ordered collection. Node liveness is
+//! not replicated and exists only in the leader's memory. The state machine requests no I/O ([`Action`] is
+//! uninhabited), so a cloud migration is driven by the node that claims it. A group that stops settling
+//! configs blocks their compaction, and at [`Options::retained_configs_max`] Join, Leave and Move are
+//! refused.
 
 mod address;
 mod apply;

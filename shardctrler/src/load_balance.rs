@@ -1,75 +1,84 @@
-//! Which shards to move when groups differ in weight, not only in number.
+//! Plans shard moves that balance the groups by data size and traffic, not only by shard count.
 //!
-//! A shard weighs what it takes of the cluster: its share of all bytes, its share of all operations, and a little for being
-//! there at all. Where hardly anything is asked, operations weigh little. The plan takes shards from the heaviest group to the lightest until no group is heavier than the average by
-//! more than the tolerance, or no move would help.
+//! A shard's weight is made of its share of the cluster's bytes (45%), its share of the operations (45%) and
+//! a constant per shard (10%). Operations count for less when the cluster is nearly idle. The planner
+//! greedily moves shards from the heaviest group to the lightest, until no group is too far above the average
+//! or no move would help.
 //!
-//! * **It ends.** After a move the taker is lighter than the giver was, by at least one part in `MARGIN_DIVISOR` of that: so the sum of squares
-//!   falls with each move.
-//! * **It never swings.** Planning begins beyond the tolerance and stops at half of it. Under the same weights a plan that was carried out
-//!   leaves nothing to plan; under weights that waver by a few parts in a hundred no shard goes to and fro, and there is rest soon.
-//! * **It moves little.** The shard chosen is the largest that takes the giver not below the average and the taker not above it; only if
-//!   there is none, the smallest that helps at all.
-//! * **Same input, same plan**, everywhere: whole numbers, ties go to the lower number, no hash order.
+//! - **Termination.** After a move, the target is lighter than the source was by at least
+//!   `1 / MARGIN_DIVISOR` of the source's weight. Each move therefore lowers the sum of squares of the group
+//!   weights.
+//! - **No oscillation.** Planning starts when a group exceeds the average by more than the tolerance, and
+//!   stops at half the tolerance. With unchanged weights, an executed plan leaves nothing to plan. When
+//!   weights fluctuate by a few percent, no shard moves back and forth, and moves soon stop.
+//! - **Few moves.** The planner picks the heaviest shard that takes neither the source below the average nor
+//!   the target above it. If there is none, it picks the lightest shard beyond that bound, provided that
+//!   moving it helps.
+//! - **Determinism.** Arithmetic is on integers, and ties are broken by gid and shard number.
 //!
-//! What is planned is not yet ordered: moves are ordered a few at a time, and the next ones are planned anew.
+//! A plan is only a proposal. The scheduler executes a few moves at a time and then plans again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a shard holds and does.
+/// The measured size and traffic of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardUsage {
-    /// Bytes of keys and values.
+    /// The total size of the keys and values.
     pub bytes: u64,
-    /// Operations in a thousand seconds, a decayed average.
+    /// Operations per 1000 seconds, as a decaying average.
     pub milli_ops: u64,
 }
 
 /// One move of a plan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PlannedMove {
-    /// The shard.
+    /// The shard to move.
     pub shard: u32,
-    /// Its owner.
+    /// The gid of the current owner.
     pub from: u64,
-    /// Its new owner.
+    /// The gid of the new owner.
     pub to: u64,
-    /// How many bytes it takes with it.
+    /// The size of the shard, which is how much data the move copies.
     pub bytes: u64,
 }
 
-/// How evenly the groups are loaded, in thousandths of the average weight.
+/// The range of the group weights, in thousandths of the average weight. 1000 is exactly average.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LoadSpread {
-    /// The heaviest group.
+    /// The weight of the heaviest group.
     pub heaviest: u64,
-    /// The lightest.
+    /// The weight of the lightest group.
     pub lightest: u64,
 }
 
-/// What to move, and what it is good for.
+/// A list of shard moves and their expected effect.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BalancePlan {
-    /// The moves, those that help most first.
+    /// The moves in the order in which they were planned, which relieves the heaviest groups first.
     pub moves: Vec<PlannedMove>,
-    /// As it is.
+    /// The spread before the moves.
     pub before: LoadSpread,
-    /// As it will be.
+    /// The spread after all moves.
     pub after: LoadSpread,
 }
 
-/// Weights are millionths of a millionth of the whole cluster.
+/// The weight of the whole cluster. It is large so that integer division loses little precision.
 const TOTAL_WEIGHT: u128 = 1_000_000_000_000;
-/// How much of it is for bytes, for operations and for being there.
+/// The parts of the total weight for bytes, for operations and for the shard count.
 const BYTES_WEIGHT: u128 = TOTAL_WEIGHT * 45 / 100;
 const OPS_WEIGHT: u128 = TOTAL_WEIGHT * 45 / 100;
 const COUNT_WEIGHT: u128 = TOTAL_WEIGHT / 10;
-/// Where groups get fewer operations than these on average, in a thousand seconds, it matters little to which of them they go.
+/// The average traffic per group (200 operations per second) below which the weight of operations is scaled
+/// down. Light traffic is not worth moving shards for.
 const IDLE_MILLI_OPS: u128 = 200_000;
-/// The taker must stay lighter than the giver was by one part in so many: what is gained must be more than what weights waver by.
+/// A move must leave the target lighter than the source was by `1 / MARGIN_DIVISOR`, so that the gain exceeds
+/// the measurement noise.
 const MARGIN_DIVISOR: u64 = 16;
 
-/// Plans for `shards` (the owner of each) and their loads; shards of groups that are not live are left to Leave.
+/// Plans moves between the `live` groups if one exceeds the average weight by more than `tolerance_percent`.
+///
+/// `shards` holds each shard's owner and `loads` its usage, both indexed by shard. A missing usage counts as
+/// zero. Shards of groups that are not live are ignored, because Leave reassigns those.
 pub fn plan(
     shards: &[u64],
     loads: &[ShardUsage],
@@ -82,7 +91,8 @@ pub fn plan(
     let limit =
         |percent: u64| balancer.average.saturating_add(balancer.average.saturating_mul(percent) / 100);
     let (start, stop) = (limit(tolerance_percent), limit(tolerance_percent / 2));
-    // A group that is too heavy and cannot be helped is no reason to move anything elsewhere.
+    // Continue down to `stop` only if a move from a group above `start` is possible. An overloaded group that
+    // no move can relieve must not trigger moves between other groups.
     let mut order: Vec<u32> = balancer.step(start).into_iter().collect();
     while !order.is_empty()
         && let Some(shard) = balancer.step(stop)
@@ -107,15 +117,15 @@ fn weights(shards: usize, groups: usize, loads: &[ShardUsage]) -> Vec<u64> {
     (0..shards).map(weight).collect()
 }
 
-/// The groups on their scales while a plan is made.
+/// The working state of the planner.
 struct Balancer {
     owners: Vec<u64>,
     average: u64,
-    /// By weight, then gid.
+    /// The groups as (weight, gid), except for the exhausted ones.
     by_weight: BTreeSet<(u64, u64)>,
-    /// Groups from which nothing can be taken that would help.
+    /// The groups, as (weight, gid), that have no shard whose move would help.
     exhausted: BTreeSet<(u64, u64)>,
-    /// Of each group: its shards by weight.
+    /// Each group's shards as (weight, shard).
     shards_by_group: BTreeMap<u64, BTreeSet<(u64, u32)>>,
 }
 
@@ -161,8 +171,8 @@ impl Balancer {
         LoadSpread { heaviest: thousandths(self.heaviest()), lightest: thousandths(lightest.unwrap_or(0)) }
     }
 
-    /// Moves one shard from the heaviest group from which something can be taken to the lightest; none: there is no such group
-    /// above `stop`.
+    /// Moves one shard from the heaviest group that has a useful move to the lightest group, and returns the
+    /// shard. Returns `None` if no such group weighs more than `stop`.
     fn step(&mut self, stop: u64) -> Option<u32> {
         loop {
             let (&heavy, &light) = (self.by_weight.last()?, self.by_weight.first()?);
@@ -175,7 +185,8 @@ impl Balancer {
                     return Some(shard);
                 }
                 None => {
-                    // As long as no group gets lighter than the lightest, what does not help now will not help later.
+                    // This group has no useful move until some group becomes lighter than the current
+                    // lightest.
                     self.by_weight.remove(&heavy);
                     self.exhausted.insert(heavy);
                 }
@@ -202,7 +213,8 @@ impl Balancer {
             self.by_weight.insert((new_weight, group.1));
         }
         if source.0 - weight < target.0 {
-            // A lighter taker than there was: those that were stuck may find room.
+            // The source is now lighter than the lightest group was, so exhausted groups may have a useful
+            // move again.
             self.by_weight.append(&mut self.exhausted);
         }
         if let Some(owned) = self.shards_by_group.get_mut(&source.1) {
@@ -215,7 +227,8 @@ impl Balancer {
     }
 }
 
-// A shard that was carried twice moves once, and one that came back does not move.
+/// Returns the net moves: a shard that the planner moved twice appears once, and a shard that returned to its
+/// owner is omitted.
 fn collect_moves(before: &[u64], loads: &[ShardUsage], after: &[u64], order: Vec<u32>) -> Vec<PlannedMove> {
     let mut seen = BTreeSet::new();
     let moved = order.into_iter().filter(|shard| seen.insert(*shard));

@@ -1,18 +1,20 @@
-//! The machine's bounds. The same on every replica: they decide what is refused and what is forgotten.
+//! Limits on the size of the controller's state.
 
-/// How much the controller remembers.
+/// The controller's retention limits. They must be identical on every replica, because they determine which
+/// commands are refused and which rows are deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// How many of the newest configurations are always kept, settled or not.
+    /// The number of newest configs that are retained even if every group has settled them. Default: 1000.
     pub retained_configs_min: u64,
-    /// How many configurations are kept at most. While a group that settles nothing holds them back, further
-    /// joins, leaves and moves are refused.
+    /// The maximum number of retained configs. When a lagging group causes it to be reached, Join, Leave and
+    /// Move are refused. Default: 10,000.
     pub retained_configs_max: u64,
-    /// How many request ids are remembered with their answers, the newest ones.
+    /// The number of most recent responses that are cached to deduplicate requests. Default: 1024.
     pub cached_responses_max: u64,
-    /// How many records of torn-down groups are kept for nodes that were away.
+    /// The number of records of torn-down groups that are retained, so that a node that was offline learns to
+    /// delete its replicas. Default: 1000.
     pub retained_torn_down_groups: usize,
-    /// How many locks there can be.
+    /// The maximum number of locks held at one time. Default: 1024.
     pub locks_max: usize,
 }
 

@@ -1,12 +1,22 @@
-//! Where replicas go: away from drained and lost nodes and from where they have stopped, out of shared zones, onto the nodes that host
-//! least; and, when all is well, from nodes that host many to those that host few.
+//! Plans replica changes: which replica to move to which node.
 //!
-//! The controller's leader asks this now and then and proposes what it says; the state decides again when that is applied. So what
-//! is decided here needs no memory: a new leader of the controller, with nothing but the directory, goes on where the last one was.
+//! [`plan`] repairs placement. It replaces lost replicas first, then replicas on drained nodes and replicas
+//! that share a zone. The preferred target is a node in a zone that the group does not use yet, and among
+//! those the node with the fewest replicas. When nothing needs repair, [`balance`] evens out the replica
+//! counts of the nodes.
 //!
-//! Against storms: a group has one change at a time and the cluster a few, those that cannot end left out; while no majority of the
-//! nodes is seen, the one who cannot see is the more likely one to be cut off, and nothing is done; a group without a majority is left
-//! alone, since it could not change its members anyway. That a node is *lost* takes a long silence, which whoever asks has to measure.
+//! The scheduler on the controller's leader calls both periodically and proposes the result. The state
+//! machine validates each change again when it applies it. The planner keeps no state, so a new leader
+//! continues from the registry alone.
+//!
+//! These rules prevent a storm of replica changes:
+//!
+//! - A group has one change in flight, and the cluster at most `changes_max`. Changes that cannot complete do
+//!   not count toward that limit.
+//! - Nothing is planned unless more than half of the nodes are reachable, because the controller's leader is
+//!   then more likely to be the partitioned one.
+//! - A group without a quorum is skipped, because it could not commit a membership change.
+//! - A node counts as lost only after a long timeout, which the caller measures.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,35 +24,37 @@ use std::collections::BTreeMap;
 use crate::api::command::ChangeReplicas;
 use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Replica};
 
-/// How a node is, or one of its replicas; the worse, the greater.
+/// The health of a node or a replica, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Health {
-    /// It was heard lately.
+    /// The node has sent a heartbeat recently.
     Alive,
-    /// It is silent, but not for long enough to give it up.
+    /// The node is unreachable or the replica has stopped, but not yet for long enough to be replaced.
     Suspect,
-    /// It has been silent for too long.
+    /// The node has been unreachable, or the replica stopped, for longer than the timeout.
     Lost,
 }
 
-/// Replicas that have stopped on nodes that are heard, by gid and node. They count as silent: away at first, then lost.
+/// The health of replicas that have stopped on reachable nodes, keyed by (gid, node). Like an unreachable
+/// node, a stopped replica is first suspect and then lost.
 pub type StoppedReplicaHealth = BTreeMap<(u64, u64), Health>;
 
-/// What should change now.
+/// The result of [`plan`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct PlacementPlan {
     /// Changes to propose, the most urgent first.
     pub changes: Vec<ChangeReplicas>,
-    /// Why something that should change cannot, or a node not be reached, for people.
+    /// Messages for the operator that explain why a needed change is not made or a node is unreachable.
     pub blockers: Vec<String>,
-    /// How many groups more may be changing.
+    /// The number of additional groups that may start a change after those in `changes`.
     pub free_slots: usize,
 }
 
-/// What to change, if at most `changes_max` groups may be changing at a time.
+/// Plans the replica changes to propose now, with at most `changes_max` groups changing at a time. A node
+/// that is missing from `health` counts as suspect.
 ///
-/// `defer_reason` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost nodes, nor
-/// about changes that have begun.
+/// `defer_reason` can postpone a change by returning a reason, which is reported as a blocker. A deferred
+/// change uses no slot. Changes that are already in flight and removals from lost nodes are never deferred.
 pub fn plan(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -68,15 +80,19 @@ pub fn plan(
     }
     plan.blockers.extend(view.duplicate_addresses());
     plan.blockers.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
-        format!("group {gid} has no majority: its members cannot change; bring back what flotilla status misses of it")
+        format!(
+            "group {gid} has no quorum, so its membership cannot change; restart the replicas that \
+             flotilla status reports as missing"
+        )
     }));
     if changes_max == 0 && view.has_replica_to_replace() {
-        let disabled = "replica-changes-max is 0: no replica that is lost, or on a drained node, is replaced; raise it with flotilla ctl settings";
+        let disabled = "replica-changes-max is 0, so replicas that are lost or on drained nodes are not \
+                        replaced; raise it with flotilla ctl settings";
         plan.blockers.push(disabled.to_owned());
     }
     let mut free_slots = changes_max.saturating_sub(in_flight.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
-    // Lost replicas first: one that is drained still counts for its group.
+    // Repair lost replicas first, because a replica on a drained node still counts toward its quorum.
     groups.sort_by_key(|group| {
         (view.lost_replicas(group).next().is_none(), view.fault_tolerance(group), group.gid)
     });
@@ -106,12 +122,16 @@ pub fn plan(
     plan
 }
 
-/// The best replica to take from a node to one that hosts at least two fewer: for when [`plan`] has nothing to do. `is_leader` says whether a
-/// node leads a group: followers go first, as nobody notices.
+/// Returns the best move of a replica to a node that hosts at least two fewer replicas. Call it when [`plan`]
+/// proposes nothing.
 ///
-/// Each such move lowers the sum of the squares of what the nodes host, and none puts a replica where it shares its zone with more than
-/// before, so that nothing calls it back: it ends. While a node that hosts something is silent or drained, nothing moves for this, and
-/// nothing of a group with a stopped replica. The controller stays on the nodes that people know it by.
+/// `is_leader` returns whether a node leads a group. Followers are preferred, because moving one does not
+/// disturb clients.
+///
+/// Balancing terminates: each move lowers the sum of squares of the replica counts, and no move adds a zone
+/// conflict that [`plan`] would undo. Nothing moves while a node that hosts replicas is unreachable or
+/// drained. Groups with a stopped replica are skipped. The controller's replicas never move, because clients
+/// are configured with the addresses of their nodes.
 pub fn balance(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -137,7 +157,9 @@ pub fn balance(
             .filter(is_movable)
             .flat_map(|group| group.replicas.iter().map(move |member| (group, member)))
     };
-    // Where zones differ in size, many nodes have room for ever. The first of a zone has most: only what it could take is looked at again.
+    // When zones differ in size, many nodes stay underloaded permanently, and scanning all replicas for each
+    // would be slow. Compute the eligible replicas once per zone, for its least loaded node. They include
+    // those that any other node of the zone could take.
     let mut for_zone: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     targets.into_iter().find_map(|to| {
         let is_fuller = |replica: &Replica| load(replica.node) >= load(to.node) + 2;
@@ -158,7 +180,8 @@ pub fn balance(
     })
 }
 
-/// Whether most of the members from before a group's change are there, each with its disk. Without them it never ends.
+/// Returns whether a quorum of the members from before the group's change is alive and still has its disks.
+/// The change cannot complete without that quorum.
 pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
     let first_new = group.change.as_ref().map_or(0, |change| change.first_new_member);
     let old =
@@ -168,17 +191,18 @@ pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(
     present.len() > missing.len()
 }
 
-/// Whether the disk of a replica is still its node's.
+/// Returns whether the replica's node is still registered with the replica's disk.
 pub fn has_disk(registry: &Registry, replica: &Replica) -> bool {
     registry.node(replica.node).is_some_and(|record| record.disk == replica.disk)
 }
 
-/// A lost replica is not replaced while these changes last, and one of them may never end by itself.
+/// Returns the blocker for a repair that waits for a free slot. It names the in-flight changes, because one
+/// of them may be stuck.
 fn describe_queued_repair(change: &ChangeReplicas, in_flight: &[&GroupRecord]) -> String {
     let in_flight: Vec<String> = in_flight.iter().map(|group| group.gid.to_string()).collect();
     format!(
-        "the replica of group {} on node {} is replaced when the change of group {} has ended; if none does, see flotilla ctl groups, or \
-         raise replica-changes-max",
+        "the replica of group {} on node {} will be replaced when the change of group {} has finished; if \
+         that is stuck, see flotilla ctl groups, or raise replica-changes-max",
         change.gid,
         change.remove,
         in_flight.join(" or ")
@@ -201,7 +225,7 @@ impl PlacementView<'_> {
         self.health.get(&node).copied().unwrap_or(Health::Suspect)
     }
 
-    /// How the group's replica on a node is.
+    /// Returns the health of the group's replica on `node`: the worse of the node's and the replica's own.
     fn replica_health(&self, group: &GroupRecord, node: u64) -> Health {
         let own = self.stopped.get(&(group.gid, node)).copied();
         self.health(node).max(own.unwrap_or(Health::Alive))
@@ -215,7 +239,7 @@ impl PlacementView<'_> {
         self.registry.node(node).is_some_and(|record| record.drained)
     }
 
-    /// How many replicas each node has.
+    /// Returns the number of replicas on each node that hosts any.
     fn replica_counts(&self) -> BTreeMap<u64, usize> {
         let mut counts = BTreeMap::new();
         for replica in self.groups().flat_map(|group| &group.replicas) {
@@ -224,7 +248,8 @@ impl PlacementView<'_> {
         counts
     }
 
-    /// Why nothing can be believed. A node that hosts nothing and is gone does not count.
+    /// Returns a blocker if at most half of the nodes are reachable, in which case the health data cannot be
+    /// trusted. Unreachable nodes without replicas are not counted.
     fn visibility_blocker(&self) -> Option<String> {
         let counts = self.replica_counts();
         let alive = |node: &u64| self.health(*node) == Health::Alive;
@@ -235,7 +260,7 @@ impl PlacementView<'_> {
         let count = nodes.len();
         (2 * seen <= count).then(|| {
             format!(
-                "only {seen} of {count} nodes are seen: no replica is placed elsewhere until most of them are"
+                "only {seen} of {count} nodes are reachable: no replica is replaced until more than half are"
             )
         })
     }
@@ -254,26 +279,28 @@ impl PlacementView<'_> {
         })
     }
 
-    /// How many replicas more may fail.
+    /// Returns how many more replicas can fail before the group loses its quorum. A negative value means that
+    /// it already has.
     fn fault_tolerance(&self, group: &GroupRecord) -> isize {
         let alive =
             group.replicas.iter().filter(|replica| self.replica_health(group, replica.node) == Health::Alive);
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
-    /// Nodes that are alive and say that they are at the same address: others reach one of them at most.
+    /// Returns a blocker for each live node that shares its address with another. Peers can reach at most one
+    /// of the two.
     fn duplicate_addresses(&self) -> Vec<String> {
         let mut first = BTreeMap::new();
         let alive = self.registry.nodes.iter().filter(|record| self.health(record.node) == Health::Alive);
         let conflicts = alive.filter_map(|NodeRecord { node, address, .. }| {
             let other = first.insert(address, node)?;
-            Some(format!("nodes {other} and {node} both say that they are at {address}; give each its own"))
+            Some(format!("nodes {other} and {node} both advertise {address}; give each a unique address"))
         });
         conflicts.collect()
     }
 
-    /// A change whose new replica will not come any more goes elsewhere, or back if there is something to go back to: not to a
-    /// replica whose disk is gone.
+    /// Redirects or rolls back an in-flight change whose incoming replica is lost or on a drained node. A
+    /// change is not rolled back if the disks of all its outgoing replicas are gone.
     fn redirect_change(&self, group: &GroupRecord, counts: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
         let joining_node = group.change.as_ref()?.adding_node;
         let cause = if joining_node == 0 { None } else { self.removal_cause(group, joining_node) }?;
@@ -286,14 +313,16 @@ impl PlacementView<'_> {
             return Some(rollback);
         }
         let replacement = self.replace_replica(group, joining_node, cause, counts);
-        // A node that lives would be chosen again at once, though its new replica has stopped.
+        // Roll back a replacement only if the incoming node itself is lost. If only its new replica has
+        // stopped, the next plan would choose the same node again.
         let is_lost = self.health(joining_node) == Health::Lost;
         let can_roll_back =
             removals.is_empty() || is_lost && removals.iter().any(|replica| has_disk(self.registry, replica));
         replacement.or_else(|| (cause == ChangeCause::Lost && can_roll_back).then_some(rollback))
     }
 
-    /// Replaces the lost nodes that running changes wait for. Gives the groups for which there is no other node.
+    /// Plans replacements for lost nodes that block in-flight changes. Returns the gids of the groups for
+    /// which no replacement node exists.
     fn unblock_changes(
         &self,
         in_flight: &[&GroupRecord],
@@ -309,7 +338,8 @@ impl PlacementView<'_> {
                 plan.changes.push(change);
             } else {
                 plan.blockers.push(format!(
-                    "the change of group {gid} cannot end without node {lost}: bring it and its replica back, or start another node"
+                    "the replica change of group {gid} cannot finish without node {lost}: restart that node \
+                     and its replica, or start another node"
                 ));
                 waiting.push(gid);
             }
@@ -317,7 +347,8 @@ impl PlacementView<'_> {
         waiting
     }
 
-    /// A lost node without which the group's change never ends: its replica has yet to get a vote, or the others would be no majority.
+    /// Returns the node of a lost replica that blocks the group's change: either the replica has yet to
+    /// become a voter, or the other replicas are not a quorum.
     fn blocking_lost_node(&self, group: &GroupRecord) -> Option<u64> {
         let first_new = group.change.as_ref()?.first_new_member;
         self.lost_replicas(group)
@@ -325,7 +356,7 @@ impl PlacementView<'_> {
             .map(|replica| replica.node)
     }
 
-    /// The group's replica on a node goes to the best other one, if there is any.
+    /// Returns a change that moves the group's replica from `node` to the best target, if there is one.
     fn replace_replica(
         &self,
         group: &GroupRecord,
@@ -338,7 +369,7 @@ impl PlacementView<'_> {
         self.best_target(group, &remaining, counts).map(|to| change_request(group, to, node, cause))
     }
 
-    /// What the group needs most. `Err`: it cannot have it.
+    /// Returns the group's most urgent change, or a blocker if it needs a change that is impossible now.
     fn next_change(
         &self,
         group: &GroupRecord,
@@ -356,18 +387,21 @@ impl PlacementView<'_> {
         let gid = group.gid;
         if self.fault_tolerance(group) < 0 {
             return Err(format!(
-                "group {gid} has no majority: its replica on node {node} cannot be replaced; bring back what flotilla status misses of it"
+                "group {gid} has no quorum, so its replica on node {node} cannot be replaced; restart the \
+                 replicas that flotilla status reports as missing"
             ));
         }
         let no_target = || {
             format!(
-                "no node can take the replica of group {gid} on node {node}: start another node, or remove the replica"
+                "no node can take the replica of group {gid} on node {node}: start another node, or remove \
+                 the replica"
             )
         };
         self.replace_replica(group, node, cause, counts).map(Some).ok_or_else(no_target)
     }
 
-    /// The best node for one more replica beside these: in a zone of its own, and with the least to do.
+    /// Returns the candidate whose zone has the fewest of the `remaining` replicas. Ties go to the node with
+    /// the fewest replicas.
     fn best_target(
         &self,
         group: &GroupRecord,
@@ -380,7 +414,8 @@ impl PlacementView<'_> {
         self.candidates(group).min_by_key(order).map(|record| record.node)
     }
 
-    /// A replica that shares its zone goes to a zone without one.
+    /// Returns a change that moves a replica out of a shared zone, to a node that shares a zone with none of
+    /// the group's replicas.
     fn fix_zone_conflict(
         &self,
         group: &GroupRecord,
@@ -401,7 +436,8 @@ impl PlacementView<'_> {
         Some(change_request(group, found.node, outgoing.node, ChangeCause::Zone))
     }
 
-    /// Whether a replica would share its zone with no more of its group on another node than it does now.
+    /// Returns whether `replica` would share a zone with no more of the group's replicas on `to` than it does
+    /// now.
     fn keeps_zone_spread(&self, group: &GroupRecord, replica: &Replica, to: &NodeRecord) -> bool {
         let remaining: Vec<_> = group.replicas.iter().filter(|other| *other != replica).copied().collect();
         let now =
@@ -409,7 +445,7 @@ impl PlacementView<'_> {
         self.replicas_in_zone(&remaining, to) <= now
     }
 
-    /// Nodes that can take a replica of the group.
+    /// Returns the nodes that can take a new replica of the group.
     fn candidates(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
         let is_eligible = |record: &&NodeRecord| {
             let alive = self.health(record.node) == Health::Alive;
@@ -420,7 +456,7 @@ impl PlacementView<'_> {
         self.registry.nodes.iter().filter(is_eligible)
     }
 
-    /// How many of these replicas are in a node's zone. A node without a zone shares it with nobody.
+    /// Counts the `replicas` in the zone of node `record`. Returns 0 if the node has no zone.
     fn replicas_in_zone(&self, replicas: &[Replica], record: &NodeRecord) -> usize {
         let zone = |replica: &&Replica| {
             let other = self.registry.node(replica.node);

@@ -1,4 +1,4 @@
-//! Reads.
+//! Read-only queries.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::api::{ConfigLookup, ControllerStatus, Query, QueryResult};
 use crate::rows::{RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
 
-/// Answers from the machine and its rows of the same moment.
+/// Executes a query. `state` and `rows` must reflect the same applied index.
 pub(crate) fn execute(
     state: &ShardCtrler,
     rows: &dyn Reader,
@@ -48,11 +48,11 @@ fn config(
         return Ok(ConfigLookup::Compacted(ConfigNum(oldest)));
     }
     let found = read(rows, &RowKey::Config(num))?;
-    let missing = || EngineError::corrupt(format!("the row of configuration {num} is missing"));
+    let missing = || EngineError::corrupt(format!("the row of config {num} is missing"));
     Ok(ConfigLookup::Found(found.ok_or_else(missing)?))
 }
 
-/// At most so many values from one row on to another.
+/// Returns up to `max` decoded values with keys in `from..end`.
 fn scan_values<T: Wire>(
     rows: &dyn Reader,
     from: &RowKey,
@@ -75,7 +75,7 @@ fn status(state: &ShardCtrler) -> ControllerStatus {
     }
 }
 
-/// FNV-1a (64 bits) over each row's key and value, each after its length.
+/// Returns the 64-bit FNV-1a hash of the length-prefixed keys and values of all rows.
 fn digest(rows: &dyn Reader) -> Result<u64, EngineError> {
     let mut hash = 0xcbf2_9ce4_8422_2325;
     for row in rows.scan(&[tag::BOOTSTRAP], &[tag::END]) {

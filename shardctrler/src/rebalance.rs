@@ -1,27 +1,31 @@
-//! Who gets which shard after groups came or went.
+//! Reassigns shards by count after a Join or a Leave.
 //!
-//! The result is balanced: with `S` shards and `G` groups every group has `floor(S/G)` or that plus one. And it is
-//! minimal: no balanced assignment is reached by moving fewer shards. The least number is
+//! The result is balanced: with `S` shards and `G` groups, every group owns `floor(S/G)` shards or one more.
+//! It is also minimal: no balanced assignment can be reached with fewer moves. The minimum is
 //!
 //! ```text
-//!   orphans + sum over groups of max(0, held - floor) - min(S mod G, number of groups with held > floor)
+//!   orphans + sum over groups of max(0, owned - floor) - min(S mod G, number of groups with owned > floor)
 //! ```
 //!
-//! since an orphan (a shard of nobody, or of a group that is no longer live) moves whatever one does, a group gives
-//! at least what it holds above its quota, and of the `S mod G` quotas of `floor + 1` each saves one move exactly if a
-//! group gets it that holds more than `floor`. So the larger quotas go to the groups that hold most.
+//! An orphan is a shard without a live owner, and must move in any case. Each group must give up the shards
+//! above its quota. Each of the `S mod G` quotas of `floor + 1` saves one move exactly if it goes to a group
+//! that owns more than `floor`, so the larger quotas go to the groups that own the most shards.
 //!
-//! If the shards were balanced before, then on a join none moves between two groups that were there already, and on a leave
-//! none between two that stay: no old quota grows by a join, none shrinks by a leave. After shards were moved
-//! by hand the next join or leave balances again, and then moves between old groups, still as few as possible.
+//! If the shards were balanced before, a Join moves no shard between two existing groups and a Leave moves
+//! none between two remaining groups, because a Join raises no existing quota and a Leave lowers none. After
+//! explicit moves, the next Join or Leave restores the balance and may move shards between existing groups,
+//! still as few as possible.
 //!
-//! Ties go to the lower gid, a group gives its highest-numbered shards, and receivers are filled by gid with ascending
-//! shards: the same input gives the same result everywhere, in whatever order a request named its groups.
+//! The result is deterministic and independent of the order of the groups in the request. Ties go to the
+//! lower gid, a group loses its highest-numbered shards, and receiving groups are filled in gid order with
+//! shards in ascending order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The owner of each shard after balancing `shards` over `live`; unchanged if nobody is live.
+/// Returns each shard's owner after balancing over the `live` groups with the fewest possible moves.
+///
+/// `shards` holds the current owners, indexed by shard. It is returned unchanged if `live` is empty.
 pub fn rebalance(shards: &[u64], live: &BTreeSet<u64>) -> Vec<u64> {
     let mut owned: BTreeMap<u64, Vec<usize>> = live.iter().map(|gid| (*gid, Vec::new())).collect();
     let mut unassigned = Vec::new();

@@ -1,8 +1,8 @@
-//! A command that is not carried out: why, in words for people.
+//! The result of a command handler, which is an output or a refusal, and its conversion to a [`Response`].
 
 use crate::api::{Code, Response};
 
-/// What carrying out a command gave beyond its effect.
+/// The values that a successful command returns. See the fields of [`Response`] with the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct CommandOutput {
     pub(crate) token: u64,
@@ -12,18 +12,18 @@ pub(crate) struct CommandOutput {
     pub(crate) count: u64,
 }
 
-/// Why nothing was done.
+/// A deterministic rejection of a command. The message is shown to the operator, and usually starts with the
+/// name of the offending request field.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Refusal {
     pub(crate) code: Code,
     pub(crate) message: String,
-    /// Of a lock that somebody else holds: who, and until when.
+    /// The current holder and the expiry time, if the refusal is about another client's lock.
     pub(crate) lock_holder: Option<(String, u64)>,
-    /// The cloud migration that stands in the way; 0: none.
+    /// The id of the cloud migration that the refusal is about, or 0 if there is none.
     pub(crate) migration: u64,
 }
 
-/// What became of a command.
 pub(crate) type CommandResult = Result<CommandOutput, Refusal>;
 
 impl Refusal {
@@ -48,12 +48,12 @@ impl Refusal {
     }
 }
 
-/// Refuses as invalid unless `condition`.
+/// Refuses with [`Code::Invalid`] unless `condition` holds.
 pub(crate) fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(Refusal::invalid(message())) }
 }
 
-/// The verdict as the answer of a state whose latest configuration and revision are these.
+/// Builds the response from a handler's result and the config number and registry revision after the command.
 pub(crate) fn response(result: CommandResult, config: u64, revision: u64) -> Response {
     let mut response = Response { config, revision, ..Response::ok() };
     match result {

@@ -1,85 +1,87 @@
-//! Every row the controller stores: its key's bytes, its value, and how it changes. Tags are on disk: they never
-//! change meaning.
+//! The controller's storage layout: the key encoding, value type and lifecycle of every row.
+//!
+//! Tags are stored on disk, so the meaning of a tag must never change.
 
 use bytes::Bytes;
 use flotilla_types::wire::WireError;
 
 use crate::api::Response;
 
-/// A row's key. Numbers are big-endian, so that the order of keys is the order of numbers.
+/// The key of a row. Numbers are big-endian, so keys sort in numeric order. Sizes in parentheses are in
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowKey {
-    /// The cluster's birth certificate.
+    /// The Bootstrap command that created the cluster.
     ///
     /// * bytes: `01`
     /// * value: `command::Bootstrap`
     /// * written once, by the first Bootstrap.
     Bootstrap,
-    /// The machine's counters.
+    /// The state machine's counters.
     ///
     /// * bytes: `02`
     /// * value: [`Counters`]
     /// * overwritten; every field only grows.
     Counters,
-    /// A configuration.
+    /// A shard config, by number.
     ///
     /// * bytes: `03`, number (8)
     /// * value: `ShardConfig`
     /// * immutable; deleted, oldest first, by compaction.
     Config(u64),
-    /// One life of a group.
+    /// One incarnation of a group.
     ///
     /// * bytes: `04`, gid (8), incarnation (8)
     /// * value: `GroupRecord`
     /// * overwritten; deleted only after it was torn down.
     Group(u64, u64),
-    /// A node.
+    /// A registered node.
     ///
     /// * bytes: `05`, node (8)
     /// * value: `NodeRecord`
     /// * overwritten.
     Node(u64),
-    /// A lock.
+    /// A named lock.
     ///
     /// * bytes: `06`, name
     /// * value: [`LockRecord`]
-    /// * overwritten; deleted when it is given back, or some time after it ran out.
+    /// * overwritten; deleted on release, or lazily after it has expired.
     Lock(String),
-    /// A remembered request.
+    /// The cached response to a request, for deduplication.
     ///
     /// * bytes: `07`, serial number (8)
     /// * value: [`CachedResponse`]
-    /// * immutable; deleted, oldest first, when there are too many.
+    /// * immutable; deleted, oldest first, when the cache is full.
     Request(u64),
-    /// A cloud migration.
+    /// A cloud migration job.
     ///
     /// * bytes: `08`, id (8)
-    /// * value: `flotilla_cloud_migration::Record`
-    /// * overwritten; deleted when it is forgotten.
+    /// * value: `flotilla_cloud_migration::Job`
+    /// * overwritten; deleted when the job is removed.
     Migration(u64),
-    /// A file of a cloud migration.
+    /// A dump file of a cloud migration.
     ///
     /// * bytes: `09`, migration (8), file (4)
-    /// * value: `flotilla_cloud_migration::File`
+    /// * value: `flotilla_cloud_migration::DumpFile`
     /// * overwritten; deleted with the migration.
     MigrationFile(u64, u32),
-    /// A part of such a file that was sent.
+    /// An uploaded part of a dump file's multipart upload.
     ///
     /// * bytes: `0a`, migration (8), file (4), part (4)
-    /// * value: `flotilla_cloud_migration::Part`
+    /// * value: `flotilla_cloud_migration::UploadedPart`
     /// * overwritten; deleted with the upload or the migration.
     MigrationPart(u64, u32, u32),
     /// The latest restore into this cluster.
     ///
     /// * bytes: `0b`
-    /// * value: `flotilla_cloud_migration::Restore`
+    /// * value: `flotilla_cloud_migration::RestoreRecord`
     /// * overwritten.
     Restore,
-    /// The cluster's settings.
+    /// The cluster settings.
     ///
     /// * bytes: `0e`
     /// * value: `ClusterSettings`
-    /// * overwritten; not there until the first change.
+    /// * overwritten; absent until the first change.
     Settings,
 }
 
@@ -97,12 +99,12 @@ pub(crate) mod tag {
     pub(crate) const MIGRATION_PART: u8 = 10;
     pub(crate) const RESTORE: u8 = 11;
     pub(crate) const SETTINGS: u8 = 14;
-    /// One beyond the last.
+    /// The exclusive upper bound of all tags.
     pub(crate) const END: u8 = 15;
 }
 
 impl RowKey {
-    /// The key's bytes.
+    /// Returns the encoded key.
     pub fn encode(&self) -> Bytes {
         let (tag, rest) = match self {
             RowKey::Bootstrap => (tag::BOOTSTRAP, Vec::new()),
@@ -128,7 +130,10 @@ impl RowKey {
         [vec![tag], rest].concat().into()
     }
 
-    /// Reads a key back.
+    /// Decodes a key.
+    ///
+    /// # Errors
+    /// Returns a [`WireError`] if the tag is unknown or the bytes after it are malformed for that tag.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         Self::parse(bytes)
             .ok_or_else(|| WireError { type_name: "a controller row's key", detail: format!("{bytes:02x?}") })
@@ -170,62 +175,62 @@ impl RowKey {
     }
 }
 
-/// What only grows.
+/// The controller's counters. None of them ever decreases.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Counters {
-    /// The directory's revision.
+    /// The registry revision.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The latest configuration.
+    /// The number of the latest config.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// The oldest configuration kept.
+    /// The number of the oldest retained config.
     #[prost(uint64, tag = "3")]
     pub oldest_config: u64,
-    /// The next member id.
+    /// The next member id to issue.
     #[prost(uint64, tag = "4")]
     pub next_member: u64,
-    /// The last fencing token given out.
+    /// The last fencing token issued.
     #[prost(uint64, tag = "5")]
     pub last_fencing_token: u64,
-    /// Replicated time: the greatest stamp of a lock command that took effect, in ms since 1970 UTC.
+    /// Replicated time: the greatest timestamp of a successful lock command, in Unix milliseconds.
     #[prost(uint64, tag = "6")]
     pub time_ms: u64,
-    /// The serial number of the next remembered request.
+    /// The serial number for the next cached response.
     #[prost(uint64, tag = "7")]
     pub next_request_serial: u64,
-    /// The last cloud migration's id.
+    /// The last cloud migration id issued.
     #[prost(uint64, tag = "8")]
     pub last_migration_id: u64,
-    /// The last freeze's id.
+    /// The last freeze id issued.
     #[prost(uint64, tag = "9")]
     pub last_freeze_id: u64,
-    /// Grows with every change of a cloud migration's record.
+    /// A counter that increases with every change of a cloud migration job or of the restore record.
     #[prost(uint64, tag = "10")]
     pub migrations_revision: u64,
 }
 
-/// A lock that somebody took.
+/// An acquired lock, which may have expired since.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct LockRecord {
-    /// Who.
+    /// The holder's name, as given by the client.
     #[prost(string, tag = "1")]
     pub holder: String,
-    /// The fencing token of this taking.
+    /// The fencing token of this acquisition.
     #[prost(uint64, tag = "2")]
     pub token: u64,
-    /// From when on it is free again, in replicated milliseconds.
+    /// The replicated time, in Unix milliseconds, at which the lock becomes free.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
 }
 
-/// A request that was answered.
+/// An entry of the response cache, which deduplicates retried requests.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CachedResponse {
-    /// Its id.
+    /// The client-chosen request id. Never 0.
     #[prost(fixed64, tag = "1")]
     pub request_id: u64,
-    /// Its answer.
+    /// The response to return for a duplicate. Always set in a stored row.
     #[prost(message, optional, tag = "2")]
     pub response: Option<Response>,
 }
@@ -255,7 +260,7 @@ mod tests {
     proptest! {
         #[test]
         fn keys_round_trip_and_keep_their_order(a in keys(), b in keys()) {
-            prop_assert_eq!(RowKey::decode(&a.encode()).expect("its own bytes"), a.clone());
+            prop_assert_eq!(RowKey::decode(&a.encode()).expect("an encoded key decodes"), a.clone());
             prop_assert_eq!(a.cmp(&b), a.encode().cmp(&b.encode()));
         }
 

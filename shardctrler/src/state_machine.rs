@@ -1,4 +1,4 @@
-//! The machine: what it mirrors of its rows, and how it is opened.
+//! The controller's in-memory state, its [`StateMachine`] implementation, and loading it from storage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,88 +13,91 @@ use crate::options::Options;
 use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
 use crate::{apply, query};
 
-/// The controller. Cheap to clone: what is large is shared, and copied when it changes.
+/// The shard controller's state machine, with an in-memory copy of the frequently used rows.
+///
+/// Cloning is cheap, because the large fields are shared and copied on write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShardCtrler {
     pub(crate) options: Options,
-    /// None: the cluster is not born yet, and all the rest is empty.
+    /// `None` before bootstrap, when all other state is empty too.
     pub(crate) bootstrap: Option<Arc<Bootstrap>>,
     pub(crate) counters: Counters,
-    /// Groups by (gid, incarnation), nodes by id.
+    /// Groups are sorted by (gid, incarnation), and nodes by id.
     pub(crate) registry: Arc<Registry>,
-    /// The older ones are in the rows only.
+    /// Older configs are read from storage.
     pub(crate) latest_config: Arc<ShardConfig>,
     pub(crate) locks: Arc<BTreeMap<String, LockRecord>>,
-    /// Request id to serial number; the answers are in the rows only.
+    /// Maps a request id to the serial number of its cached response, which is read from storage.
     pub(crate) requests: Arc<BTreeMap<u64, u64>>,
-    /// Cloud migrations by id; their files and parts are in the rows only.
+    /// Cloud migration jobs by id. Their files and parts are read from storage.
     pub(crate) migrations: Arc<BTreeMap<u64, Job>>,
     /// The latest restore into this cluster.
     pub(crate) latest_restore: Option<Arc<RestoreRecord>>,
 }
 
-/// Work that needs I/O. There is none: the controller only answers.
+/// I/O requested by the state machine. The controller needs none, so the type is uninhabited.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {}
 
-/// What performing an [`Action`] gave.
+/// The result of executing an [`Action`]. Also uninhabited.
 #[derive(Debug)]
 pub enum Outcome {}
 
 impl ShardCtrler {
-    /// The directory, ready to be handed out.
+    /// Returns the registry of nodes and groups.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.registry
     }
 
-    /// The latest configuration: number 0 with no shard at all before the cluster's birth.
+    /// Returns the latest config. Before bootstrap, it has number 0 and no shards.
     pub fn latest_config(&self) -> &Arc<ShardConfig> {
         &self.latest_config
     }
 
-    /// The number of the oldest configuration kept.
+    /// Returns the number of the oldest retained config.
     pub fn oldest_config(&self) -> ConfigNum {
         ConfigNum(self.counters.oldest_config)
     }
 
-    /// Whether a request is remembered with its answer, which whoever repeats it gets.
+    /// Returns whether a response is cached for `request_id`, in which case a retry gets that response.
     pub fn has_cached_response(&self, request_id: u64) -> bool {
         self.requests.contains_key(&request_id)
     }
 
-    /// The cloud migrations, by id.
+    /// Returns the cloud migration jobs by id.
     pub fn migrations(&self) -> &Arc<BTreeMap<u64, Job>> {
         &self.migrations
     }
 
-    /// The latest restore into this cluster.
+    /// Returns the latest restore into this cluster, if any.
     pub fn latest_restore(&self) -> Option<&Arc<RestoreRecord>> {
         self.latest_restore.as_ref()
     }
 
-    /// The greatest id that a cloud migration ever had: one up to here that is not among them was forgotten, a greater one is
-    /// only not known yet.
+    /// Returns the greatest cloud migration id issued so far. An unknown id up to this value belongs to a
+    /// removed job. A greater id may belong to a job that this replica has not applied yet.
     pub fn last_migration_id(&self) -> u64 {
         self.counters.last_migration_id
     }
 
-    /// Grows with every change of [`ShardCtrler::migrations`] and of [`ShardCtrler::latest_restore`].
+    /// Returns a counter that increases with every change of [`ShardCtrler::migrations`] or
+    /// [`ShardCtrler::latest_restore`].
     pub fn migrations_revision(&self) -> u64 {
         self.counters.migrations_revision
     }
 
-    /// Whether the cluster's birth was applied.
+    /// Returns whether the Bootstrap command has been applied.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrap.is_some()
     }
 
-    /// The lives of shard groups that still matter: live ones and leaving ones.
+    /// Returns the shard groups that are live or leaving.
     pub(crate) fn active_groups(&self) -> impl Iterator<Item = &GroupRecord> {
         let shard_groups = self.registry.groups.iter().filter(|group| group.gid != 0);
         shard_groups.filter(|group| group.state() != GroupState::TornDown)
     }
 
-    /// The shard groups that may own shards.
+    /// Returns the live shard groups, which are those that can be assigned shards.
     pub fn live_groups(&self) -> impl Iterator<Item = &GroupRecord> {
         self.active_groups().filter(|group| group.state() == GroupState::Live)
     }
@@ -116,7 +119,7 @@ impl StateMachine for ShardCtrler {
         let counters: Counters = read(rows, &RowKey::Counters)?.unwrap_or_default();
         let latest = match bootstrap {
             Some(_) => read(rows, &RowKey::Config(counters.config))?
-                .ok_or_else(|| EngineError::corrupt("the row of the latest configuration is missing"))?,
+                .ok_or_else(|| EngineError::corrupt("the row of the latest config is missing"))?,
             None => ShardConfig::default(),
         };
         let registry = Registry {
@@ -158,12 +161,12 @@ impl StateMachine for ShardCtrler {
     }
 }
 
-/// One row, decoded.
+/// Reads and decodes one row.
 pub(crate) fn read<T: Wire>(rows: &dyn Reader, key: &RowKey) -> Result<Option<T>, EngineError> {
     Ok(rows.get(&key.encode())?.map(T::decode_from).transpose()?)
 }
 
-/// Every row of a tag, decoded and collected in the order of the keys.
+/// Decodes all rows with `tag` in key order, maps each with `item` and collects the results.
 fn read_all<T: Wire, C: FromIterator<I>, I>(
     rows: &dyn Reader,
     tag: u8,
@@ -176,13 +179,13 @@ fn read_all<T: Wire, C: FromIterator<I>, I>(
 fn lock_entry(key: RowKey, lock: LockRecord) -> Result<(String, LockRecord), EngineError> {
     match key {
         RowKey::Lock(name) => Ok((name, lock)),
-        _ => Err(EngineError::corrupt("a lock's row has another key")),
+        _ => Err(EngineError::corrupt("a row in the lock range has a key of another type")),
     }
 }
 
 fn request_entry(key: RowKey, request: CachedResponse) -> Result<(u64, u64), EngineError> {
     match key {
         RowKey::Request(serial) => Ok((request.request_id, serial)),
-        _ => Err(EngineError::corrupt("a request's row has another key")),
+        _ => Err(EngineError::corrupt("a row in the response cache range has a key of another type")),
     }
 }

@@ -1,4 +1,5 @@
-//! One command's changes: each goes to the mirror and to the rows together, so that they cannot disagree.
+//! The write interface for command handlers. Each method updates the in-memory state and the stored rows
+//! together, so that they cannot diverge.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::api::{ClusterSettings, GroupRecord, NodeRecord, Registry, Replica, Re
 use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
 
-/// The state as the command found it and is changing it.
+/// The changes of one command. Dereferences to the state, which includes the changes made so far.
 pub(crate) struct CtrlerTxn<'s, 'r, 'v> {
     state: &'s mut ShardCtrler,
     rows: &'r mut Txn<'v>,
@@ -33,12 +34,12 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         Self { state, rows, initial_counters, registry_changed: false }
     }
 
-    /// The counters; written with the rest if they changed.
+    /// Returns the counters for modification. [`Self::finish`] writes them if they have changed.
     pub(crate) fn counters_mut(&mut self) -> &mut Counters {
         &mut self.state.counters
     }
 
-    /// The cluster is born.
+    /// Stores the Bootstrap command and copies its cluster id and shard count to the registry.
     pub(crate) fn put_bootstrap(&mut self, bootstrap: &Bootstrap) {
         self.put(&RowKey::Bootstrap, bootstrap);
         self.state.bootstrap = Some(Arc::new(bootstrap.clone()));
@@ -47,14 +48,14 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         registry.shards = bootstrap.shards;
     }
 
-    /// A new configuration, the latest from now on.
+    /// Stores `config` and makes it the latest config.
     pub(crate) fn put_config(&mut self, config: ShardConfig) {
         self.put(&RowKey::Config(config.num), &config);
         self.state.counters.config = config.num;
         self.state.latest_config = Arc::new(config);
     }
 
-    /// Forgets the configurations below `oldest`.
+    /// Deletes the configs with numbers below `oldest`.
     pub(crate) fn compact_configs(&mut self, oldest: u64) {
         for num in self.counters.oldest_config..oldest {
             self.rows.delete(RowKey::Config(num).encode());
@@ -62,7 +63,7 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         self.state.counters.oldest_config = oldest;
     }
 
-    /// A new life of a group, or what became of one.
+    /// Inserts or updates the record of a group incarnation.
     pub(crate) fn put_group(&mut self, record: GroupRecord) {
         self.put(&RowKey::Group(record.gid, record.incarnation), &record);
         let groups = &mut self.registry_mut().groups;
@@ -72,13 +73,13 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         }
     }
 
-    /// Forgets one life of a group.
+    /// Deletes the record of a group incarnation.
     pub(crate) fn remove_group(&mut self, gid: u64, incarnation: u64) {
         self.rows.delete(RowKey::Group(gid, incarnation).encode());
         self.registry_mut().groups.retain(|group| group_key(group) != (gid, incarnation));
     }
 
-    /// A node, new or changed.
+    /// Inserts or updates a node's record.
     pub(crate) fn put_node(&mut self, record: NodeRecord) {
         self.put(&RowKey::Node(record.node), &record);
         let nodes = &mut self.registry_mut().nodes;
@@ -88,32 +89,32 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         }
     }
 
-    /// The cluster's settings, changed.
+    /// Replaces the cluster settings.
     pub(crate) fn put_settings(&mut self, settings: ClusterSettings) {
         self.put(&RowKey::Settings, &settings);
         self.registry_mut().settings = Some(settings);
     }
 
-    /// A replica on a node's disk, under a member id that was never issued before.
+    /// Returns a replica on the given node and disk with a newly issued member id.
     pub(crate) fn allocate_member(&mut self, node: u64, disk: u64) -> Replica {
         let member = self.counters.next_member;
         self.state.counters.next_member += 1;
         Replica { node, member, disk }
     }
 
-    /// A lock taken or renewed.
+    /// Stores an acquired or renewed lock.
     pub(crate) fn put_lock(&mut self, name: &str, lock: LockRecord) {
         self.put(&RowKey::Lock(name.to_owned()), &lock);
         Arc::make_mut(&mut self.state.locks).insert(name.to_owned(), lock);
     }
 
-    /// A lock given back or run out.
+    /// Deletes a released or expired lock.
     pub(crate) fn remove_lock(&mut self, name: &str) {
         self.rows.delete(RowKey::Lock(name.to_owned()).encode());
         Arc::make_mut(&mut self.state.locks).remove(name);
     }
 
-    /// Ends the command's changes of the directory: one revision, however many there were.
+    /// Increments the registry revision if the command changed the registry. Call it once, after the handler.
     pub(crate) fn bump_registry_revision(&mut self) {
         if self.registry_changed {
             self.state.counters.revision += 1;
@@ -123,7 +124,7 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         }
     }
 
-    /// Remembers the answer to a request, and forgets the oldest ones beyond the bound.
+    /// Caches the response to a request, and evicts the oldest responses beyond `cached_responses_max`.
     pub(crate) fn cache_response(&mut self, request_id: u64, response: &Response) -> Result<(), EngineError> {
         let serial = self.counters.next_request_serial;
         self.state.counters.next_request_serial += 1;
@@ -137,17 +138,17 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
     }
 
     fn evict_oldest_response(&mut self) -> Result<(), EngineError> {
-        // Serial numbers are dense: they are given out and forgotten one by one.
+        // Serial numbers are contiguous, because they are issued and evicted in order.
         let key = RowKey::Request(self.counters.next_request_serial - self.requests.len() as u64);
         let oldest: CachedResponse = read(self.rows, &key)?.ok_or_else(|| {
-            EngineError::corrupt(format!("the row {key:?} of a remembered request is missing"))
+            EngineError::corrupt(format!("the row {key:?} of a cached response is missing"))
         })?;
         self.rows.delete(key.encode());
         Arc::make_mut(&mut self.state.requests).remove(&oldest.request_id);
         Ok(())
     }
 
-    /// Writes what is left to write.
+    /// Writes the counters if the command changed them.
     pub(crate) fn finish(mut self) {
         if self.state.counters != self.initial_counters {
             let counters = self.state.counters;
@@ -155,21 +156,21 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         }
     }
 
-    /// A cloud migration, new or changed.
+    /// Inserts or updates a cloud migration job.
     pub(crate) fn put_migration(&mut self, job: Job) {
         self.state.counters.migrations_revision += 1;
         self.put(&RowKey::Migration(job.id), &job);
         Arc::make_mut(&mut self.state.migrations).insert(job.id, job);
     }
 
-    /// A restore, new or changed.
+    /// Replaces the record of the latest restore.
     pub(crate) fn put_restore(&mut self, restore: RestoreRecord) {
         self.state.counters.migrations_revision += 1;
         self.put(&RowKey::Restore, &restore);
         self.state.latest_restore = Some(Arc::new(restore));
     }
 
-    /// Forgets a cloud migration with its files and parts.
+    /// Deletes a cloud migration job with its files and parts.
     pub(crate) fn remove_migration(&mut self, id: u64) {
         self.state.counters.migrations_revision += 1;
         self.rows.delete(RowKey::Migration(id).encode());
@@ -181,7 +182,8 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         Arc::make_mut(&mut self.state.migrations).remove(&id);
     }
 
-    /// Forgets the parts of one file. One by one: there may be new ones in the same round.
+    /// Deletes the uploaded parts of one file. Uses point deletes, because a range delete is deferred to the
+    /// end of the apply batch, and later commands in the batch may read or write this file's parts.
     pub(crate) fn remove_migration_parts(&mut self, id: u64, file: u32) -> Result<(), EngineError> {
         let prefix = [&[tag::MIGRATION_PART][..], &id.to_be_bytes(), &file.to_be_bytes()].concat();
         let found: Result<Vec<_>, _> = self.rows.scan(&prefix, &prefix_end(&prefix)).collect();
@@ -191,7 +193,7 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         Ok(())
     }
 
-    /// The rows, as the commands before and this one have left them.
+    /// Returns the rows, including the pending writes of this command and of earlier ones in the apply batch.
     pub(crate) fn rows(&self) -> &Txn<'v> {
         self.rows
     }

@@ -1,5 +1,7 @@
-//! What the present state calls for, and what to record once it is done. Nothing is remembered from one look to the
-//! next: what an executor needs is in committed state, so any leader goes on where the last one stopped.
+//! Derives the leader's pending I/O from the state, and turns its results into commands.
+//!
+//! Actions are computed afresh from committed state on every call, so a new leader continues where the
+//! previous one stopped.
 
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 
@@ -10,83 +12,85 @@ use crate::api::{TransferCursor, TransferPhase, TransferReply};
 use crate::state::{Phase, Pulling};
 use crate::state_machine::ShardKv;
 
-/// One piece of I/O.
+/// One unit of I/O that the group's leader must perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
-    /// Ask the controller for this configuration (also the poll: always wanted, always the last).
+    /// Fetches a config from the controller. This is also the poll for new configs, so it ends every list of
+    /// actions unless the group is frozen or restoring.
     FetchConfig {
-        /// Its number.
+        /// The number of the next config to adopt.
         num: ConfigNum,
     },
-    /// Ask the old owner for the next piece of a shard (`GetShardsData`).
+    /// Requests the next chunk of an incoming shard from the source group (`GetShardsData`).
     Pull {
-        /// The shard.
+        /// The moving shard.
         shard: ShardId,
-        /// The configuration of the move.
+        /// The config that started the move.
         config: ConfigNum,
-        /// The old owner.
+        /// The source group.
         from: GroupId,
-        /// Where the copy stands.
+        /// The position at which the chunk must start.
         cursor: TransferCursor,
-        /// Little remains: ask for the seal and the last piece.
+        /// Whether to ask the source to seal the shard, which starts the cutover.
         seal: bool,
     },
-    /// Tell the old owner to delete (`DeleteShardsData`).
+    /// Asks the source group to delete a shard that has arrived here (`DeleteShardsData`).
     DeleteAtSource {
-        /// The shard.
+        /// The shard that moved.
         shard: ShardId,
-        /// The configuration of the move.
+        /// The config that started the move.
         config: ConfigNum,
-        /// The old owner.
+        /// The source group.
         from: GroupId,
     },
-    /// Tell the controller how far this group is settled.
+    /// Reports the group's settled config to the controller.
     Report {
-        /// Up to here.
+        /// The highest config up to which the group has finished all its moves.
         settled: ConfigNum,
     },
-    /// Look at the clock: some key's time may have come.
+    /// Reads the leader's clock, to find out whether expired keys can be removed.
     Expire {
-        /// The key's shard.
+        /// A serving shard that has keys with a TTL.
         shard: ShardId,
     },
-    /// Wait as long as a freeze lasts without a renewal.
+    /// Waits for the lease of a freeze to expire. A renewal replaces this action, which restarts the wait.
     AwaitFreezeExpiry {
-        /// The freeze.
+        /// The freeze id.
         freeze: u64,
-        /// How often it has been renewed.
+        /// The number of renewals so far.
         renewals: u64,
-        /// How long to wait.
+        /// The time to wait, in milliseconds.
         lease_ms: u64,
     },
-    /// Hear from the controller what became of the restore that is open here.
+    /// Asks the controller whether the open restore has been published or abandoned.
     AwaitRestore {
-        /// Which.
+        /// The restore id.
         restore: u64,
     },
 }
 
-/// What performing an action gave.
+/// The result of performing an [`Action`].
 #[derive(Clone, PartialEq, Debug)]
-#[allow(clippy::large_enum_variant, reason = "there are few at a time, and mostly they are pieces")]
+#[allow(clippy::large_enum_variant, reason = "few exist at a time, and most of them are chunks")]
 pub enum Outcome {
-    /// `FetchConfig`: that configuration, if there is one.
+    /// `FetchConfig`: the requested config, or `None` if it does not exist yet.
     Config(Option<ShardConfig>),
-    /// `Pull`.
+    /// `Pull`: the source group's reply.
     Transfer(TransferReply),
-    /// `DeleteAtSource`: it has deleted (now or before), or it is torn down.
+    /// `DeleteAtSource`: the source has deleted the shard, now or earlier, or the source group no longer
+    /// exists.
     SourceDeleted,
-    /// `Report`: the controller has committed it.
+    /// `Report`: the controller has committed the report.
     Reported,
-    /// `Expire`: the leader's clock, in milliseconds since 1970 UTC.
+    /// `Expire`: the leader's clock, in milliseconds since the Unix epoch.
     Now(u64),
-    /// `AwaitFreezeExpiry`: the time is over.
+    /// `AwaitFreezeExpiry`: the lease duration has elapsed.
     LeaseExpired,
-    /// `AwaitRestore`: the controller has published it.
+    /// `AwaitRestore`: the controller has published the restore.
     RestorePublished,
-    /// `AwaitRestore`: the controller has given it up; the groups begin anew under this configuration.
+    /// `AwaitRestore`: the controller has abandoned the restore. The shards restart empty under this config.
     RestoreAbandoned(ConfigNum),
-    /// It failed, or there is nothing to record.
+    /// The action failed, or there is nothing to record.
     Nothing,
 }
 
@@ -96,7 +100,7 @@ impl ShardKv {
             return vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
         }
         if self.is_frozen() {
-            // All else would be refused, and is found again after the thaw.
+            // A frozen group would refuse the result of any other action. Those reappear after the thaw.
             let freezes = self.freezes.iter();
             return freezes
                 .map(|(&freeze, row)| Action::AwaitFreezeExpiry {
@@ -134,7 +138,8 @@ impl ShardKv {
         })
     }
 
-    /// Whether so little remains that the old owner should stop, or it has been chased long enough.
+    /// Returns whether the target should ask for the seal: the copy is in the delta phase, and either little
+    /// remains or the rounds have stopped shrinking.
     pub(crate) fn should_request_seal(&self, pulling: &Pulling) -> bool {
         let limits = &self.options.limits;
         pulling.cursor.as_ref().is_some_and(|cursor| {

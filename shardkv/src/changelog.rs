@@ -1,4 +1,4 @@
-//! The change log of a shard that is moving away: the rows that the target has yet to receive again.
+//! The change log of a shard that is moving out: the rows that must be sent to the target again.
 //!
 //! While a shard is `BePulling`, every write to a data or session row appends an entry (`RowKey::Change`)
 //! under the next change number. An entry names the row, not its value: the delta phase sends whatever the
@@ -15,12 +15,12 @@ use crate::state::Phase;
 use crate::values::{ChangeRow, decode_u64, or_corrupt};
 
 impl ShardTxn<'_, '_> {
-    /// Returns whether the shard is moving away, so that changes must be logged.
+    /// Returns whether the shard is moving out, so that changes must be logged.
     pub(crate) fn is_moving_out(&self) -> bool {
         matches!(self.state.phase, Some(Phase::BePulling(_)))
     }
 
-    /// Logs that a row has changed, if the shard is moving away. `bytes` estimates the row's size in a chunk.
+    /// Logs that a row has changed, if the shard is moving out. `bytes` estimates the row's size in a chunk.
     pub(crate) fn log_change(&mut self, kind: RowKind, key: &Bytes, bytes: usize) -> Result<(), EngineError> {
         let prefix = self.prefix();
         let Some(Phase::BePulling(moving)) = &mut self.state.phase else { return Ok(()) };
@@ -35,7 +35,7 @@ impl ShardTxn<'_, '_> {
         Ok(())
     }
 
-    /// Removes a row's entry from the change log, if the shard is moving away and the row has one.
+    /// Removes a row's entry from the change log, if the shard is moving out and the row has one.
     pub(crate) fn remove_logged_change(&mut self, kind: RowKind, key: &Bytes) -> Result<(), EngineError> {
         if !self.is_moving_out() {
             return Ok(());

@@ -1,8 +1,8 @@
-//! A digest over every live row, to compare replicas at the same applied index. Garbage is left out, as each replica
-//! sweeps it in its own time.
+//! A checksum of all live rows, used to compare replicas at the same applied index.
 //!
-//! Rows are taken in key order, so the digest is defined by the rows alone. It is a multiply-and-rotate mix of 64 bits
-//! (as in rustc's FxHasher), with lengths mixed in: it finds rot and divergence, and is no defence against forgery.
+//! Garbage rows are excluded, because each replica deletes them on its own schedule. Rows are hashed in key
+//! order, so the digest does not depend on the engine's file layout. The hash is a 64-bit multiply-and-rotate
+//! mix like rustc's `FxHasher`. It detects corruption and divergence, but is not cryptographic.
 
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{EngineError, Reader, ShardId};
@@ -14,13 +14,12 @@ use crate::state_machine::ShardKv;
 
 const SEED: u64 = 0x517c_c1b7_2722_0a95;
 
-/// The mix so far.
 struct RowHasher(u64);
 
 impl RowHasher {
     fn write_u64(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(SEED);
-        // A product's low bits never see its high ones; let them, or changes in high bytes could be lost.
+        // A multiplication carries changes only upwards. Fold the high bits down so that they are not lost.
         self.0 ^= self.0 >> 32;
     }
 
@@ -55,8 +54,9 @@ impl ShardKv {
         Ok(hasher.0)
     }
 
-    // The rows that every replica has that has applied so much. Those that travel beside their commands may be there earlier, after a
-    // crash.
+    // Returns the range of a shard's keys that is identical on all replicas at this applied index. The range
+    // excludes keys that may have been ingested early: after a crash, a sideloaded SST can be present
+    // although its command has yet to be applied again.
     fn digest_range(&self, shard: ShardId, state: &ShardState) -> Option<(Vec<u8>, Vec<u8>)> {
         let prefix = state.prefix(shard);
         let (start, end) = (prefix.encode(), prefix_end(&prefix.encode()));

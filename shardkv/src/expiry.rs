@@ -1,4 +1,4 @@
-//! Replicated time and the keys that it expires.
+//! The `Tick` and `Expire` commands, which advance a shard's replicated time and remove expired keys.
 
 use flotilla_types::{EngineError, Reader, ShardId, Txn};
 
@@ -9,13 +9,14 @@ use crate::shard_txn::ShardTxn;
 use crate::state_machine::{ShardKv, ok_reply};
 
 impl ShardKv {
-    /// Moves a shard's time on, so that a read can see a key expire.
+    /// Advances a shard's replicated time, so that a read can report a key as expired.
     pub(crate) fn tick(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Reply {
         let shard = ShardId(tick.shard);
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return refusal;
         }
-        // A tick that a read asked for before the freeze: the read is answered at the time of the freeze.
+        // A read requested this tick before the freeze. Time must not advance now, so that read is answered
+        // at the time of the freeze.
         if self.is_frozen() {
             return self.served_reply(shard, ok_reply());
         }
@@ -26,8 +27,10 @@ impl ShardKv {
         self.served_reply(shard, ok_reply())
     }
 
-    /// Removes some keys whose time has come. For space only: an expired key is absent from every answer whether its row
-    /// is there or not, and so the write counter stands still.
+    /// Advances a shard's time and deletes up to `expire_keys_max` expired rows.
+    ///
+    /// This only reclaims space. Reads ignore an expired key whether or not its row still exists, so the
+    /// write counter does not change.
     pub(crate) fn expire(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Result<Reply, EngineError> {
         let shard = ShardId(tick.shard);
         match self.refuse_unless_serving(shard) {
@@ -48,7 +51,8 @@ impl ShardTxn<'_, '_> {
     fn remove_expired(&mut self) -> Result<(), EngineError> {
         let prefix = self.prefix();
         let max = self.limits.expire_keys_max;
-        // None is earlier. From the table's start an engine would step over all that were removed before, each time.
+        // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
+        // tombstones of all entries removed earlier.
         let start = prefix.key(KeySpace::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
         let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry)).take(max + 1);
         let earliest =
@@ -56,7 +60,7 @@ impl ShardTxn<'_, '_> {
         self.state.next_expiry_ms = 0;
         for (index, key) in earliest.into_iter().enumerate() {
             let Some(RowKey::Expiry { at_ms, key, .. }) = key else {
-                return Err(EngineError::corrupt("an expiry row's key does not decode"));
+                return Err(EngineError::corrupt("cannot decode a key of the expiry index"));
             };
             if index == max || at_ms > self.state.time_ms {
                 self.state.next_expiry_ms = at_ms;

@@ -1,9 +1,11 @@
-//! Reading a shard out, in the order of its rows, for a dump.
+//! Exports a shard's rows in order, for a dump.
 //!
-//! What is read is what a client could see or rely on: keys that have not expired, and the sessions that are still remembered.
-//! It depends on the replicated state alone, so every replica that holds the same moment reads out the same rows, whatever
-//! each has swept by then. A *position* is a byte for the kind of row, 0 for data and 1 for sessions, and the row's key; the
-//! empty position stands before all rows, and as an end for the end of the shard.
+//! An export contains what clients can observe: unexpired keys and live sessions. It depends only on
+//! replicated state, so all replicas at the same applied index export the same rows.
+//!
+//! A *position* identifies a row within the export. It is one byte for the row's kind (0 for data, 1 for a
+//! session), followed by the row's key. An empty position means the start of the shard as a lower bound, and
+//! the end of the shard as an upper bound.
 
 use bytes::Bytes;
 use flotilla_types::slot::SLOTS;
@@ -15,45 +17,45 @@ use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::{DataRow, SessionRow, or_corrupt};
 
-/// A shard that can be read out, and its numbers.
+/// The metadata of a shard that can be exported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardExportInfo {
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
-    /// Its write counter: no version is greater.
+    /// The write counter. No key has a higher version.
     pub counter: u64,
-    /// Its replicated time.
+    /// The replicated time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Its session floor.
+    /// The session floor, in milliseconds since the Unix epoch.
     pub floor_ms: u64,
-    /// Bytes of keys and values, those of expired keys that were not swept yet included.
+    /// The total size of keys and values, including expired keys that have not been removed yet.
     pub bytes: u64,
-    /// Session rows.
+    /// The number of session rows, including those that await eviction.
     pub sessions: u64,
 }
 
-/// One row that was read out.
+/// One exported key or session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExportRow {
-    /// Its kind.
+    /// Whether this is a data row or a session row.
     pub kind: RowKind,
-    /// Its key: the client's, or client and lane.
+    /// The client's key, or for a session the encoded client id and lane.
     pub key: Bytes,
-    /// The key's version; 0 for a session.
+    /// The key's version, or 0 for a session.
     pub version: u64,
-    /// When it expires; 0 never.
+    /// The replicated time at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,
-    /// The client's value, or the stored session.
+    /// The client's value, or the encoded [`SessionRow`].
     pub value: Bytes,
 }
 
 impl ExportRow {
-    /// Where it stands.
+    /// Returns the row's position in the export.
     pub fn position(&self) -> Vec<u8> {
         [&[self.kind as u8][..], &self.key].concat()
     }
 
-    /// The row as a shard stores it, to be restored.
+    /// Converts the row to the stored encoding, which `RestoreRows` expects.
     pub fn into_stored(self) -> Row {
         let Self { kind, key, version, expires_at_ms, value } = self;
         let stored = match kind {
@@ -64,8 +66,11 @@ impl ExportRow {
     }
 }
 
-/// The shards that a shard's rows go to in a cluster with another number of shards. Its sessions go to all of them, as a retry
-/// may come for any of its keys.
+/// Returns the shards of a cluster with `new_shards` shards that share a slot with `shard` of a cluster with
+/// `shards` shards.
+///
+/// A restore distributes the shard's keys among them. It copies the shard's sessions to all of them, because
+/// a session row does not say which key a retry will name.
 pub fn overlapping_shards(shard: ShardId, shards: u32, new_shards: u32) -> impl Iterator<Item = ShardId> {
     let first_slot = |shard: u32| (shard * SLOTS).div_ceil(shards);
     let new_shard = move |slot: u32| slot * new_shards / SLOTS;
@@ -74,19 +79,20 @@ pub fn overlapping_shards(shard: ShardId, shards: u32, new_shards: u32) -> impl 
 }
 
 impl ShardKv {
-    /// The shards that serve here, and what is known of them.
+    /// Returns the metadata of every shard that this group serves.
     pub fn exportable_shards(&self) -> Vec<ShardExportInfo> {
         let serving = self.shards.iter().filter(|(_, state)| state.is_serving());
         serving.map(|(shard, state)| shard_export_info(shard, state)).collect()
     }
 
-    /// One of them.
+    /// Returns the metadata of `shard`, or `None` if this group does not serve it.
     pub fn export_info(&self, shard: ShardId) -> Option<ShardExportInfo> {
         let state = self.shards.get(shard).filter(|state| state.is_serving())?;
         Some(shard_export_info(shard, state))
     }
 
-    /// The rows of a serving shard with `begin <= position < end`, in order; none if it does not serve here.
+    /// Returns the rows of `shard` with `begin <= position < end`, in order. The iterator is empty if this
+    /// group does not serve the shard. It yields an error if a read fails or a row is corrupt.
     pub fn export<'r>(
         &self,
         rows: &'r dyn Reader,
@@ -116,7 +122,7 @@ fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
     ShardExportInfo { shard, counter, time_ms, floor_ms, bytes, sessions }
 }
 
-// None: a row that nobody can see any more.
+// Returns `None` for an expired key, and for a session at or below the floor.
 fn decode_visible_row(
     (key, value): (Bytes, Bytes),
     time_ms: u64,

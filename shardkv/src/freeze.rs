@@ -1,15 +1,19 @@
-//! Freezes: a group that is read-only on behalf of a cloud migration.
+//! Freezes, which make a group read-only while a cloud migration takes a consistent cut of the cluster.
 //!
 //! ```text
-//!   Freeze(f)   all shards settled at the pinned configuration, f above the mark  -->  f is held
-//!   RenewFreeze(f)   the lease begins anew
-//!   Thaw(f), or LapseFreeze(f) without a renewal since   f is not held, the mark is at least f
+//!   Freeze(f)        starts freeze f, if the group has settled the given config and f > max_thawed_id
+//!   RenewFreeze(f)   restarts the lease of f
+//!   Thaw(f)          ends f and raises max_thawed_id to f, so that a delayed Freeze(f) is refused
+//!   ExpireFreeze(f)  acts like Thaw(f), unless f was renewed after the leader started to time the lease
 //! ```
 //!
-//! While any freeze is held, a group changes nothing that a dump holds. What may pass stands in [`is_allowed_while_frozen`], and everything else is
-//! refused, at apply: so every replica refuses the same entries, whatever a deposed leader had proposed. Reads go on, and see
-//! no key expire: the shards' times stand still. A retry of a write that was applied before hears its answer; any other
-//! write hears `ReadOnly`, which its session does not remember, so that the same write works after the thaw.
+//! While any freeze is active, nothing that a dump contains may change. [`is_allowed_while_frozen`] lists the
+//! commands that are still applied. The check runs at apply time, so every replica refuses the same entries,
+//! including those that were proposed before the freeze committed.
+//!
+//! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
+//! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
+//! session, so the same write id succeeds after the thaw.
 
 use std::sync::Arc;
 
@@ -25,11 +29,12 @@ use crate::state::{FreezeRow, GroupRow};
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::validate::{ValidatedWrite, is_read_only, validate_write};
 
-/// The most freezes a group holds. There is one migration at a time, so more than one is a leftover.
+/// The maximum number of active freezes. Only one migration runs at a time, so all but one are leftovers.
 const FREEZES_MAX: usize = 8;
 
-/// Whether a command may be applied while the group is frozen. Writes are looked at one by one, and ticks do nothing then.
-/// What is not named here is refused: so is every command to come, until somebody decides.
+/// Returns whether a command may be applied while the group is frozen. `Write` and `Tick` pass because their
+/// handlers check for the freeze themselves. The match is exhaustive so that every new command needs a
+/// decision.
 fn is_allowed_while_frozen(kind: &Kind) -> bool {
     match kind {
         Kind::Freeze(_) | Kind::Thaw(_) | Kind::RenewFreeze(_) | Kind::ExpireFreeze(_) => true,
@@ -50,22 +55,23 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
 }
 
 impl ShardKv {
-    /// Whether the group is read-only.
+    /// Returns whether any freeze is active, which makes the group read-only.
     pub fn is_frozen(&self) -> bool {
         !self.freezes.is_empty()
     }
 
-    /// Whether a freeze can never be in force here again.
+    /// Returns whether this freeze id or a higher one has been thawed, so that the freeze can no longer
+    /// start.
     pub fn is_thawed(&self, freeze: u64) -> bool {
         freeze <= self.group.max_thawed_id
     }
 
-    /// Every freeze in force, by id.
+    /// Returns the proofs of all active freezes, ordered by id.
     pub fn active_freezes(&self) -> Vec<FreezeProof> {
         self.freezes.keys().filter_map(|freeze| self.freeze_proof(*freeze)).collect()
     }
 
-    /// One freeze, if it is in force.
+    /// Returns the proof of a freeze, or `None` if the freeze is not active.
     pub fn freeze_proof(&self, freeze: u64) -> Option<FreezeProof> {
         let row = self.freezes.get(&freeze)?;
         Some(FreezeProof {
@@ -80,22 +86,22 @@ impl ShardKv {
         })
     }
 
-    /// Why a command may not be applied now; none: it may.
+    /// Returns a `ReadOnly` refusal if the group is frozen and the command is not allowed during a freeze.
     pub(crate) fn refuse_if_frozen(&self, kind: &Kind) -> Option<Reply> {
         (self.is_frozen() && !is_allowed_while_frozen(kind)).then(|| self.read_only_reply())
     }
 
     fn read_only_reply(&self) -> Reply {
         let migration = self.freezes.first_key_value().map_or(0, |(_, row)| row.migration);
-        let message = format!(
-            "read-only for cloud migration {migration}: reads go on, and writes again when it has thawed the group"
-        );
+        let message =
+            format!("the group is read-only for cloud migration {migration}; retry after the freeze ends");
         let reply = Reply { migration, ..Reply::refused(Code::ReadOnly, message) };
         self.with_gid(Reply { config: self.config().get(), ..reply })
     }
 
-    /// What a write is answered while the group is frozen; none: it is not frozen, or the write must go through the log.
-    /// For the leader's door: so that writers who try again and again do not fill the log.
+    /// Returns the `ReadOnly` refusal that applying `write` would produce, or `None` if the write must be
+    /// proposed. The leader calls this first, so that clients retrying during a freeze do not fill the Raft
+    /// log.
     pub(crate) fn precheck_write(
         &self,
         rows: &dyn Reader,
@@ -113,7 +119,8 @@ impl ShardKv {
         Ok((reply.code() == Code::ReadOnly).then_some(reply))
     }
 
-    /// A mutating write that arrives at a frozen group: remembered or refused, and nothing changes, not even the floor.
+    /// Answers a mutating write during a freeze: with the stored reply if it is a retry, otherwise with
+    /// `ReadOnly`. Changes no state, not even the session floor.
     pub(crate) fn write_while_frozen(
         &self,
         rows: &dyn Reader,
@@ -131,7 +138,7 @@ impl ShardKv {
         if let Some(existing) = self.freezes.get(&freeze.freeze) {
             let is_same = (existing.migration, existing.config) == (freeze.migration, freeze.config);
             let conflict =
-                || format!("freeze {} is held for migration {}", freeze.freeze, existing.migration);
+                || format!("freeze {} already belongs to migration {}", freeze.freeze, existing.migration);
             return if is_same { ok_reply() } else { Reply::refused(Code::Invalid, conflict()) };
         }
         if let Some(refusal) = self.freeze_refusal(&freeze) {
@@ -154,27 +161,35 @@ impl ShardKv {
     fn freeze_refusal(&self, freeze: &Freeze) -> Option<Reply> {
         let (id, max_thawed, config) = (freeze.freeze, self.group.max_thawed_id, self.config().get());
         let (code, message) = if id == 0 || freeze.lease_ms == 0 {
-            (Code::Invalid, "a freeze needs an id and a lease, both above 0".to_owned())
+            (Code::Invalid, "the freeze id and lease_ms must be greater than 0".to_owned())
         } else if id <= max_thawed && !mutants::is_injected(Mutant::LateFreezeSticks) {
-            (Code::OutDated, format!("freeze {id} is over: this group was thawed up to {max_thawed}"))
+            (Code::OutDated, format!("freeze {id} is stale: ids up to {max_thawed} have been thawed"))
         } else if freeze.config < config {
-            (Code::OutDated, format!("freeze {id} is for configuration {}, this is {config}", freeze.config))
+            (
+                Code::OutDated,
+                format!("freeze {id} is for config {}, but the group is at config {config}", freeze.config),
+            )
         } else if freeze.config > config || self.settled().get() != config {
             let (moving, pending_gcs) = (self.moving.len(), self.pending_source_gcs.len());
             let expected = freeze.config;
             let message = format!(
-                "a freeze needs configuration {expected} settled: this group is at {config}, with {moving} moves and {pending_gcs} debts"
+                "cannot freeze until config {expected} is settled: the group is at config {config} with \
+                 {moving} moving shards and {pending_gcs} pending source GCs"
             );
             (Code::NotReady, message)
         } else if self.freezes.len() >= FREEZES_MAX {
-            (Code::Overloaded, format!("this group is frozen {FREEZES_MAX} times already: thaw some"))
+            (
+                Code::Overloaded,
+                format!("the limit of {FREEZES_MAX} active freezes is reached; thaw one first"),
+            )
         } else {
             return None;
         };
         Some(Reply::refused(code, message))
     }
 
-    // What has expired on the leader's clock is gone before the cut, not after it. From then on the times stand still.
+    // Advances the shards that have TTL keys to the leader's clock, so that keys which expired before the
+    // freeze are not dumped. Time then stays constant until the thaw.
     fn advance_all_times(&mut self, rows: &mut Txn<'_>, now_ms: u64) {
         for shard in self.expiring.iter().copied().collect::<Vec<_>>() {
             let mut txn = self.begin_txn(rows, shard);
@@ -186,7 +201,7 @@ impl ShardKv {
 
     pub(crate) fn thaw(&mut self, rows: &mut Txn<'_>, thaw: Thaw) -> Reply {
         if thaw.freeze == 0 {
-            return Reply::refused(Code::Invalid, "a thaw needs the id of the freeze it ends");
+            return Reply::refused(Code::Invalid, "the id of the freeze to thaw must be greater than 0");
         }
         let is_held = self.freezes.contains_key(&thaw.freeze);
         let (max_thawed_id, thaw_count) =
@@ -202,7 +217,7 @@ impl ShardKv {
 
     pub(crate) fn renew_freeze(&mut self, rows: &mut Txn<'_>, renew: RenewFreeze) -> Reply {
         let Some(row) = self.freezes.get(&renew.freeze).copied() else {
-            let message = format!("freeze {} is not in force here", renew.freeze);
+            let message = format!("freeze {} is not active in this group", renew.freeze);
             return Reply::refused(Code::OutDated, message);
         };
         self.store_freeze(rows, renew.freeze, Some(FreezeRow { renewals: row.renewals + 1, ..row }));

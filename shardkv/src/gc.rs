@@ -1,4 +1,7 @@
-//! Rows that belong to no living incarnation. Found by looking, so that an interrupted sweep is simply found again.
+//! Finds the key ranges of shards that were deleted, rolled back or reset.
+//!
+//! The ranges are found by scanning the engine and are not recorded anywhere, so an interrupted deletion is
+//! found again.
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
@@ -15,7 +18,7 @@ impl ShardKv {
         while let Some(row) = rows.scan(&start, &end).next() {
             let key = row?.0;
             let Some(prefix) = RowKey::prefix_of(&key) else {
-                return Err(EngineError::corrupt("a row's key is shorter than its prefix"));
+                return Err(EngineError::corrupt("a stored key is shorter than a shard prefix"));
             };
             start = prefix_end(&prefix.encode());
             if !self.is_live_prefix(prefix) && !self.is_future_prefix(prefix) {
@@ -25,8 +28,9 @@ impl ShardKv {
         Ok(ranges)
     }
 
-    // Rows that travel beside their commands outlive a crash that takes the shard back to before it was here: they are not garbage, for
-    // the same commands come again.
+    // Returns whether the prefix belongs to a config that the shard has not processed yet. A crash can lose
+    // recent applied state but keep the SSTs ingested under such a prefix. They are not garbage, because the
+    // log is replayed and the same commands claim them again.
     fn is_future_prefix(&self, prefix: ShardPrefix) -> bool {
         self.shards.get(prefix.shard).is_some()
             && prefix.acquired_config > self.processed_config(prefix.shard)

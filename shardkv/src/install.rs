@@ -20,13 +20,13 @@ use crate::transfer::row_size;
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow};
 
-/// To look for so many rows on a disk takes longer than a commit.
+/// The number of rows from which looking them up on disk takes longer than a commit.
 const BLOCKING_ROWS_MIN: usize = 32;
 
-/// A row of a chunk that has been checked.
+/// A validated and decoded row of a chunk. A value of `None` is a tombstone.
 enum CheckedRow {
-    /// A data row that this incarnation cannot have yet: it comes from the base copy, in key order.
-    /// With its stored bytes.
+    /// A data row of the base phase at or past the cursor. Its key cannot exist here yet, so installing it
+    /// needs no lookup. The fields are the key, the decoded row and the encoded row.
     New(Bytes, DataRow, Bytes),
     Data(Bytes, Option<DataRow>),
     Session(SessionId, Option<SessionRow>),
@@ -42,7 +42,7 @@ impl ShardKv {
             Ok(checked_rows) => checked_rows,
             Err(reason) => {
                 let message = format!(
-                    "chunk of shard {shard} at configuration {config}: {reason}; nothing was installed"
+                    "invalid chunk of shard {shard} at config {config}: {reason}; nothing was installed"
                 );
                 return Ok(Reply::refused(Code::Invalid, message));
             }
@@ -78,7 +78,7 @@ impl ShardKv {
         Ok(ok_reply())
     }
 
-    // The move this chunk continues, if the shard stands exactly there.
+    // Returns the state of the move if the shard is being pulled at exactly this config and cursor.
     pub(crate) fn pulling_at(
         &self,
         shard: ShardId,
@@ -119,8 +119,8 @@ fn ends_data_rows(chunk: &Chunk) -> bool {
     is_copying_data_rows(chunk.cursor.as_ref()) && !is_copying_data_rows(chunk.next.as_ref())
 }
 
-/// Whether installing a chunk looks for many rows that it replaces, or waits for the tables that came before
-/// it.
+/// Returns whether installing `chunk` may block: it looks up many existing rows, or it waits for the SSTs of
+/// earlier chunks to be ingested.
 pub(crate) fn may_block(chunk: &Chunk) -> bool {
     ends_data_rows(chunk)
         || !is_copying_data_rows(chunk.next.as_ref()) && chunk.rows.len() >= BLOCKING_ROWS_MIN
@@ -138,7 +138,7 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
     state.phase = Some(Phase::Serving(Serving {}));
 }
 
-// A chunk comes from another group through checksums; what is checked here is what the state relies on.
+// Checks what the shard's invariants depend on. Corruption in transit is already covered by checksums.
 fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
     let cursor = chunk.cursor.clone().unwrap_or_default();
     let mut base = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
@@ -149,25 +149,25 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
             Ok(RowKind::Session) => {
                 base = None;
                 let (lane, row) =
-                    decode_session(&row.key, row.value.as_ref()).ok_or("a session row does not decode")?;
+                    decode_session(&row.key, row.value.as_ref()).ok_or("cannot decode a session row")?;
                 CheckedRow::Session(lane, row)
             }
-            Err(_) => return Err("a row of an unknown kind: this node may be too old for it"),
+            Err(_) => return Err("unknown row kind (this node may need an upgrade)"),
         });
     }
     match (&chunk.next, &chunk.last) {
-        (None, None) => Err("neither a next cursor nor the end"),
+        (None, None) => Err("it has no next cursor and is not the final chunk"),
         (Some(next), None) if moves_backwards(&chunk.cursor.clone().unwrap_or_default(), next) => {
-            Err("the next cursor is before the present one")
+            Err("its next cursor is invalid or precedes its start cursor")
         }
         (Some(next), None) if is_behind_rows(next, checked_rows.last()) => {
-            Err("the next cursor is not past the rows")
+            Err("its next cursor is not past its last row")
         }
         _ => Ok(checked_rows),
     }
 }
 
-/// The rows of a chunk, if it can be installed and brings nothing but new data rows.
+/// Returns the rows of `chunk` if it is valid and contains only new data rows, so that it can be sideloaded.
 pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
     let new = |validated| match validated {
         CheckedRow::New(key, row, stored) => Some((key, row, stored)),
@@ -176,6 +176,8 @@ pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
     validate_chunk(chunk, shards).ok()?.into_iter().map(new).collect()
 }
 
+// `base` is the smallest key that is known not to exist at the target, or `None` if no key is known to be
+// new.
 fn check_data_row(
     row: &Row,
     shard: u32,
@@ -183,16 +185,16 @@ fn check_data_row(
     base: &mut Option<Bytes>,
 ) -> Result<CheckedRow, &'static str> {
     if check_key(&row.key).is_err() || shard_of_key(&row.key, shards).get() != shard {
-        return Err("a key that is not of this shard");
+        return Err("a key is invalid or belongs to another shard");
     }
     let Some(value) = &row.value else {
         *base = None;
         return Ok(CheckedRow::Data(row.key.clone(), None));
     };
-    let data = DataRow::decode(value).ok_or("a data row does not decode")?;
+    let data = DataRow::decode(value).ok_or("cannot decode a data row")?;
     let is_new = base.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
     if is_new {
-        // The next one must be greater: the key with a zero byte behind it is the least such.
+        // The next new key must be greater. Appending a zero byte gives this key's immediate successor.
         *base = Some([&row.key[..], &[0]].concat().into());
         return Ok(CheckedRow::New(row.key.clone(), data, value.clone()));
     }
@@ -205,7 +207,8 @@ fn moves_backwards(cursor: &TransferCursor, next: &TransferCursor) -> bool {
     !is_known || next.phase < cursor.phase || (next.phase == cursor.phase && next.key < cursor.key)
 }
 
-// In the base copy of data rows, whatever is at or past the cursor is not here yet: `New` rests on that.
+// Returns whether `next` fails to move past the chunk's rows. `CheckedRow::New` relies on the target having
+// no data row at or past the cursor while data rows are being copied.
 fn is_behind_rows(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
     next.phase() == TransferPhase::Rows
         && match last {

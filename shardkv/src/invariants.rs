@@ -1,7 +1,7 @@
 //! The legal changes of a shard's state and of the group's row, asserted whenever apply stores one.
 //!
-//! They are debug assertions: they run in tests and in the simulator, and a release build does not stop for
-//! them, because no command may crash a server. Apply refuses every command that would violate one.
+//! These are debug assertions: they run in tests and in the simulator, but not in release builds, because no
+//! command may crash a server. Apply refuses every command that would violate one.
 
 use flotilla_types::mutants::{self, Mutant};
 
@@ -30,21 +30,24 @@ pub(crate) fn shard_violation(
             old.phase.is_none() || new.acquired_config == old.acquired_config || is_reset,
             "a present shard changed its prefix",
         ),
-        (new.counter >= old.counter || is_reset, "the write counter went back"),
-        (new.time_ms >= old.time_ms, "the shard's time went back"),
-        (new.floor_ms >= old.floor_ms, "the session floor went back"),
+        (new.counter >= old.counter || is_reset, "the write counter decreased"),
+        (new.time_ms >= old.time_ms, "the replicated time decreased"),
+        (new.floor_ms >= old.floor_ms, "the session floor decreased"),
         (accepts_rows || is_unchanged, "an absent or sealed shard was written to"),
-        (new.phase.is_some() || counts(new) == (0, 0, 0), "an absent shard counts rows"),
+        (new.phase.is_some() || counts(new) == (0, 0, 0), "an absent shard has non-zero row counts"),
     ])
 }
 
 /// Returns the invariant that is violated if the group's row changes from `old` to `new`, if any.
 pub(crate) fn group_violation(old: &GroupRow, new: &GroupRow) -> Option<&'static str> {
     first_violation([
-        (matches!(new.config.checked_sub(old.config), Some(0 | 1)), "configurations must advance by one"),
-        ((old.reported..=new.config).contains(&new.reported), "the reported configuration is out of range"),
-        (new.gc_epoch >= old.gc_epoch, "the number of deleted shards went back"),
-        (new.max_thawed_id >= old.max_thawed_id && new.thaw_count >= old.thaw_count, "a thaw was forgotten"),
+        (matches!(new.config.checked_sub(old.config), Some(0 | 1)), "the config must advance by at most one"),
+        ((old.reported..=new.config).contains(&new.reported), "the reported config is out of range"),
+        (new.gc_epoch >= old.gc_epoch, "the GC epoch decreased"),
+        (
+            new.max_thawed_id >= old.max_thawed_id && new.thaw_count >= old.thaw_count,
+            "a thaw counter decreased",
+        ),
         (
             old.published_restore_id == 0 || new.published_restore_id == old.published_restore_id,
             "a published restore was replaced",

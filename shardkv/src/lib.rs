@@ -1,76 +1,149 @@
-//! What a shard group is: data, sessions, moves. Pure.
+//! The replicated state machine of a shard group: key-value data, exactly-once sessions and live shard moves.
 //!
-//! A group is a [`ShardKv`]: a [`StateMachine`](flotilla_types::StateMachine) that a Raft group replicates. Through its log come
-//! clients' writes, configurations, and the steps of moves; `query` reads without the log; `actions` names what it wants
-//! done outside: fetch the next configuration, pull a piece of a shard, tell an old owner to delete, report progress.
+//! Flotilla hashes every key to a *shard*. The controller (`shardctrler`) publishes numbered *configs*, each
+//! of which assigns every shard to one Raft group. Every such group replicates one [`ShardKv`]. The design
+//! and the names come from the sharded key-value lab of MIT 6.5840. Unlike in the lab, a shard keeps serving
+//! while it is copied, and the memory used to detect retries is bounded.
 //!
-//! # The life of a shard, in one group
+//! The crate is pure: it has no clock, randomness or I/O of its own. [`ShardKv`] implements
+//! [`StateMachine`](flotilla_types::StateMachine): `apply` executes the commands of the Raft log, `query`
+//! serves reads, and `actions` derives from the state the RPCs that the leader must send (see [`Action`]).
+//! The result of such an RPC is proposed as another command. A move's progress is therefore always in
+//! replicated state, and a new leader continues it without any recovery code.
 //!
-//! ```text
-//!             a configuration gives it to us                a configuration takes it away
+//! # Shard moves
 //!
-//!             (from nobody: empty)
-//!          +------------------------------------+
-//!          |                                    v
-//!       Absent --> Pulling --> Gcing -------> Serving
-//!          ^       copies,     serves, the    serves
-//!          |       does not    old owner still   |
-//!          |       serve       has to delete     |  adopt n
-//!          |                      |              v
-//!          |                      +--------> BePulling --> Sealed --+
-//!          |                     adopt n     serves; what  does not |
-//!          |                                 changes is    serve    |
-//!          |                                 logged                 |
-//!          +--------------------------------------------------------+
-//!                         DeleteShards(n): the incarnation dies
-//! ```
-//!
-//! # A move of shard `s` from S to T at configuration `n`
+//! A group adopts the configs one by one, in order. When config `n` gives shard `s` to another group, the new
+//! owner (the *target*) pulls the shard from the old owner (the *source*). The method is pre-copy, as in the
+//! live migration of virtual machines (Clark et al., NSDI 2005).
 //!
 //! ```text
-//!     S                                         T
-//!     adopt n: BePulling(n)                     adopt n: Pulling(n, cursor)
-//!       |<-------- GetShardsData(s, n, cursor) ------|  rows, then sessions, then what changed
-//!       |------------ Chunk(cursor -> next) -------->|  InsertShards: exactly once, by its cursor
-//!       |                   ...                      |
-//!       |<-------- GetShardsData(seal) --------------|  little remains
-//!     Seal(n): stops                                 |
-//!       |------------ Chunk(last) ------------------>|  InsertShards: counter, time, floor; serves
-//!       |<-------- DeleteShardsData(s, n) -----------|
-//!     DeleteShards(n): dead                        Acknowledge(n)
+//!   source                                            target
+//!   Reconfigure(n): BePulling, still serves           Reconfigure(n): Pulling, does not serve
+//!      |<------- GetShardsData(s, n, cursor) -----------|
+//!      |-------- Chunk(rows, next cursor) ------------->|  InsertShards
+//!      |         ... base phase, then delta phase ...   |
+//!      |<------- GetShardsData(s, n, cursor, seal) -----|
+//!   Seal: Sealed, stops serving                         |
+//!      |         ... cutover: neither group serves ...  |
+//!      |-------- Chunk(final) ------------------------->|  InsertShards: GCing, starts serving
+//!      |<------- DeleteShardsData(s, n) ----------------|
+//!   DeleteShards: Absent                                |
+//!      |-------- Ok ----------------------------------->|  AckSourceGc: Serving
 //! ```
+//!
+//! 1. **Base phase.** The target fetches the shard's data rows and then its session rows, in key order, one
+//!    chunk at a time. It commits each chunk together with the *cursor* at which the next one starts. The
+//!    source keeps serving, and records the key of every row that changes in a *change log*.
+//! 2. **Delta phase.** The target fetches the current values of the rows in the change log, in rounds. A
+//!    deleted row is sent as a tombstone.
+//! 3. **Seal.** The target asks for the seal when at most [`KvLimits::seal_threshold_bytes`] remain, or when
+//!    the rounds have stopped shrinking ([`KvLimits::delta_rounds_max`]). The source commits `Seal` and
+//!    refuses all reads and writes of the shard from then on, so its change log is final.
+//! 4. **Cutover.** The final chunk carries the last changes and the shard's write counter, replicated time
+//!    and session floor. The target starts serving when it applies that chunk. Clients wait only between the
+//!    seal and this point.
+//! 5. **Garbage collection.** The target asks the source to delete the shard, and retries until the source
+//!    confirms. `DeleteShards` only marks the shard absent. Each replica deletes the rows in the background.
+//!
+//! A group has *settled* config `n` when all its moves up to `n` have finished these steps. It reports that
+//! to the controller. Within one group, a shard passes through these phases:
+//!
+//! ```text
+//!                    assigned, no previous owner (starts empty)
+//!      +--------------------------------------------------------------+
+//!      |                                                              v
+//!      |   assigned             final chunk          AckSourceGc
+//!   Absent --------> Pulling --------------> GCing --------------> Serving
+//!    ^  ^               |                      |                    |   ^
+//!    |  +---------------+                      |         reassigned |   | rolled back
+//!    |     AbandonMove                         |    reassigned      v   |
+//!    |                                         +----------------> BePulling
+//!    |        DeleteShards                          Seal              |
+//!    +-------------------------------- Sealed <-----------------------+
+//!
+//!   GCing, Serving and BePulling serve clients. Absent, Pulling and Sealed redirect them.
+//! ```
+//!
+//! **Duplicate and late messages.** Every move command names its shard and config, and a chunk also names its
+//! cursor. The command takes effect only if the shard is exactly at that point. A repeated or delayed command
+//! changes nothing, even if the shard has moved away and back in the meantime.
+//!
+//! **Several configs at once.** A group adopts a new config at once, even while shards are moving. Each shard
+//! then works through the configs at its own speed, one move at a time. An unavailable group therefore blocks
+//! only the shards that move from or to it.
+//!
+//! **Rollback.** If a later config gives the shard back to the source before the seal, the source ends the
+//! move on its own and keeps serving. The target learns this from the reply `OutDated` and discards its
+//! partial copy (`AbandonMove`). After the seal the target may already be serving, so the move must finish,
+//! and the shard returns by a second move.
+//!
+//! # Exactly-once writes
+//!
+//! A client that gets no reply cannot know whether its write was applied, so it retries, possibly at another
+//! leader or another group. Sessions ensure that the write is applied at most once and that the retry gets
+//! the original reply (Ongaro, *Consensus: Bridging Theory and Practice*, section 6.3).
+//!
+//! Every write carries a [`WriteId`](api::WriteId), which is the same on every retry: the client id, a
+//! *lane*, a sequence number `seq`, and the time `issued_at_ms` of the first attempt. A lane has one write in
+//! flight at a time, so a client uses several lanes for concurrent writes. For each lane, the shard keeps one
+//! *session row* with the last `seq` and its reply. The row is written atomically with the data, and it
+//! belongs to the shard, not to the group: it moves with the shard and is included in dumps.
+//!
+//! Clients never open or close sessions, so old rows must be evicted, and a retry whose row is gone must not
+//! look like a new write. For that, each shard has a *session floor*, a timestamp that only grows. A session
+//! row is *live* if the latest `issued_at_ms` of its writes is above the floor, and is ignored otherwise. A
+//! row is evicted only after the floor has been raised to its timestamp. Every write that the shard has
+//! forgotten was therefore issued at or below the floor:
+//!
+//! | Session row | Incoming write                    | Result                       |
+//! |-------------|-----------------------------------|------------------------------|
+//! | live        | higher `seq`                      | applied                      |
+//! | live        | same `seq`                        | the stored reply is returned |
+//! | live        | lower `seq`                       | `SessionExpired`             |
+//! | none live   | issued above the floor            | applied                      |
+//! | none live   | issued at or below the floor      | `SessionExpired`             |
+//!
+//! The floor trails the shard's time by [`KvLimits::session_window_ms`] (one hour), and rises faster if the
+//! shard has more than [`KvLimits::session_rows_max`] sessions. A wrong clock can cause a refusal, but never
+//! a duplicate. `SessionExpired` means that this attempt was not applied; it says nothing about earlier
+//! attempts. A refusal is never stored in a session, so a refused write can be retried with the same id.
+//!
+//! # Versions and time
+//!
+//! Each shard has a *write counter*, which every mutation increments. A key's version is the counter's value
+//! at its last write. Each shard also has a *replicated time*: the maximum of the timestamps that leaders
+//! have put into its commands. Only this time expires keys, so all replicas agree on what has expired.
 //!
 //! # Invariants
 //!
-//! * At any moment at most one group serves a shard, and at any configuration number at most one answers with it.
-//! * Configurations are adopted one by one. Each shard compares each with the next, in order, when its last move is over:
-//!   so a dead group holds up only the shards that it is part of.
-//! * A move command acts only if the shard stands exactly at its configuration (and cursor). Past that it answers *done*.
-//! * Rows live under (shard, configuration of acquisition), a key never used twice. DeleteShards only changes the shard's
-//!   state; the rows it leaves are garbage, which answers no read and counts in no digest.
-//! * While a shard is leaving, every row that changes has one change row, its latest. The copy ends only where a replica
-//!   that has applied the seal sees none beyond the cursor.
-//! * A shard's write counter, time and session floor only grow, wherever the shard goes.
-//! * A lane's write is applied at most once: its row says so, or the floor forbids it. Refusals never touch a session.
-//! * Counts of keys, bytes and sessions are exact. Every index row has its row, and every row its index row.
-//! * While a group is frozen, nothing changes that a dump holds: neither rows of shard prefixes, nor counters, times or floors.
-//! * `open` over the rows gives a machine equal to the one that wrote them.
+//! - At most one group serves a shard at any moment, and no two groups serve it under the same config number.
+//! - A shard's write counter, replicated time and session floor never decrease, even across moves.
+//! - A shard's rows are stored under a prefix made of the shard and the config at which the group acquired
+//!   it. A prefix is never reused, so the rows of a deleted shard are invisible to reads and to the digest.
+//! - While a shard is moving out, every row that has changed has exactly one change-log entry, except for
+//!   evicted sessions. Only a replica that has applied the seal can send the final chunk.
+//! - The counts of keys, bytes and sessions are exact, and every index matches the rows that it indexes.
+//! - While a group is frozen for a cloud migration, no shard's rows, counter, time or floor change.
+//! - Reopening the stored rows yields a state machine equal to the one that wrote them.
 //!
-//! Builds with debug assertions check every change of a shard's state against these rules (see `invariants`).
+//! Builds with debug assertions check every change of a shard's state (see the `invariants` module).
 //!
-//! # Absent on purpose
+//! # Limits
 //!
-//! * A clock: time comes in commands, and only the shard's replicated time expires anything.
-//! * Timers: nothing undoes a seal but the end of its move. (A freeze has a lease, and its end is a command too.)
-//! * The members of groups: who to call is the shell's business; here groups are numbers.
-//! * Sweeping: the machine says what is dead, and each replica removes it when it likes.
+//! - A seal has no timeout. If the target loses its quorum after the seal, the shard is unavailable until the
+//!   target recovers, because only the target knows whether it has accepted writes.
+//! - A batch is atomic within one shard. There are no transactions across shards.
+//! - Groups are known here only by their ids. The node resolves them to addresses, limits the transfer rate,
+//!   and throttles writers if the delta phase does not converge.
 //!
-//! # Where to read on
+//! # Modules
 //!
-//! [`api`] is what is asked and answered. [`rows`] lists every key in the engine, [`values`] and [`state`] what stands
-//! under them. A write goes through `write`, `session` and `staging`; a move through `reconfigure`, `changelog` and `transfer` (the source),
-//! `install` (the target) and `moves` (seal, death, acknowledgement). What is refused while a cloud migration holds the
-//! group still stands in `freeze`; how a dump is read out in [`export`], and how one comes back in `restore`.
+//! - [`api`]: commands, queries and replies.
+//! - [`rows`], [`values`], [`state`]: the storage layout.
+//! - `write`, `validate`, `session`, `staging`, `shard_txn`: the write path. `read`: gets and scans.
+//! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
+//! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 
 mod actions;
 mod changelog;

@@ -1,5 +1,8 @@
-//! The small steps of a move: seal, death, acknowledgement. Each acts only if the shard stands exactly where the
-//! command says; where the shard is past that, the step was taken before, and the answer is *done*.
+//! The control commands of a move: `Seal` and `DeleteShards` at the source, `AckSourceGc` and `AbandonMove`
+//! at the target, and `SettledReported`.
+//!
+//! A move command takes effect only if the shard is in the move that the command names, so duplicates and
+//! late deliveries are harmless.
 
 use std::sync::Arc;
 
@@ -11,43 +14,49 @@ use crate::rows::RowKey;
 use crate::state::{BePulling, GroupRow, Phase};
 use crate::state_machine::{ShardKv, ok_reply};
 
-/// Where a shard stands, as its old owner sees it, relative to a move at some configuration.
+/// The source group's progress relative to one move of a shard.
 pub(crate) enum SourcePosition {
-    /// It has not come to that move yet (or the move is not one that takes it from here).
-    BeforeMove,
-    /// In that move.
-    InMove(BePulling),
-    /// Past it: the move is over here.
-    AfterMove,
+    /// The shard has not reached the move's config yet, or that config does not move it out of this group.
+    NotStarted,
+    /// The move is in progress.
+    InProgress(BePulling),
+    /// The move has finished or was rolled back.
+    Ended,
 }
 
 impl ShardKv {
-    /// Where a shard stands relative to its move away at `config`.
+    /// Returns this group's progress relative to the move that takes `shard` away from it at `config`.
     pub(crate) fn source_position(&self, shard: ShardId, config: ConfigNum) -> SourcePosition {
-        let Some(state) = self.shards.get(shard) else { return SourcePosition::BeforeMove };
+        let Some(state) = self.shards.get(shard) else { return SourcePosition::NotStarted };
         match (&state.phase, self.processed_config(shard).cmp(&config)) {
-            (_, std::cmp::Ordering::Less) => SourcePosition::BeforeMove,
-            (_, std::cmp::Ordering::Greater) => SourcePosition::AfterMove,
-            (Some(Phase::BePulling(moving)), _) => SourcePosition::InMove(*moving),
-            (None, _) => SourcePosition::AfterMove,
-            (Some(Phase::Serving(_) | Phase::Pulling(_)), _) => SourcePosition::BeforeMove,
+            (_, std::cmp::Ordering::Less) => SourcePosition::NotStarted,
+            (_, std::cmp::Ordering::Greater) => SourcePosition::Ended,
+            (Some(Phase::BePulling(moving)), _) => SourcePosition::InProgress(*moving),
+            (None, _) => SourcePosition::Ended,
+            (Some(Phase::Serving(_) | Phase::Pulling(_)), _) => SourcePosition::NotStarted,
         }
     }
 
-    /// The old owner stops serving. Only in the delta phase: earlier, service would stop for the whole copy. Repeats are
-    /// answered again, as the answer may have been lost.
+    /// Stops serving a shard that is moving out. Refused before the delta phase, because the shard would be
+    /// unavailable for the whole copy. A repeated seal succeeds, since the first reply may have been lost.
     pub(crate) fn seal(&mut self, rows: &mut Txn<'_>, seal: Seal) -> Reply {
         let shard = ShardId(seal.shard);
         let moving = match self.source_position(shard, ConfigNum(seal.config)) {
-            SourcePosition::BeforeMove => return not_ready(seal.shard, seal.config),
-            SourcePosition::AfterMove => {
-                return Reply::refused(Code::OutDated, format!("move {}: it is over here", seal.config));
+            SourcePosition::NotStarted => return not_ready(seal.shard, seal.config),
+            SourcePosition::Ended => {
+                return Reply::refused(
+                    Code::OutDated,
+                    format!("the move at config {} has already ended", seal.config),
+                );
             }
-            SourcePosition::InMove(moving) if moving.sealed => return ok_reply(),
-            SourcePosition::InMove(moving) => moving,
+            SourcePosition::InProgress(moving) if moving.sealed => return ok_reply(),
+            SourcePosition::InProgress(moving) => moving,
         };
         if seal.cursor.is_none_or(|cursor| cursor.phase() != TransferPhase::Delta) {
-            return Reply::refused(Code::NotReady, "a seal before the delta phase: copy the rows first");
+            return Reply::refused(
+                Code::NotReady,
+                "cannot seal before the delta phase; finish the base phase first",
+            );
         }
         let mut state = self.state(shard).clone();
         state.time_ms = state.time_ms.max(seal.now_ms);
@@ -56,18 +65,19 @@ impl ShardKv {
         ok_reply()
     }
 
-    /// The new owner has everything: this incarnation dies, in one row. What it leaves is garbage, swept elsewhere.
+    /// Marks a sealed shard absent, once the target has all of it. The rows become garbage, which each
+    /// replica deletes in the background.
     pub(crate) fn delete_shards(&mut self, rows: &mut Txn<'_>, request: MoveId) -> Reply {
         let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
         match self.source_position(shard, config) {
-            SourcePosition::BeforeMove => not_ready(request.shard, request.config),
-            // Done, and not refused: else the new owner would owe for ever when the first answer was lost.
-            SourcePosition::AfterMove => ok_reply(),
-            SourcePosition::InMove(moving) if !moving.sealed => Reply::refused(
+            SourcePosition::NotStarted => not_ready(request.shard, request.config),
+            // This must succeed: if the first reply was lost, the target would otherwise retry forever.
+            SourcePosition::Ended => ok_reply(),
+            SourcePosition::InProgress(moving) if !moving.sealed => Reply::refused(
                 Code::NotReady,
-                format!("shard {shard}: not sealed, so nobody can have all of it"),
+                format!("cannot delete shard {shard}: it is not sealed, so its move is incomplete"),
             ),
-            SourcePosition::InMove(moving) => {
+            SourcePosition::InProgress(moving) => {
                 let mut state = self.state(shard).clone();
                 state.mark_deleted(moving.to);
                 self.store_shard(rows, shard, state);
@@ -79,8 +89,11 @@ impl ShardKv {
         }
     }
 
-    /// The old owner took the shard back before it was sealed: what was copied dies. Told by an old owner that is past the move
-    /// while this group still pulls: had the move been finished there, this group itself would have everything.
+    /// Discards the partial copy of a shard whose move the source has rolled back.
+    ///
+    /// The target proposes this when the source replies `OutDated` while the shard is still `Pulling` here.
+    /// That implies a rollback: the source completes a move only on the target's request, after the final
+    /// chunk.
     pub(crate) fn abandon_move(&mut self, rows: &mut Txn<'_>, request: MoveId) -> Reply {
         let (shard, config) = (ShardId(request.shard), ConfigNum(request.config));
         let Some(state) = self.shards.get(shard) else { return ok_reply() };
@@ -107,7 +120,7 @@ impl ShardKv {
         ok_reply()
     }
 
-    /// The controller knows. Never more than is true.
+    /// Records that the controller has committed a report, capped at the config that is really settled.
     pub(crate) fn record_report(&mut self, rows: &mut Txn<'_>, reported: SettledReported) -> Reply {
         let config = reported.settled.min(self.settled().get());
         if config > self.group.reported {
@@ -118,5 +131,8 @@ impl ShardKv {
 }
 
 fn not_ready(shard: u32, config: u64) -> Reply {
-    Reply::refused(Code::NotReady, format!("shard {shard}: not leaving here at configuration {config} (yet)"))
+    Reply::refused(
+        Code::NotReady,
+        format!("this group has not started to move shard {shard} at config {config}"),
+    )
 }

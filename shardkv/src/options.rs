@@ -1,44 +1,50 @@
-//! What a shard group must know before its first row: the same on every replica, for ever.
+//! The options of a shard group. They must be the same on all replicas and must never change.
 
 use flotilla_types::{ConfigNum, GroupId};
 
-/// A group's identity and bounds.
+/// A group's identity and limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// This group.
+    /// The group's id.
     pub gid: GroupId,
-    /// The configuration whose Join created it. The group owns nothing before it.
+    /// The config whose `Join` created the group. The group owns no shard in earlier configs.
     pub incarnation: ConfigNum,
-    /// How many shards the cluster has.
+    /// The number of shards in the cluster.
     pub shards: u32,
-    /// Bounds. They shape what `apply` decides, so they never change while a group lives.
+    /// The limits. They affect the result of `apply`, so changing them would make replicas diverge.
     pub limits: KvLimits,
 }
 
 impl Options {
-    /// A group with the usual bounds.
+    /// Returns the options of a group with the default limits.
     pub fn new(gid: GroupId, incarnation: ConfigNum, shards: u32) -> Self {
         Self { gid, incarnation, shards, limits: KvLimits::default() }
     }
 }
 
-/// Bounds of a shard group.
+/// The limits of a shard group. Production uses the defaults; tests lower them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KvLimits {
-    /// The most session rows one shard keeps; beyond it the oldest leave early, by raising the floor.
+    /// The maximum number of session rows per shard. Beyond it, the oldest sessions are evicted early by
+    /// raising the session floor. Default: 100,000.
     pub session_rows_max: u64,
-    /// How long a retry is remembered, in milliseconds.
+    /// How long a write can be retried, in milliseconds. The session floor trails the shard's time by this
+    /// much. Default: one hour.
     pub session_window_ms: u64,
-    /// How far ahead of the shard's time a command may claim to have been issued, in milliseconds.
+    /// How far a write's `issued_at_ms` may be ahead of the shard's time, in milliseconds. Default: one
+    /// minute.
     pub future_skew_max_ms: u64,
-    /// The most bytes of values that a batch which also writes may read: they are remembered for its retries.
+    /// The maximum total size of the values read by a batch that also writes. These values are stored in the
+    /// session row, to answer retries. Default: 16 KiB.
     pub batch_reads_bytes_max: usize,
-    /// The new owner asks for the seal once no more than this is said to remain, in bytes.
+    /// The target of a move asks for the seal once the source reports that at most this many bytes remain.
+    /// Default: 64 KiB.
     pub seal_threshold_bytes: u64,
-    /// ... or after so many rounds of changes, the first and those that were hardly smaller than the one before, or sustained writes
-    /// would put the seal off for ever.
+    /// The number of non-shrinking delta rounds after which the target asks for the seal, however much
+    /// remains. Without it, sustained writes could delay the seal forever. The first round counts, and so
+    /// does each round that is not at least a quarter smaller than its predecessor. Default: 7.
     pub delta_rounds_max: u32,
-    /// The most keys that one `Expire` removes.
+    /// The maximum number of keys that one `Expire` command removes. Default: 256.
     pub expire_keys_max: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Reads of a served shard, from one view of the rows.
+//! Gets and scans. The caller is responsible for linearizability (ReadIndex); this module reads applied
+//! state.
 
 use bytes::Bytes;
 use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
@@ -11,10 +12,10 @@ use crate::state_machine::ShardKv;
 use crate::validate::check_key;
 use crate::values::{DataRow, or_corrupt};
 
-/// How many expired rows a page may pass over before it ends, so that its cost is bounded.
+/// The maximum number of expired rows that one scan page skips. It bounds the cost of a page.
 const SKIPPED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;
 
-/// `Query::Scan`.
+/// The range and page options of a `Query::Scan`.
 pub(crate) struct ScanRange {
     pub(crate) start: Bytes,
     pub(crate) end: Bytes,
@@ -22,11 +23,13 @@ pub(crate) struct ScanRange {
     pub(crate) keys_only: bool,
 }
 
-/// What a row is to a reader.
+/// Whether a read may return a data row.
 enum Visibility {
     Live,
     Expired,
-    /// It has expired on the leader's clock, but not in the shard's time: which of the two holds must be in the log first.
+    /// The key has expired by the leader's clock, but not by the shard's replicated time. A `Tick` must
+    /// commit before the read reports the expiry. Otherwise the key could reappear under a leader with a
+    /// slower clock.
     NeedsTick,
 }
 
@@ -68,7 +71,8 @@ impl ShardKv {
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))
     }
 
-    // While the group is frozen, time stands still.
+    // Returns the clock to check expiry against. A frozen group ignores the leader's clock, so no key
+    // expires.
     fn read_time_ms(&self, now_ms: u64) -> u64 {
         if self.is_frozen() { 0 } else { now_ms }
     }
@@ -79,7 +83,7 @@ impl ShardKv {
         if actual == shard {
             return Ok(());
         }
-        Err(Reply::refused(Code::Invalid, format!("a key of shard {actual} asked of shard {shard}")))
+        Err(Reply::refused(Code::Invalid, format!("the key belongs to shard {actual}, not to shard {shard}")))
     }
 
     pub(crate) fn scan(
@@ -120,7 +124,6 @@ impl ShardKv {
     }
 }
 
-/// A page being filled.
 struct PageBuilder {
     page: ScanPage,
     rows_max: usize,

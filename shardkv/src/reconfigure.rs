@@ -1,5 +1,8 @@
-//! Reconfiguration: the group adopts the controller's configurations one by one, and each shard compares its
-//! owner in consecutive configurations to start, or to roll back, a move.
+//! Reconfiguration: the group adopts the controller's configs one by one, and each shard compares its owner
+//! in consecutive configs to start or roll back a move.
+//!
+//! A moving shard stays at the config of its move while the group adopts later ones, and catches up when the
+//! move ends. The group keeps every config that some shard has yet to process.
 
 use std::sync::Arc;
 
@@ -12,21 +15,24 @@ use crate::state::{GroupRow, Phase};
 use crate::state_machine::{ShardKv, ok_reply};
 
 impl ShardKv {
-    /// The configuration to adopt next. A new group first needs its base, the one before its Join, to know
-    /// from whom its first shards come.
+    /// Returns the number of the config to adopt next. A new group starts with its *base config*, the one
+    /// before its `Join`, which names the sources of its first shards.
     pub(crate) fn next_config(&self) -> ConfigNum {
         if self.configs.is_empty() { self.config() } else { self.config().next() }
     }
 
-    /// Adopts a configuration, if it is the next: every number in order, none skipped (a group that jumps
-    /// leaves its partners waiting for moves that it never took part in).
+    /// Adopts `config` if it is the next one. No config may be skipped: other groups would wait forever for
+    /// this group's part in the moves of that config.
     pub(crate) fn reconfigure(&mut self, rows: &mut Txn<'_>, config: ShardConfig) -> Reply {
         let (num, next) = (config.number(), self.next_config());
         if num < next {
             return ok_reply();
         }
         if num > next {
-            return Reply::refused(Code::NotReady, format!("configuration {num}: adopt {next} first"));
+            return Reply::refused(
+                Code::NotReady,
+                format!("config {num} is out of order: the next config is {next}"),
+            );
         }
         if let Some(refusal) = self.config_refusal(&config) {
             return refusal;
@@ -44,11 +50,11 @@ impl ShardKv {
         ok_reply()
     }
 
-    // What no controller would make; adopting it would strand shards.
+    // Refuses configs that a correct controller never produces. Adopting one would leave shards unreachable.
     fn config_refusal(&self, config: &ShardConfig) -> Option<Reply> {
         let (num, found, expected) = (config.num, config.shards.len(), self.options.shards);
         if found != expected as usize {
-            let message = format!("configuration {num} has {found} shards, this cluster has {expected}");
+            let message = format!("config {num} has {found} shards, but this cluster has {expected}");
             return Some(Reply::refused(Code::Invalid, message));
         }
         let before = self.latest_config()?;
@@ -56,21 +62,19 @@ impl ShardKv {
             .owners()
             .find(|(shard, gid)| *gid == GroupId::UNASSIGNED && before.owner(*shard) != GroupId::UNASSIGNED);
         unowned.map(|(shard, _)| {
-            Reply::refused(
-                Code::Invalid,
-                format!("configuration {num} takes shard {shard} away and gives it to nobody"),
-            )
+            Reply::refused(Code::Invalid, format!("config {num} leaves shard {shard} without an owner"))
         })
     }
 
-    /// A shard that settled the move of configuration `at` takes what came meanwhile.
+    /// Processes the configs that were adopted while `shard` was moving. Called when its move at config
+    /// `processed` has ended.
     pub(crate) fn advance(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
         self.advance_from(rows, shard, processed);
         self.compact_configs(rows);
     }
 
-    // Compares owner by owner until the shard has to move, or has processed all there is. A move that is
-    // taken back before the seal does not take place: the shard serves on.
+    // Steps through the configs after `processed` until the shard starts a move or reaches the latest config.
+    // An unsealed move that a later config reverses is rolled back on the way.
     fn advance_from(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
         let mut processed = processed;
         loop {
@@ -89,9 +93,9 @@ impl ShardKv {
         }
     }
 
-    // The configuration at which a move away from here, not sealed yet, is taken back: the new owner's time
-    // ends, and it is given back to this group. Sealed, it must be finished: the new owner may have
-    // everything, and serve.
+    // Returns the config that rolls back the shard's outgoing move: the first later config that takes the
+    // shard from the target, provided that it gives the shard back to this group. A sealed move cannot be
+    // rolled back, because the target may already have the final chunk and be serving.
     fn rollback_config(&self, shard: ShardId) -> Option<ConfigNum> {
         let Some(Phase::BePulling(moving)) = &self.state(shard).phase else { return None };
         if moving.sealed {
@@ -103,7 +107,7 @@ impl ShardKv {
         (config.owner(shard) == self.options.gid).then_some(*num)
     }
 
-    // One step of one shard over one configuration.
+    // Starts a move if config `num` assigns the shard to this group or takes it away.
     fn apply_owner_change(
         &mut self,
         rows: &mut Txn<'_>,
@@ -124,12 +128,12 @@ impl ShardKv {
         self.store_shard(rows, shard, state);
     }
 
-    /// The owner of a shard in a kept configuration; nobody if it is not kept.
+    /// Returns the owner of `shard` in config `num`, or `UNASSIGNED` if the group does not have that config.
     pub(crate) fn owner(&self, num: ConfigNum, shard: ShardId) -> GroupId {
         self.configs.get(&num).map_or(GroupId::UNASSIGNED, |config| config.owner(shard))
     }
 
-    // A configuration is needed until every shard has compared it with its successor.
+    // Deletes the configs that every shard has already compared with their successors.
     fn compact_configs(&mut self, rows: &mut Txn<'_>) {
         let needed =
             self.moving.iter().map(|shard| self.processed_config(*shard)).min().unwrap_or(self.config());
@@ -141,7 +145,7 @@ impl ShardKv {
         }
     }
 
-    /// Everything up to here is processed by every shard, and nothing is owed.
+    /// Returns the highest config up to which all moves have finished, including the deletion at the source.
     pub(crate) fn settled(&self) -> ConfigNum {
         let moves = self.moving.iter().map(|shard| self.processed_config(*shard).previous());
         let deletes = self.pending_source_gcs.keys().map(|(config, _)| config.previous());

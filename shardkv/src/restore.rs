@@ -1,4 +1,4 @@
-//! Restores: an empty group takes the rows of a dump, from a cluster with other shards maybe, and serves only when it has all.
+//! Restores a dump into an empty group. The dumped cluster may have had a different number of shards.
 //!
 //! ```text
 //!   empty, settled --OpenRestore(r)--> restoring: RestoreRows ... --PublishRestore(r)--> serving
@@ -6,15 +6,19 @@
 //!          `-------AbandonRestore(r)-------'
 //! ```
 //!
-//! What became of a restore the controller decides, for all groups at once; a group that restores asks it
-//! ([`Action::AwaitRestore`]), whoever began.
+//! The controller decides for all groups at once whether a restore is published or abandoned. Each restoring
+//! group asks for that decision ([`Action::AwaitRestore`]), so it does not depend on the node that started
+//! the restore.
 //!
-//! Nobody can have seen anything of a shard that is being restored, so rows may come in any order, from many files at once; each
-//! piece of a file once, by its number. Versions, expiries and sessions come as they were. A shard's counter, time and
-//! floor become the greatest of all the shards that its rows come from: so versions go on growing, nothing that had expired comes
-//! back, and a retry that the old cluster had forgotten is not taken for new. The time only with the publication: until then
-//! every row is there that the dump has, so that the two can be compared, although one shard's time may be past the end
-//! of another one's key.
+//! A restoring group serves no clients, so several files can be loaded concurrently. The batches of each file
+//! are numbered per shard, and each is applied once, in order. Versions, expiry times and sessions are
+//! preserved.
+//!
+//! A shard's write counter, replicated time and session floor become the maximum over the dumped shards that
+//! it receives rows from. Versions therefore keep growing, expired keys stay expired, and a retry that the
+//! old cluster had forgotten is still refused. The time is raised only when the restore is published. Until
+//! then the restored rows are verified against the dump, and one dumped shard's time must not expire the keys
+//! of another.
 
 use flotilla_types::{ConfigNum, EngineError, Reader, ShardId, Txn, shard_of_key};
 
@@ -32,50 +36,51 @@ use crate::state_machine::{ShardKv, ok_reply};
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow, decode_u64, or_corrupt};
 
-/// When to ask a group again that is being restored.
+/// The retry delay suggested to clients while the group is restoring.
 const RESTORE_RETRY_MS: u64 = 500;
-/// The number of pieces of a file that is whole.
+/// The batch count that is stored once a shard has received the last batch of a file.
 const FILE_COMPLETE: u64 = u64::MAX;
 
-/// A row that has been checked.
+/// A validated and decoded row of a dump.
 enum CheckedRow {
-    /// The key, and the row with its stored bytes.
+    /// The key, the decoded row and the encoded row.
     Data(bytes::Bytes, DataRow, bytes::Bytes),
     Session(SessionId, SessionRow),
 }
 
 impl ShardKv {
-    /// Whether the group takes a dump, and serves nothing.
+    /// Returns whether a restore is open. The group serves no clients while it is.
     pub fn is_restoring(&self) -> bool {
         self.group.open_restore_id != 0
     }
 
-    /// The restore that is open here; 0: none.
+    /// Returns the id of the open restore, or 0 if there is none.
     pub fn restoring_id(&self) -> u64 {
         self.group.open_restore_id
     }
 
-    /// Whether this restore is open here, or published.
+    /// Returns whether the given restore is open or has been published in this group.
     pub fn has_restore(&self, restore: u64) -> bool {
         restore != 0 && [self.group.open_restore_id, self.group.published_restore_id].contains(&restore)
     }
 
-    /// A shard of this group that somebody has written to, if there is one.
+    /// Returns the first shard that has been written to, or `None` if the group is empty.
     pub fn first_written_shard(&self) -> Option<ShardId> {
         let is_empty = |state: &ShardState| state.counter == 0 && state.keys == 0 && state.sessions == 0;
         self.shards.iter().find(|(_, state)| !is_empty(state)).map(|(shard, _)| shard)
     }
 
-    /// What a client hears meanwhile.
+    /// Returns the `NotReady` refusal for clients if a restore is open.
     pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
-            let message = "this group is being restored from a dump: it serves when that is published";
+            let message = "this group is being restored from a dump; retry after the restore completes";
             let reply = Reply { retry_after_ms: RESTORE_RETRY_MS, ..Reply::refused(Code::NotReady, message) };
             self.with_gid(reply)
         })
     }
 
-    /// Why a command may not be applied now; none: it may. Clients' commands are refused one by one, by the shard's refusal.
+    /// Returns a refusal if a restore is open and the command is not allowed during it. `Write`, `Tick` and
+    /// `Expire` pass because their handlers call `refuse_unless_serving`.
     pub(crate) fn refuse_if_restoring(&self, kind: &Kind) -> Option<Reply> {
         let is_allowed = matches!(
             kind,
@@ -96,25 +101,25 @@ impl ShardKv {
             return ok_reply();
         }
         let refusal = if restore == 0 {
-            Some((Code::Invalid, "a restore needs an id above 0".to_owned()))
+            Some((Code::Invalid, "the restore id must be greater than 0".to_owned()))
         } else if self.group.published_restore_id == restore {
-            Some((Code::OutDated, "this restore is published here already".to_owned()))
+            Some((Code::OutDated, "this restore has already been published".to_owned()))
         } else if self.group.published_restore_id != 0 {
             Some((
                 Code::Invalid,
-                "another restore is published here: restore into an empty cluster".to_owned(),
+                "this group already holds another restored dump; restore into an empty cluster".to_owned(),
             ))
         } else if self.is_restoring() {
-            Some((Code::Invalid, "another restore is open here".to_owned()))
+            Some((Code::Invalid, "another restore is in progress in this group".to_owned()))
         } else if config != self.config().get() || self.settled() != self.config() {
             let current = self.config();
             Some((
                 Code::NotReady,
-                format!("a restore needs configuration {config} settled: this group is at {current}"),
+                format!("cannot restore until config {config} is settled: the group is at config {current}"),
             ))
         } else {
             self.first_written_shard().map(|shard| {
-                (Code::Invalid, format!("shard {shard} was written to: restore into an empty cluster"))
+                (Code::Invalid, format!("shard {shard} has been written to; restore into an empty cluster"))
             })
         };
         if let Some((code, message)) = refusal {
@@ -131,17 +136,20 @@ impl ShardKv {
     ) -> Result<Reply, EngineError> {
         let shard = ShardId(batch.shard);
         if !self.is_restoring() || self.group.open_restore_id != batch.restore {
-            return Ok(Reply::refused(Code::OutDated, "this restore is not open here"));
+            return Ok(Reply::refused(Code::OutDated, "this restore is not open in this group"));
         }
         if !self.shards.get(shard).is_some_and(ShardState::is_serving) {
-            return Ok(Reply::refused(Code::Invalid, format!("shard {shard} is not of this group")));
+            return Ok(Reply::refused(Code::Invalid, format!("shard {shard} does not belong to this group")));
         }
         let applied = self.restored_batches(rows, batch.file, shard)?;
         if batch.batch < applied {
             return Ok(ok_reply());
         }
         if batch.batch > applied {
-            let message = format!("piece {} of file {}: {applied} comes first", batch.batch, batch.file);
+            let message = format!(
+                "batch {} of file {} is out of order: expected batch {applied}",
+                batch.batch, batch.file
+            );
             return Ok(Reply::refused(Code::NotReady, message));
         }
         if batch
@@ -150,8 +158,7 @@ impl ShardKv {
             .is_some_and(|sideloaded| sideloaded.acquired_config != self.state(shard).acquired_config)
         {
             let RestoreRows { file, batch: number, .. } = batch;
-            let message =
-                format!("shard {shard} has begun anew since piece {number} of file {file} was sent");
+            let message = format!("shard {shard} was reset after batch {number} of file {file} was sent");
             return Ok(Reply::refused(Code::NotReady, message));
         }
         let validated: Result<Vec<_>, _> =
@@ -159,8 +166,10 @@ impl ShardKv {
         let checked_rows = match validated {
             Ok(checked_rows) => checked_rows,
             Err(reason) => {
-                let message =
-                    format!("file {} for shard {shard}: {reason}; nothing was restored", batch.file);
+                let message = format!(
+                    "invalid batch of file {} for shard {shard}: {reason}; nothing was restored",
+                    batch.file
+                );
                 return Ok(Reply::refused(Code::Invalid, message));
             }
         };
@@ -182,15 +191,16 @@ impl ShardKv {
         Ok(ok_reply())
     }
 
-    // How many pieces of a file a shard has taken; all of them: WHOLE.
+    // Returns the number of batches of `file` that `shard` has applied, or `FILE_COMPLETE` after the last
+    // one.
     fn restored_batches(&self, rows: &dyn Reader, file: u32, shard: ShardId) -> Result<u64, EngineError> {
         match rows.get(&RowKey::RestoreProgress { file, shard }.encode())? {
             None => Ok(0),
-            Some(stored) => or_corrupt(decode_u64(&stored), "restored file"),
+            Some(stored) => or_corrupt(decode_u64(&stored), "restore progress"),
         }
     }
 
-    /// How far a restore is.
+    /// Returns the state of a restore and, while it is open, the progress of `file` in `shard`.
     pub(crate) fn restore_state(
         &self,
         rows: &dyn Reader,
@@ -214,11 +224,12 @@ impl ShardKv {
             return ok_reply();
         }
         if !self.is_restoring() || self.group.open_restore_id != restore {
-            return Reply::refused(Code::OutDated, "this restore is not open here");
+            return Reply::refused(Code::OutDated, "this restore is not open in this group");
         }
         let (start, end) =
             (RowKey::RESTORE_PROGRESS, flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS));
-        // Nothing reads them again, in this round or later: a group is restored at most once.
+        // Later commands of this apply batch may still see the rows of a deleted range. That is safe here: a
+        // group publishes at most one restore, so the progress rows are never read again.
         rows.discard_and_delete_range(start.to_vec(), end);
         self.store_group(rows, GroupRow { open_restore_id: 0, published_restore_id: restore, ..self.group });
         let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
@@ -232,20 +243,24 @@ impl ShardKv {
 }
 
 impl ShardKv {
-    /// The shards begin anew under another number. What came in is under the old one: garbage, like the rows of a shard that
-    /// left. Nobody has seen any of it, so counters begin anew, too.
+    /// Resets every shard to empty under a new prefix, which turns the restored rows into garbage. No client
+    /// has seen them, so the write counters restart at 0.
     pub(crate) fn abandon_restore(
         &mut self,
         rows: &mut Txn<'_>,
         abandon: AbandonRestore,
     ) -> Result<Reply, EngineError> {
         if !self.is_restoring() || self.group.open_restore_id != abandon.restore {
-            return Ok(Reply::refused(Code::OutDated, "this restore is not open here"));
+            return Ok(Reply::refused(Code::OutDated, "this restore is not open in this group"));
         }
         if abandon.fresh_config <= self.group.config {
-            return Ok(Reply::refused(Code::Invalid, "a restore is given up under a new configuration"));
+            return Ok(Reply::refused(
+                Code::Invalid,
+                "abandoning a restore needs a config newer than the group's",
+            ));
         }
-        // One by one, for another restore may begin in the same round: there are a few for each file.
+        // Use point deletes, because another restore may open in the same apply batch and would still see the
+        // rows of a deleted range. There are only a few rows per file.
         let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
         let progress_rows: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
         progress_rows?.into_iter().for_each(|(key, _)| rows.delete(key));
@@ -261,7 +276,7 @@ impl ShardKv {
     }
 }
 
-/// The rows of a piece, if they are sound and none is of a session.
+/// Returns the rows of `batch` if all of them are valid data rows, so that the batch can be sideloaded.
 pub(crate) fn new_data_rows(batch: &RestoreRows, shards: u32) -> Option<Vec<NewRow>> {
     let new = |row| match validate_row(row, ShardId(batch.shard), shards) {
         Ok(CheckedRow::Data(key, row, stored)) => Some((key, row, stored)),
@@ -271,20 +286,20 @@ pub(crate) fn new_data_rows(batch: &RestoreRows, shards: u32) -> Option<Vec<NewR
 }
 
 fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'static str> {
-    let Some(value) = &row.value else { return Err("a row without a value") };
+    let Some(value) = &row.value else { return Err("a row has no value") };
     match RowKind::try_from(row.kind) {
         Ok(RowKind::Data) if check_key(&row.key).is_err() || shard_of_key(&row.key, shards) != shard => {
-            Err("a key that is not of this shard")
+            Err("a key is invalid or belongs to another shard")
         }
         Ok(RowKind::Data) => {
-            let data = DataRow::decode(value).ok_or("a data row does not decode")?;
+            let data = DataRow::decode(value).ok_or("cannot decode a data row")?;
             Ok(CheckedRow::Data(row.key.clone(), data, value.clone()))
         }
         Ok(RowKind::Session) => match decode_session(&row.key, Some(value)) {
             Some((lane, Some(session))) => Ok(CheckedRow::Session(lane, session)),
-            _ => Err("a session row does not decode"),
+            _ => Err("cannot decode a session row"),
         },
-        Err(_) => Err("a row of an unknown kind: this node may be too old for it"),
+        Err(_) => Err("unknown row kind (this node may need an upgrade)"),
     }
 }
 
@@ -292,11 +307,13 @@ impl ShardTxn<'_, '_> {
     fn restore_row(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
         match checked_row {
             CheckedRow::Data(key, row, stored) => {
-                // A dump has each key once, which is checked in the end. So none is looked for: what is there may be of a later piece.
+                // Keys are unique in a dump, which the final verification checks, so there is no lookup. A
+                // lookup could even be wrong: after a crash it may find a row that was ingested before the
+                // log was replayed.
                 self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)));
             }
             CheckedRow::Session(lane, row) => {
-                // A shard here may take over from several, each with a row of this lane: the latest write counts.
+                // Several dumped shards may each contribute a row for this lane. The highest `seq` wins.
                 let before = self.session(lane)?;
                 if before.as_ref().is_none_or(|before| before.seq < row.seq) {
                     self.set_session(lane, before.as_ref(), Some(&row));

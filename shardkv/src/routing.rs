@@ -1,5 +1,5 @@
-//! What a client hears from a group that does not serve a shard: whom to ask instead. Clients must always be able to
-//! find the server when there is one.
+//! Redirects clients that ask for a shard which this group does not serve, and adds routing metadata to
+//! replies. If any group serves the shard, following the hints must lead to it.
 
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{GroupId, ShardId};
@@ -8,19 +8,22 @@ use crate::api::{Code, Hint, Reply};
 use crate::state::{Phase, ShardState};
 use crate::state_machine::ShardKv;
 
-/// When to ask again a group that is about to have the shard.
+/// The retry delay suggested to clients when a shard is about to become available.
 const NOT_READY_RETRY_MS: u64 = 10;
 
 impl ShardKv {
-    /// Why a shard is not served here; none: it is.
+    /// Returns a refusal, with a redirect hint if possible, unless this group currently serves `shard`.
     pub(crate) fn refuse_unless_serving(&self, shard: ShardId) -> Option<Reply> {
         let Some(state) = self.shards.get(shard) else {
-            let message = format!("shard {shard}: this cluster has shards 0 to {}", self.options.shards - 1);
+            let message = format!(
+                "shard {shard} does not exist: this cluster has shards 0 to {}",
+                self.options.shards - 1
+            );
             return Some(self.with_gid(Reply::refused(Code::Invalid, message)));
         };
         if state.is_serving() {
             if mutants::is_injected(Mutant::WaitsForMoves) && !self.moving.is_empty() {
-                return Some(self.with_gid(Reply::refused(Code::NotReady, "planted")));
+                return Some(self.with_gid(Reply::refused(Code::NotReady, "injected bug")));
             }
             return self.restoring_reply();
         }
@@ -28,16 +31,17 @@ impl ShardKv {
         let mut reply = match gid {
             GroupId::UNASSIGNED => Reply::refused(Code::NotReady, format!("shard {shard} has no owner yet")),
             _ if self.is_cutover_imminent(state) => {
-                // The old owner has sealed, or is about to: it would send the client back here. So the circle
-                // S -> T -> S is cut at T, where the shard will be in a moment.
+                // The source has sealed the shard or is about to, and would redirect the client back here. To
+                // avoid a redirect loop, the target asks the client to wait.
                 Reply::refused(
                     Code::NotReady,
-                    format!("shard {shard} is about to arrive here from group {gid}"),
+                    format!("shard {shard} is in cutover from group {gid}; retry shortly"),
                 )
             }
-            _ => {
-                Reply::refused(Code::WrongGroup, format!("shard {shard} is not served here: ask group {gid}"))
-            }
+            _ => Reply::refused(
+                Code::WrongGroup,
+                format!("shard {shard} is not served by this group; try group {gid}"),
+            ),
         };
         if gid != GroupId::UNASSIGNED {
             reply.hint = Some(Hint { gid: gid.get(), ..Hint::default() });
@@ -54,7 +58,8 @@ impl ShardKv {
             Some(Phase::BePulling(moving)) => GroupId(moving.to),
             Some(Phase::Pulling(moving)) if state.moved_to == 0 => GroupId(moving.from),
             None if state.moved_to == 0 => self.owner(self.config(), shard),
-            // Given away, and maybe handed on from there: the group it was given to knows more than any configuration.
+            // The shard was moved out earlier. It may have moved on since, but the group that received it can
+            // redirect further, whereas the owner in the latest config may not have it yet.
             _ => GroupId(state.moved_to),
         }
     }
@@ -63,13 +68,15 @@ impl ShardKv {
         matches!(&state.phase, Some(Phase::Pulling(pulling)) if self.should_request_seal(pulling))
     }
 
-    /// Puts the group's name under a reply.
+    /// Sets this group's id in `reply`.
     pub(crate) fn with_gid(&self, reply: Reply) -> Reply {
         Reply { gid: self.options.gid.get(), ..reply }
     }
 
-    /// Puts name, configuration and time under a served reply: the last configuration at which this group owned the
-    /// shard. While it is leaving at `n` that is `n - 1`, or two groups would seem to serve at `n`.
+    /// Sets the group id, config number and replicated time in the reply to a request that was served.
+    ///
+    /// The config is the last one in which this group owns the shard. While the shard moves out at config
+    /// `n`, that is `n - 1`. Otherwise both source and target would appear to serve it at `n`.
     pub(crate) fn served_reply(&self, shard: ShardId, reply: Reply) -> Reply {
         let state = self.state(shard);
         let config = match &state.phase {
@@ -78,7 +85,8 @@ impl ShardKv {
             _ => self.config().get(),
         };
         let time_ms = match reply.code() {
-            // Clients whose clocks are ahead may have raised the floor above the time: issued now, a write would be refused again.
+            // Clients with fast clocks can raise the floor above the shard's time. Return a time above the
+            // floor, or the client's next write would be refused too.
             Code::SessionExpired => state.time_ms.max(state.floor_ms.saturating_add(1)),
             _ => state.time_ms,
         };

@@ -1,20 +1,24 @@
-//! Every key that a shard group has in its engine.
+//! The layout of all keys that a shard group stores in its engine.
 //!
 //! ```text
-//!   01 config(8)                               Config
-//!   02 shard(4)                                Shard
-//!   03 config(8) shard(4)                      PendingSourceGc
-//!   04 freeze(8)                               Freeze
-//!   05 file(4) shard(4)                        Restored
-//!   06                                         Group
-//!   10 acquired(8) shard(4) 00 key             Data        \
-//!   10 acquired(8) shard(4) 01 client(8) lane(4)  Session   |  one incarnation of one shard:
-//!   10 acquired(8) shard(4) 02 bucket(8) client(8) lane(4)  |  these 13 bytes are its ShardPrefix;
-//!                                              SessionAge   |  everything under them lives and
-//!   10 acquired(8) shard(4) 03 number(8)       Change       |  dies together
-//!   10 acquired(8) shard(4) 04 kind(1) key     ChangeOf     |
-//!   10 acquired(8) shard(4) 05 at(8) key       Expiry      /
+//!   01 config(8)                                             Config
+//!   02 shard(4)                                              Shard
+//!   03 config(8) shard(4)                                    PendingSourceGc
+//!   04 freeze(8)                                             Freeze
+//!   05 file(4) shard(4)                                      RestoreProgress
+//!   06                                                       Group
+//!   10 acquired(8) shard(4) 00 key                           Data
+//!   10 acquired(8) shard(4) 01 client(8) lane(4)             Session
+//!   10 acquired(8) shard(4) 02 bucket(8) client(8) lane(4)   SessionAge
+//!   10 acquired(8) shard(4) 03 number(8)                     Change
+//!   10 acquired(8) shard(4) 04 kind(1) key                   ChangeIndex
+//!   10 acquired(8) shard(4) 05 at(8) key                     Expiry
+//!   \_____________________/ \/
+//!         ShardPrefix       KeySpace
 //! ```
+//!
+//! Tags are in hex and field widths in bytes. `acquired` is the config at which the group acquired the shard.
+//! All rows under one [`ShardPrefix`] become garbage together when the shard is deleted.
 //!
 //! Numbers are big endian, so that rows sort by them. The newest shard prefixes sort last, so the SSTs of an
 //! incoming shard overlap no older SST and need no compaction.
@@ -24,105 +28,103 @@ use flotilla_types::{ClientId, ConfigNum, ShardId};
 
 use crate::api::RowKind;
 
-/// The key prefix of a shard's rows: the shard, and the configuration at which this group acquired it.
+/// The key prefix of a shard's rows: the shard, and the config at which this group acquired it.
 ///
 /// A prefix is never reused, so rows left over from an earlier stay in this group are never visible.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ShardPrefix {
-    /// The configuration at which the shard came here.
+    /// The config at which this group acquired the shard.
     pub acquired_config: ConfigNum,
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
 }
 
-/// One key of the engine.
+/// A decoded engine key. Each variant documents the value stored under it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RowKey {
-    /// A kept configuration. Value: `ShardConfig` (prost). Written once; deleted when no shard needs it.
+    /// An adopted config. Value: `ShardConfig` (protobuf). Deleted when no shard needs it any more.
     Config {
-        /// Its number.
+        /// The config number.
         num: ConfigNum,
     },
-    /// A shard's state. Value: `ShardState` (prost). Rewritten by each command on the shard.
+    /// A shard's state. Value: `ShardState` (protobuf). Rewritten whenever a command changes the shard.
     Shard {
-        /// The shard.
+        /// The shard's id.
         shard: ShardId,
     },
-    /// The source group has yet to delete a shard that moved here. Value: its gid, 8 bytes big endian.
-    /// Written once; deleted by Acknowledge.
+    /// A shard that has moved here and that its source has yet to delete. Value: the source's gid (8 bytes).
+    /// Deleted by `AckSourceGc`.
     PendingSourceGc {
-        /// The configuration of the move.
+        /// The config that started the move.
         config: ConfigNum,
-        /// The shard.
+        /// The shard that moved.
         shard: ShardId,
     },
-    /// A freeze in force. Value: `FreezeRow` (prost). Rewritten by each renewal; deleted by Thaw.
+    /// An active freeze. Value: `FreezeRow` (protobuf). Rewritten by each renewal and deleted by the thaw.
     Freeze {
-        /// Its id.
+        /// The freeze id.
         freeze: u64,
     },
-    /// How many pieces of a dump's file a shard has taken, while a dump is restored. Value: 8 bytes big
-    /// endian. Rewritten by each piece; deleted when the restore is published.
+    /// The progress of one dump file in one shard. Value: the number of batches applied (8 bytes), or
+    /// `u64::MAX` after the last one. Deleted when the restore is published or abandoned.
     RestoreProgress {
-        /// The file.
+        /// The file's number in the dump.
         file: u32,
-        /// The shard.
+        /// The shard that receives the rows.
         shard: ShardId,
     },
-    /// The group's own row. Value: `GroupRow` (prost). Rewritten by Adopt, Reported and each death of a
-    /// shard.
+    /// The group-wide state. Value: `GroupRow` (protobuf).
     Group,
-    /// A key of a client. Value: `DataRow`. Rewritten by each write of the key.
+    /// A client's key. Value: `DataRow`.
     Data {
         /// The shard's prefix.
         prefix: ShardPrefix,
         /// The client's key.
         key: Bytes,
     },
-    /// The last write of a client's lane. Value: `SessionRow`. Rewritten by each write of the lane.
+    /// The session of one lane of one client. Value: `SessionRow`. Rewritten by each write of the lane.
     Session {
         /// The shard's prefix.
         prefix: ShardPrefix,
-        /// The client.
+        /// The client id.
         client: ClientId,
-        /// Its lane.
+        /// The client's lane.
         lane: u32,
     },
-    /// Sessions by age: exactly one for each session row. Value: empty. Written and deleted with the
-    /// session's bucket.
+    /// An index of sessions by age, used for eviction. It has exactly one entry per session row. Value:
+    /// empty.
     SessionAge {
         /// The shard's prefix.
         prefix: ShardPrefix,
-        /// The session's `issued_at`, in units of 2048 ms.
+        /// The session's `issued_at_ms`, in units of 2048 ms.
         bucket: u64,
-        /// The client.
+        /// The client id.
         client: ClientId,
-        /// Its lane.
+        /// The client's lane.
         lane: u32,
     },
-    /// A row that changed while the shard is copied away, by change number. Value: `ChangeRow`. Written once,
-    /// deleted when the same row changes again: so each row has at most one, its latest.
+    /// A change-log entry: a row that changed while the shard was moving out. Value: `ChangeRow`. Deleted
+    /// when the same row changes again, so each row has at most one entry.
     Change {
         /// The shard's prefix.
         prefix: ShardPrefix,
-        /// Its number, from 1.
+        /// The change number, starting at 1.
         number: u64,
     },
-    /// The number of a row's change. Value: 8 bytes big endian. Rewritten with each change.
+    /// An index from a row to its change-log entry. Value: the change number (8 bytes).
     ChangeIndex {
         /// The shard's prefix.
         prefix: ShardPrefix,
         /// The kind of row that changed.
         kind: RowKind,
-        /// Its key, without the shard prefix.
+        /// The changed row's key, without the shard prefix.
         key: Bytes,
     },
-    /// Keys by expiry: exactly one for each data row that expires. Value: empty. Written and deleted with the
-    /// row.
+    /// An index of keys by expiry time. It has exactly one entry per data row with a TTL. Value: empty.
     Expiry {
         /// The shard's prefix.
         prefix: ShardPrefix,
-        /// When the key expires, in the shard's time.
+        /// The replicated time at which the key expires.
         at_ms: u64,
         /// The client's key.
         key: Bytes,
@@ -137,7 +139,7 @@ const RESTORE_PROGRESS: u8 = 0x05;
 const GROUP: u8 = 0x06;
 const SHARD_ROW: u8 = 0x10;
 
-/// The tables under one shard prefix.
+/// The byte after a shard prefix, which separates the kinds of rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum KeySpace {
@@ -155,7 +157,7 @@ pub enum KeySpace {
     Expiry = 5,
 }
 
-/// The length of a table's prefix: what stands before the part that is the table's own.
+/// The length of a shard prefix plus the key-space byte.
 pub const KEY_SPACE_PREFIX_BYTES: usize = 14;
 
 impl ShardPrefix {
@@ -164,7 +166,7 @@ impl ShardPrefix {
         self.encode_with_capacity(0)
     }
 
-    // With room for exactly so many bytes more: a vector without spare room becomes `Bytes` as it is.
+    // Reserves exactly `more` extra bytes. A full vector converts to `Bytes` without another allocation.
     fn encode_with_capacity(self, more: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(KEY_SPACE_PREFIX_BYTES - 1 + more);
         out.extend_from_slice(&self.bytes());
@@ -178,7 +180,7 @@ impl ShardPrefix {
         out
     }
 
-    /// The key of [`RowKey::Session`]. An array, as each write looks its session up and then forgets the key.
+    /// Returns the key of a [`RowKey::Session`] as an array, which saves an allocation on every write.
     pub(crate) fn session_key(self, client: ClientId, lane: u32) -> [u8; KEY_SPACE_PREFIX_BYTES + 12] {
         let mut out = [KeySpace::Session as u8; KEY_SPACE_PREFIX_BYTES + 12];
         out[..KEY_SPACE_PREFIX_BYTES - 1].copy_from_slice(&self.bytes());
@@ -187,7 +189,7 @@ impl ShardPrefix {
         out
     }
 
-    /// The prefix of one table, followed by `rest`.
+    /// Returns the key made of this prefix, `key_space`, and the concatenated parts of `rest`.
     pub fn key(self, key_space: KeySpace, rest: &[&[u8]]) -> Vec<u8> {
         let mut out = self.encode_with_capacity(1 + rest.iter().map(|part| part.len()).sum::<usize>());
         out.push(key_space as u8);
@@ -195,7 +197,7 @@ impl ShardPrefix {
         out
     }
 
-    /// The end of a table: the first key that is not in it.
+    /// Returns the exclusive upper bound of the keys in `key_space`.
     pub fn key_space_end(self, key_space: KeySpace) -> Vec<u8> {
         let mut out = self.encode_with_capacity(1);
         out.push(key_space as u8 + 1);
@@ -206,18 +208,18 @@ impl ShardPrefix {
 impl RowKey {
     /// The first byte of every [`ShardPrefix`].
     pub const SHARD_ROWS: [u8; 1] = [SHARD_ROW];
-    /// The prefix of all configurations.
+    /// The prefix of all [`RowKey::Config`] rows.
     pub const CONFIGS: [u8; 1] = [CONFIG];
-    /// The prefix of all shard states.
+    /// The prefix of all [`RowKey::Shard`] rows.
     pub const SHARDS: [u8; 1] = [SHARD];
     /// The prefix of all [`RowKey::PendingSourceGc`] rows.
     pub const PENDING_SOURCE_GCS: [u8; 1] = [PENDING_SOURCE_GC];
-    /// The prefix of all freezes.
+    /// The prefix of all [`RowKey::Freeze`] rows.
     pub const FREEZES: [u8; 1] = [FREEZE];
-    /// The prefix of all files of a restore.
+    /// The prefix of all [`RowKey::RestoreProgress`] rows.
     pub const RESTORE_PROGRESS: [u8; 1] = [RESTORE_PROGRESS];
 
-    /// The key's bytes.
+    /// Encodes the key.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Group => vec![GROUP],
@@ -244,7 +246,7 @@ impl RowKey {
         }
     }
 
-    /// Reads a key; none: these bytes are no key of a shard group.
+    /// Decodes a key. Returns `None` if `bytes` is not a valid key of a shard group.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
         let key = match input.byte()? {
@@ -296,7 +298,7 @@ impl RowKey {
     }
 }
 
-/// Reads fixed-width parts; byte parts share the input's memory.
+/// A reader of big-endian fields. The slices that it returns share the input's memory.
 pub(crate) struct Decoder<'a> {
     pub(crate) bytes: &'a Bytes,
     pub(crate) offset: usize,

@@ -1,13 +1,16 @@
-//! Sessions: how a write is applied once however often it arrives, with bounded memory.
+//! Session lookup and eviction: applies each write at most once, with bounded storage. The crate
+//! documentation explains the protocol.
 //!
-//! A lane's last write is remembered in a row. A row leaves only by raising the shard's *floor*: whatever was issued at
-//! or before the floor is gone, whether or not its row has been removed yet, and a command without a live row issued at
-//! or before the floor is refused, as it may be a retry of something forgotten.
+//! A session row whose `issued_at_ms` is at or below the shard's session floor is treated as absent, even if
+//! it is still stored. This has two consequences:
 //!
-//! "Gone although still there" makes two things safe. Eviction may be lazy. And an evicted row needs no tombstone when
-//! the shard moves: a copy of it at the new owner is at or below the floor, which moves as well. (Were such a copy alive,
-//! it could hide that a *later* write of the lane came and was evicted during the move: a retry of that one would be
-//! applied twice.)
+//! - Eviction can be lazy, because deleting such a row changes no reply.
+//! - A row evicted during a move needs no tombstone. The floor moves with the shard, so the target ignores
+//!   any copy that it has already received.
+//!
+//! The second point matters for correctness. Suppose that the target has copied a lane's row with `seq` 1,
+//! and the source then applies `seq` 2 and evicts the row. If the target trusted its copy, it would take a
+//! retry of `seq` 2 for a new write and apply it twice.
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
@@ -18,28 +21,29 @@ use crate::rows::{KeySpace, RowKey};
 use crate::shard_txn::{SessionId, ShardTxn, bucket_end};
 use crate::values::SessionRow;
 
-/// How many rows leave together when the table is full, and the most that one write removes: looking for the oldest
-/// row passes over the remains of those removed, so it is not done with each write.
+/// The maximum number of sessions that one write evicts. Sessions are evicted in batches because finding the
+/// oldest one has to skip the tombstones of earlier evictions.
 const EVICT_BATCH_ROWS: usize = 64;
 
-/// What the session says of a write.
+/// The result of checking a write against its session.
 pub(crate) enum SessionLookup {
-    /// It has not been applied. With the lane's row as stored, live or gone.
+    /// The write has not been applied. Holds the lane's stored row, if any, which may be below the floor.
     New(Option<SessionRow>),
-    /// It has been applied; this is what was remembered.
+    /// The write has already been applied, and the row holds its reply.
     Duplicate(SessionRow),
-    /// It may have been applied, or never should be.
+    /// The write must not be applied: it may be a forgotten retry, or its timestamp is too far in the future.
     Refused(Reply),
 }
 
 impl ShardTxn<'_, '_> {
-    /// Looks a write up, after raising the floor by age.
+    /// Raises the session floor to the start of the retry window, then checks the write against its session.
     pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
         if let Some(refusal) = self.refuse_if_future(id) {
             return Ok(SessionLookup::Refused(refusal));
         }
-        // The window counts from the greater of the shard's time and the command's own; but without any time nobody can
-        // say whether the command's is sane, and a floor never comes down again.
+        // The window ends at the shard's time or the write's timestamp, whichever is later. If the shard has
+        // no time yet, the timestamp could not be validated. It must not raise the floor, which never
+        // decreases.
         if self.state.time_ms != 0 {
             let newest = self.state.time_ms.max(id.issued_at_ms);
             self.raise_floor(newest.saturating_sub(self.limits.session_window_ms));
@@ -56,7 +60,10 @@ impl ShardTxn<'_, '_> {
             },
             Some(std::cmp::Ordering::Less) => SessionLookup::Refused(Reply::refused(
                 Code::SessionExpired,
-                format!("write {} of lane {}: a newer write of this lane was applied", id.seq, id.lane),
+                format!(
+                    "write {} of lane {} is stale: a later write of the lane has been applied",
+                    id.seq, id.lane
+                ),
             )),
             Some(std::cmp::Ordering::Greater) => SessionLookup::New(stored),
             None if id.issued_at_ms <= self.state.floor_ms => {
@@ -68,22 +75,23 @@ impl ShardTxn<'_, '_> {
 
     fn session_expired_reply(&self, id: WriteId) -> Reply {
         let message = format!(
-            "write {} of lane {} was issued at {} ms, and retries are remembered only from {} ms on: it is not applied; \
-             issue it anew if you know that it was not applied before",
+            "write {} of lane {} was issued at {} ms, but sessions up to {} ms have expired; this attempt \
+             was not applied: resend it with a new write id only if no earlier attempt was applied",
             id.seq, id.lane, id.issued_at_ms, self.state.floor_ms
         );
         Reply::refused(Code::SessionExpired, message)
     }
 
-    // A row from the future would be the last to leave, and raise the floor over honest clients when it does. Without
-    // any time yet (no leader trusted its clock) there is nothing to compare with.
+    // Refuses a write whose timestamp is too far ahead. It would raise the floor above the timestamps of
+    // clients with correct clocks. The check is skipped while the shard has no time, that is, until a leader
+    // trusts its clock.
     fn refuse_if_future(&self, id: WriteId) -> Option<Reply> {
         let (time, skew) = (self.state.time_ms, self.limits.future_skew_max_ms);
         if time == 0 || id.issued_at_ms <= time.saturating_add(skew) {
             return None;
         }
         let message = format!(
-            "issued_at {} ms is more than {skew} ms ahead of the cluster's {time} ms: correct the client's clock",
+            "issued_at_ms {} is more than {skew} ms ahead of the shard's time {time}; fix the client's clock",
             id.issued_at_ms
         );
         Some(Reply::refused(Code::Invalid, message))
@@ -93,7 +101,7 @@ impl ShardTxn<'_, '_> {
         self.state.floor_ms = self.state.floor_ms.max(floor_ms);
     }
 
-    /// Stores what a lane's write answered.
+    /// Stores a lane's session row, replacing `before`, and logs the change if the shard is moving out.
     pub(crate) fn put_session(
         &mut self,
         id: WriteId,
@@ -102,14 +110,15 @@ impl ShardTxn<'_, '_> {
     ) -> Result<(), EngineError> {
         let lane = SessionId::from(id);
         self.set_session(lane, before, Some(row));
-        // Otherwise nobody reads the lane's key, and it need not be made.
+        // Checking here avoids allocating the key when there is no change log.
         match self.is_moving_out() {
             true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES),
             false => Ok(()),
         }
     }
 
-    /// Removes rows at or below the floor, and the oldest if there are too many: a few at a time.
+    /// Evicts up to `EVICT_BATCH_ROWS` sessions: those whose age bucket is at or below the floor and, if the
+    /// shard is over its session limit, the oldest live ones.
     pub(crate) fn evict_sessions(&mut self) -> Result<(), EngineError> {
         let is_over_limit = self.state.sessions > self.limits.session_rows_max;
         let has_expired =
@@ -117,7 +126,8 @@ impl ShardTxn<'_, '_> {
         if !is_over_limit && !has_expired {
             return Ok(());
         }
-        // Some more than necessary, but of a small table not all.
+        // Evict more than necessary, so that the next writes need not evict, but at most a quarter of the
+        // limit.
         let headroom = (self.limits.session_rows_max / 4).min(EVICT_BATCH_ROWS as u64 - 1);
         let excess =
             if is_over_limit { self.state.sessions - self.limits.session_rows_max + headroom } else { 0 };
@@ -135,7 +145,7 @@ impl ShardTxn<'_, '_> {
 
     fn evict(&mut self, lane: SessionId) -> Result<(), EngineError> {
         let Some(row) = self.session(lane)? else {
-            return Err(EngineError::corrupt("a session's age row has no session row"));
+            return Err(EngineError::corrupt("the session age index refers to a missing session row"));
         };
         self.raise_floor(row.issued_at_ms);
         self.set_session(lane, Some(&row), None);
@@ -151,13 +161,14 @@ impl ShardTxn<'_, '_> {
                 Some(RowKey::SessionAge { bucket, client, lane, .. }) => {
                     Ok((bucket, SessionId { client, lane }))
                 }
-                _ => Err(EngineError::corrupt("a session's age row does not decode")),
+                _ => Err(EngineError::corrupt("cannot decode a key of the session age index")),
             })
             .collect()
     }
 }
 
-/// A session row that came with a moving shard.
+/// Decodes a session row of a chunk or dump. Returns `None` if it is malformed. The inner `None` is a
+/// tombstone.
 pub(crate) fn decode_session(key: &Bytes, value: Option<&Bytes>) -> Option<(SessionId, Option<SessionRow>)> {
     let lane = SessionId::from_key(key)?;
     match value {

@@ -1,5 +1,7 @@
-//! All shards' states, cheap to clone. A machine is cloned once a round, so a clone shares everything, and a change
-//! copies one block of pointers, not 16384 states.
+//! A copy-on-write array of all shard states.
+//!
+//! The state machine is cloned once per apply batch. A clone shares all states, and a change copies one block
+//! of pointers instead of up to 16,384 states.
 
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ pub(crate) struct ShardTable {
 }
 
 impl ShardTable {
-    /// Every shard absent.
+    /// Returns a table in which every shard is absent.
     pub(crate) fn new(len: u32) -> Self {
         let absent = Arc::new(ShardState::default());
         let all = vec![absent; len as usize];
@@ -25,7 +27,7 @@ impl ShardTable {
         Self { blocks: Arc::new(blocks), len }
     }
 
-    /// One shard's state; none: there is no such shard.
+    /// Returns a shard's state, or `None` if the id is out of range.
     pub(crate) fn get(&self, shard: ShardId) -> Option<&ShardState> {
         let index = shard.get() as usize;
         self.blocks.get(index / SHARDS_PER_BLOCK)?.get(index % SHARDS_PER_BLOCK).map(AsRef::as_ref)
@@ -33,17 +35,17 @@ impl ShardTable {
 
     /// Replaces the state of an existing shard.
     pub(crate) fn set(&mut self, shard: ShardId, state: ShardState) {
-        assert!(shard.get() < self.len, "shard {shard} of {}", self.len);
+        assert!(shard.get() < self.len, "shard {shard} is out of range: there are {} shards", self.len);
         let index = shard.get() as usize;
         let block = Arc::make_mut(&mut Arc::make_mut(&mut self.blocks)[index / SHARDS_PER_BLOCK]);
         match Arc::get_mut(&mut block[index % SHARDS_PER_BLOCK]) {
-            // Replaced in this round already: nobody else has it.
+            // No clone shares this entry, so its allocation can be reused.
             Some(entry) => *entry = state,
             None => block[index % SHARDS_PER_BLOCK] = Arc::new(state),
         }
     }
 
-    /// Every shard, in order.
+    /// Iterates over all shards in order, including absent ones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, &ShardState)> {
         let states = self.blocks.iter().flat_map(|block| block.iter().map(AsRef::as_ref));
         (0u32..).map(ShardId).zip(states)

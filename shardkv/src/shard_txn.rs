@@ -1,5 +1,5 @@
-//! A working copy of one shard while a command acts on it: its rows with their indexes and exact counts. Here every
-//! row of a shard is written, except for its change log (see `changelog`).
+//! Row-level access to one shard during a command. All data and session rows are written here, which keeps
+//! their indexes and the shard's counts exact. The change log is written in `changelog`.
 
 use bytes::Bytes;
 use flotilla_types::{ClientId, EngineError, Reader, ShardId, Txn};
@@ -10,17 +10,17 @@ use crate::rows::{KeySpace, RowKey, ShardPrefix};
 use crate::state::ShardState;
 use crate::values::{DataRow, SessionRow, or_corrupt};
 
-/// One shard, being changed.
+/// The changes of one command to one shard: a working copy of its state, and the apply batch's transaction.
 pub(crate) struct ShardTxn<'w, 't> {
     pub(crate) rows: &'w mut Txn<'t>,
     pub(crate) shard: ShardId,
     pub(crate) state: ShardState,
-    /// Whether the command brought a time: a leader that does not trust its clock sends none.
+    /// Whether the command carries a timestamp. A leader that does not trust its clock sends none.
     pub(crate) has_timestamp: bool,
     pub(crate) limits: KvLimits,
 }
 
-/// One lane of one client.
+/// The identity of a session: one lane of one client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SessionId {
     pub(crate) client: ClientId,
@@ -34,12 +34,12 @@ impl From<WriteId> for SessionId {
 }
 
 impl SessionId {
-    /// The key of its row, without the shard prefix.
+    /// Returns the key of the session row, without the shard prefix and key-space byte.
     pub(crate) fn key(self) -> Bytes {
         [&self.client.get().to_be_bytes()[..], &self.lane.to_be_bytes()].concat().into()
     }
 
-    /// Reads such a key.
+    /// Decodes a key produced by [`SessionId::key`].
     pub(crate) fn from_key(key: &Bytes) -> Option<Self> {
         let mut input = crate::rows::Decoder { bytes: key, offset: 0 };
         let lane = Self { client: ClientId(input.u64()?), lane: input.u32()? };
@@ -47,16 +47,18 @@ impl SessionId {
     }
 }
 
-/// Sessions are sorted by age in steps of two seconds, so that a busy lane is not sorted anew with each write: that would
-/// be two more rows for each. The step bounds what forced eviction may take too early, so it is small beside the window.
+/// The age index groups sessions into buckets of 2^11 ms (about two seconds). A busy lane then updates its
+/// index entry once per bucket, instead of paying a delete and a put on every write. Forced eviction can
+/// raise the floor up to one bucket further than necessary, so a bucket must be small compared with the retry
+/// window.
 const BUCKET_BITS: u32 = 11;
 
-/// The age bucket of a time.
+/// Returns the age bucket of a timestamp.
 pub(crate) fn bucket_of(issued_at_ms: u64) -> u64 {
     issued_at_ms >> BUCKET_BITS
 }
 
-/// The last millisecond of an age bucket.
+/// Returns the last millisecond of an age bucket.
 pub(crate) fn bucket_end(bucket: u64) -> u64 {
     (bucket << BUCKET_BITS) | ((1 << BUCKET_BITS) - 1)
 }
@@ -66,7 +68,7 @@ impl ShardTxn<'_, '_> {
         self.state.prefix(self.shard)
     }
 
-    /// A data row as stored, expired or not, and its place.
+    /// Returns the location of `key` and its stored row, even if the row has expired.
     pub(crate) fn read_for_update(&self, key: &Bytes) -> Result<(RowLocation, Option<DataRow>), EngineError> {
         let mut location = self.locate_new(key);
         let row = read_data(&*self.rows, &location.row_key)?;
@@ -74,7 +76,7 @@ impl ShardTxn<'_, '_> {
         Ok((location, row))
     }
 
-    /// The place of a key, whatever is there.
+    /// Returns the location of `key`. Reads only the header of an existing row, without copying its value.
     pub(crate) fn locate(&self, key: &Bytes) -> Result<RowLocation, EngineError> {
         let mut location = self.locate_new(key);
         let mut found = None;
@@ -84,17 +86,18 @@ impl ShardTxn<'_, '_> {
         Ok(location)
     }
 
-    /// The place of a key that has no row.
+    /// Returns the location of a key that is known not to exist, without a lookup.
     pub(crate) fn locate_new(&self, key: &Bytes) -> RowLocation {
         RowLocation { row_key: self.prefix().key(KeySpace::Data, &[key]).into(), existing: None }
     }
 
-    /// Replaces the data row of a key at its place.
+    /// Writes the data row of `key`, or deletes it if `new_row` is `None`. Updates the counts and the expiry
+    /// index.
     pub(crate) fn set_data(&mut self, key: &Bytes, location: RowLocation, new_row: Option<&DataRow>) {
         self.set_encoded_data(key, location, new_row.map(|row| (row, row.encode().into())));
     }
 
-    /// The same for a row whose stored bytes are at hand.
+    /// Like [`Self::set_data`], for a row whose encoding the caller already has.
     pub(crate) fn set_encoded_data(
         &mut self,
         key: &Bytes,
@@ -118,7 +121,8 @@ impl ShardTxn<'_, '_> {
         self.update_expiry_index(key, existing.map_or(0, |old| old.expires_at_ms), new_expiry);
     }
 
-    /// Takes the data rows that came beside the command. None of their keys is in use.
+    /// Accepts the command's sideloaded SST, and updates the counts and the expiry index. All its keys are
+    /// new.
     pub(crate) fn accept_sideloaded(&mut self, sideloaded: &SideloadedRows) -> Result<(), EngineError> {
         self.rows.accept_sideloaded(self.prefix().key(KeySpace::Data, &[]))?;
         self.state.keys += sideloaded.keys;
@@ -127,7 +131,8 @@ impl ShardTxn<'_, '_> {
         Ok(())
     }
 
-    /// No more data rows come so: those that came are made ready now, not when clients wait for them.
+    /// Waits until the SSTs accepted so far are ingested. Called after the last one, because the engine may
+    /// otherwise defer the ingestion until the first read, when clients would wait for it.
     pub(crate) fn wait_for_ingest(&self) -> Result<(), EngineError> {
         self.rows.wait_for_ingest(&self.prefix().key(KeySpace::Data, &[]))
     }
@@ -147,12 +152,13 @@ impl ShardTxn<'_, '_> {
         }
     }
 
-    /// A session row as stored, gone below the floor or not.
+    /// Returns the stored session row, even if it is at or below the floor.
     pub(crate) fn session(&self, lane: SessionId) -> Result<Option<SessionRow>, EngineError> {
         read_session(&*self.rows, self.prefix(), lane)
     }
 
-    /// Replaces a session row that was `before`.
+    /// Replaces the session row `before` with `new_row`, and updates the count and the age index. `None`
+    /// means no row.
     pub(crate) fn set_session(
         &mut self,
         lane: SessionId,
@@ -183,25 +189,25 @@ impl ShardTxn<'_, '_> {
     }
 }
 
-/// Lowers one of a shard's counts. They are exact, so an underflow is a bug, but not one to stop a server for.
+/// Decreases one of a shard's counts. An underflow is a bug, but it saturates in release builds so that it
+/// cannot crash a server.
 fn subtract(count: &mut u64, amount: u64) {
     debug_assert!(*count >= amount, "a shard's count underflows: {count} - {amount}");
     *count = count.saturating_sub(amount);
 }
 
-/// Where a key's data row is written, from when it was read: so its key is made once.
+/// The result of looking up a key for a write. It saves encoding the engine key a second time.
 pub(crate) struct RowLocation {
     row_key: Bytes,
-    /// The row that is there.
+    /// The row that the write replaces, if any.
     existing: Option<RowMeta>,
 }
 
-/// What the counts and indexes must know of a data row that is replaced.
+/// The fields of a replaced data row that are needed to update the counts and the expiry index.
 #[derive(Clone, Copy)]
 struct RowMeta {
-    /// The value's length.
+    /// The length of the value.
     bytes: u64,
-    /// The row's expiry.
     expires_at_ms: u64,
 }
 
@@ -211,7 +217,7 @@ impl From<&DataRow> for RowMeta {
     }
 }
 
-/// A session row as stored, in any view.
+/// Reads a stored session row, even if it is at or below the floor.
 pub(crate) fn read_session(
     rows: &dyn Reader,
     prefix: ShardPrefix,
@@ -223,7 +229,7 @@ pub(crate) fn read_session(
     found.map(|row| or_corrupt(row, "session")).transpose()
 }
 
-/// A data row as stored, in any view, by the key of [`RowKey::Data`].
+/// Reads a stored data row, even if it has expired. `row_key` is an encoded [`RowKey::Data`].
 pub(crate) fn read_data(rows: &dyn Reader, row_key: &[u8]) -> Result<Option<DataRow>, EngineError> {
     let Some(bytes) = rows.get(row_key)? else { return Ok(None) };
     or_corrupt(DataRow::decode(&bytes), "data").map(Some)

@@ -1,10 +1,12 @@
-//! Commands that bring many rows, parted from them ([`Sideloaded`]): pieces of a moving shard, and of a dump that is restored.
+//! Splits the rows off large `InsertShards` and `RestoreRows` commands, so that replicas ingest them as an
+//! SST (see [`Sideloaded`]).
 //!
-//! Only whole runs of new data rows travel so. Their keys cannot be in use: in a copy they lie past its cursor, and of a dump's keys each
-//! comes once. What else must change with them (counts, the index of expiries) the command says, and applying it writes that as ever.
+//! A command qualifies only if all its rows are data rows in ascending order whose keys cannot exist yet:
+//! they are at or past the cursor of a move's base phase, or they come from a dump, where keys are unique.
+//! The command keeps a summary of the rows, from which apply updates the counts and the expiry index.
 
 use bytes::Bytes;
-use flotilla_types::engine::KvPair as StoredRow;
+use flotilla_types::engine::KvPair;
 use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{ConfigNum, ShardId};
 
@@ -17,7 +19,7 @@ use crate::state_machine::ShardKv;
 use crate::transfer::row_size;
 use crate::values::DataRow;
 
-/// A new row of a client: its key, what it says, and its stored bytes.
+/// A data row with a new key: the client's key, the decoded row and the encoded row.
 pub(crate) type NewRow = (Bytes, DataRow, Bytes);
 
 impl ShardKv {
@@ -42,13 +44,13 @@ impl ShardKv {
         }
     }
 
-    fn split_chunk(&self, chunk: &Chunk, bytes_min: usize) -> Option<(Kind, Vec<StoredRow>)> {
+    fn split_chunk(&self, chunk: &Chunk, bytes_min: usize) -> Option<(Kind, Vec<KvPair>)> {
         let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
         let is_base = chunk.next.as_ref().is_some_and(|next| next.phase() == TransferPhase::Rows);
         if chunk.last.is_some() || !is_base || total_size(&chunk.rows) < bytes_min {
             return None;
         }
-        // The piece before it may still be on its way.
+        // The cursor is not checked here, because the previous chunk may still be in flight.
         let state = self.shards.get(shard).filter(|state| state.acquired_config == config.get())?;
         if !matches!(state.phase, Some(Phase::Pulling(_))) {
             return None;
@@ -68,7 +70,7 @@ impl ShardKv {
         Some((Kind::InsertShards(stripped), rows))
     }
 
-    fn split_restore_batch(&self, batch: &RestoreRows, bytes_min: usize) -> Option<(Kind, Vec<StoredRow>)> {
+    fn split_restore_batch(&self, batch: &RestoreRows, bytes_min: usize) -> Option<(Kind, Vec<KvPair>)> {
         let shard = ShardId(batch.shard);
         let state = self.shards.get(shard).filter(|state| state.is_serving() && self.is_restoring())?;
         if total_size(&batch.rows) < bytes_min {
@@ -96,8 +98,9 @@ fn total_size(rows: &[Row]) -> usize {
     rows.iter().map(|row| row_size(&row.key, row.value.as_ref())).sum()
 }
 
-/// The rows as they are stored, and what their shard must know of them; none: they do not ascend.
-fn encode_sideloaded_rows(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(SideloadedRows, Vec<StoredRow>)> {
+/// Returns the summary of the rows and their engine key-value pairs, or `None` if the keys are not strictly
+/// ascending.
+fn encode_sideloaded_rows(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(SideloadedRows, Vec<KvPair>)> {
     if !new.is_sorted_by(|(previous, ..), (next, ..)| previous < next) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! One write's operations, staged: each sees what the ones before it did, and either all of it reaches the rows or
-//! none.
+//! Executes the operations of one write in a private buffer. Each operation sees the effects of the earlier
+//! ones, and the buffer is committed or dropped as a whole, which makes a batch atomic.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,19 @@ use crate::shard_txn::{RowLocation, ShardTxn};
 use crate::validate::too_large;
 use crate::values::DataRow;
 
-/// The keys a write has touched so far, and the write counter after it.
+/// A write in progress: the keys that it has touched, and the resulting write counter.
 pub(crate) struct WriteStager<'s, 'w, 't> {
     txn: &'s ShardTxn<'w, 't>,
     keys: StagedKeys,
     counter: u64,
 }
 
-/// Most writes touch one key, which needs no tree.
+/// A map of staged keys that avoids allocating in the common case of a single key.
 #[derive(Default)]
 struct StagedKeys {
     single: Option<(Bytes, StagedKey)>,
-    /// All of them, once there are two. In boxes: a tree has room for eleven from the beginning.
+    /// All keys, once there are two or more. Values are boxed because a B-tree node always allocates eleven
+    /// slots.
     multiple: BTreeMap<Bytes, Box<StagedKey>>,
 }
 
@@ -34,7 +35,7 @@ struct StagedKey {
     changed: bool,
 }
 
-/// What a stage leaves behind: the changed keys, and the counter.
+/// The effects of a fully executed write, ready to be committed.
 pub(crate) struct StagedWrite {
     keys: StagedKeys,
     counter: u64,
@@ -55,7 +56,7 @@ impl StagedKeys {
         }
     }
 
-    /// Only a key that is not there.
+    /// Adds a key, which must not be staged yet.
     fn insert(&mut self, key: Bytes, staged: StagedKey) {
         if self.single.is_none() && self.multiple.is_empty() {
             self.single = Some((key, staged));
@@ -75,7 +76,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Self { txn, keys: StagedKeys::default(), counter: txn.state.counter }
     }
 
-    /// The write counter after what was staged.
+    /// Returns the write counter after the operations staged so far.
     pub(crate) fn counter(&self) -> u64 {
         self.counter
     }
@@ -84,7 +85,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         StagedWrite { keys: self.keys, counter: self.counter }
     }
 
-    /// Runs one operation that is no batch. A refusal or a failed compare means: drop the whole stage.
+    /// Executes one operation other than a batch. After a refusal or a failed compare, the caller must drop
+    /// the stager.
     pub(crate) fn run(&mut self, op: &Kind) -> Result<Reply, EngineError> {
         match op {
             Kind::Get(get) => Ok(self.get(&get.key)?),
@@ -95,7 +97,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 Some(_) => self.set(&delete.key, None),
             }),
             Kind::CompareAndSet(cas) => self.compare_and_set(cas),
-            Kind::Batch(_) => Ok(Reply::refused(Code::Invalid, "a batch inside a batch")),
+            Kind::Batch(_) => Ok(Reply::refused(Code::Invalid, "batches cannot be nested")),
         }
     }
 
@@ -111,7 +113,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Ok(at) => at,
             Err(refusal) => return Ok(refusal),
         };
-        // Of the row that is there nobody needs more than its length and expiry.
+        // A put needs only the length and expiry of the old row, so its value is not loaded.
         if self.keys.get(&put.key).is_none() {
             let location = self.txn.locate(&put.key)?;
             self.keys.insert(put.key.clone(), StagedKey { location, row: None, changed: false });
@@ -126,9 +128,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         };
         let len = old.len() + append.suffix.len();
         if len > VALUE_BYTES_MAX {
-            return Ok(
-                too_large::<()>("value after the append", len, VALUE_BYTES_MAX).expect_err("always refuses")
-            );
+            return Ok(too_large::<()>("the value after the append", len, VALUE_BYTES_MAX)
+                .expect_err("always an error"));
         }
         let value = Bytes::from([&old[..], &append.suffix[..]].concat());
         Ok(self.set(&append.key, Some((value, expires_at_ms))))
@@ -153,20 +154,22 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 Err(refusal) => Ok(refusal),
             },
             (None, Some(_)) => Ok(self.set(&cas.key, None)),
-            // Absent as expected, and stays so: nothing changes, so the counter stands still.
+            // The key is absent, as expected, and stays absent. Nothing changes, so the counter does not
+            // advance.
             (None, None) => Ok(Reply { version: self.counter, ..Reply::ok() }),
         }
     }
 
-    // When something written now with this time to live expires. The shard's time may have stood still for hours: counted
-    // from there, it would be over as soon as time goes on.
+    // Returns the expiry time of a value written now, or 0 if it has no TTL. A TTL needs a timestamped
+    // command: without one the shard's time may be hours old, and the key would expire as soon as the time
+    // advances.
     fn expiry(&self, ttl_ms: u64) -> Result<u64, Reply> {
         match ttl_ms {
             0 => Ok(0),
             ttl if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
             _ => Err(Reply::refused(
                 Code::NotReady,
-                "no trusted time now, so a time to live means nothing: try again",
+                "cannot set a TTL while the leader distrusts its clock; check NTP and retry",
             )),
         }
     }
@@ -183,7 +186,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(())
     }
 
-    // The key as the next operation sees it: an expired row is no row.
+    // Returns the key's row including staged changes, or `None` if the key is absent or expired.
     fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
         self.load(key)?;
         let time_ms = self.txn.state.time_ms;
@@ -191,11 +194,12 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(row.filter(|row| !row.is_expired(time_ms)))
     }
 
-    // Only of a key that is staged.
+    // Stages a new value and expiry time, or a deletion, under the next version. The key must already be
+    // staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
         self.counter = self.counter.saturating_add(1);
         let version = self.counter;
-        let staged = self.keys.get_mut(key).expect("touched before");
+        let staged = self.keys.get_mut(key).expect("callers stage the key first");
         staged.row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
         staged.changed = true;
         Reply { version, ..Reply::ok() }
@@ -203,7 +207,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 }
 
 impl StagedWrite {
-    /// Writes what was staged, each key once.
+    /// Writes the final row of each changed key, and the write counter.
     pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
         txn.state.counter = self.counter;
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.changed) {

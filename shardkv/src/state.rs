@@ -1,4 +1,4 @@
-//! The state of the group and of each shard, as stored and as mirrored in memory (they are one type).
+//! The state of the group and of each shard. The same types are stored in the engine and cached in memory.
 
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
@@ -6,162 +6,168 @@ use flotilla_types::{ConfigNum, GroupId, ShardId};
 use crate::api::{ShardPhase, TransferCursor};
 use crate::rows::ShardPrefix;
 
-/// The group's own row.
+/// The group-wide state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct GroupRow {
-    /// The newest configuration adopted.
+    /// The number of the latest adopted config.
     #[prost(uint64, tag = "1")]
     pub config: u64,
-    /// The controller has been told that everything up to this one is settled.
+    /// The highest config that has been reported to the controller as settled.
     #[prost(uint64, tag = "2")]
     pub reported: u64,
-    /// How many incarnations of shards have died here; moves the garbage mark.
+    /// The number of shard prefixes that have become garbage. A change triggers garbage collection.
     #[prost(uint64, tag = "3")]
     pub gc_epoch: u64,
-    /// No freeze with an id up to this one can begin any more.
+    /// The highest freeze id that has been thawed. No freeze with this or a lower id can start.
     #[prost(uint64, tag = "4")]
     pub max_thawed_id: u64,
-    /// How many freezes have ended here, ever.
+    /// The number of freezes that have ended in this group.
     #[prost(uint64, tag = "5")]
     pub thaw_count: u64,
-    /// The restore that is open; 0: none.
+    /// The id of the open restore, or 0 if there is none.
     #[prost(fixed64, tag = "6")]
     pub open_restore_id: u64,
-    /// The restore that was published here; 0: none.
+    /// The id of the published restore, or 0 if there is none.
     #[prost(fixed64, tag = "7")]
     pub published_restore_id: u64,
 }
 
-/// A freeze in force.
+/// An active freeze.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct FreezeRow {
-    /// The migration it is for.
+    /// The id of the cloud migration that requested the freeze.
     #[prost(uint64, tag = "1")]
     pub migration: u64,
-    /// The configuration at which the group froze.
+    /// The config at which the group was frozen.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// How long it lasts without being renewed.
+    /// How long the freeze lasts without a renewal, in milliseconds.
     #[prost(uint64, tag = "3")]
     pub lease_ms: u64,
-    /// The leader's clock when it began.
+    /// The leader's clock when the freeze started, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "4")]
     pub at_ms: u64,
-    /// How often it has been renewed.
+    /// The number of renewals so far.
     #[prost(uint64, tag = "5")]
     pub renewals: u64,
 }
 
-/// One shard of the group. All zero: absent, and never here.
+/// The state of one shard in this group. The default value is a shard that the group has never owned.
 ///
-/// Invariants: while not moving, the shard has processed every adopted configuration; `keys`, `bytes` and `sessions`
-/// count the rows of [`ShardState::prefix`] exactly; `counter`, `time_ms` and `floor_ms` only grow.
+/// A shard that is not moving has processed every adopted config. `keys`, `bytes` and `sessions` count the
+/// rows under [`ShardState::prefix`] exactly. `counter`, `time_ms` and `floor_ms` never decrease, except that
+/// abandoning a restore resets `counter`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ShardState {
-    /// Where it stands; none: absent.
+    /// The shard's phase, or `None` if it is absent.
     #[prost(oneof = "Phase", tags = "1, 2, 3")]
     pub phase: Option<Phase>,
-    /// The configuration at which the present rows were acquired.
+    /// The config at which the group last acquired the shard. It is part of the prefix of the shard's rows.
     #[prost(uint64, tag = "4")]
     pub acquired_config: u64,
-    /// The write counter: one step for each mutating operation.
+    /// The write counter. Each mutation increments it and uses the result as the key's version.
     #[prost(uint64, tag = "5")]
     pub counter: u64,
-    /// Replicated time, in milliseconds since 1970 UTC.
+    /// The replicated time, in milliseconds since the Unix epoch. 0 until a command carries a timestamp.
     #[prost(uint64, tag = "6")]
     pub time_ms: u64,
-    /// The session floor: a session issued at or before it is gone.
+    /// The session floor. A session whose `issued_at_ms` is at or below it has expired.
     #[prost(uint64, tag = "7")]
     pub floor_ms: u64,
-    /// Data rows.
+    /// The number of data rows, including expired ones that have not been removed yet.
     #[prost(uint64, tag = "8")]
     pub keys: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values of those rows.
     #[prost(uint64, tag = "9")]
     pub bytes: u64,
-    /// Session rows.
+    /// The number of session rows, including those that await eviction.
     #[prost(uint64, tag = "10")]
     pub sessions: u64,
-    /// No session row has a lower age bucket: where eviction starts to look.
+    /// A lower bound on the age buckets of all sessions. The eviction scan starts here.
     #[prost(uint64, tag = "11")]
     pub oldest_bucket: u64,
-    /// No key expires earlier; 0: none expires.
+    /// A lower bound on the expiry times of all keys. 0 means that no key has a TTL.
     #[prost(uint64, tag = "12")]
     pub next_expiry_ms: u64,
-    /// Whom the shard was given to when it last left; 0: it has not, or it is back.
+    /// The group to redirect clients to: the target of the last outgoing move, or the source of an abandoned
+    /// incoming move. 0 if the shard has never left or has come back.
     #[prost(uint64, tag = "13")]
     pub moved_to: u64,
-    /// While a dump is restored: what the replicated time becomes when that is published; else 0.
+    /// During a restore, the replicated time to adopt when the restore is published. Otherwise 0.
     #[prost(uint64, tag = "14")]
     pub restored_time_ms: u64,
-    /// The number of the last change row that a move of these rows left when it was taken back; 0: there was none. The rows
-    /// stay until the same key changes in a later move, or until this incarnation dies: at most one for each key.
+    /// The last change number of a rolled-back move, or 0 if there was none. The next move continues from it.
+    ///
+    /// A rollback does not delete the change log. Each old entry (at most one per key) stays until its key
+    /// changes during a later move, or until the shard is deleted.
     #[prost(uint64, tag = "15")]
     pub last_change: u64,
 }
 
-/// Where a shard that is not absent stands.
+/// The phase of a shard that is not absent.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum Phase {
-    /// Complete and serving. (Gcing is Serving with a pending source GC at the configuration of acquisition.)
+    /// The shard is complete and serves clients. This is reported as `Gcing` while its source has yet to
+    /// delete it.
     #[prost(message, tag = "1")]
     Serving(Serving),
-    /// On its way here.
+    /// The shard is moving into this group and does not serve yet.
     #[prost(message, tag = "2")]
     Pulling(Pulling),
-    /// On its way to another group.
+    /// The shard is moving out of this group, and serves until it is sealed.
     #[prost(message, tag = "3")]
     BePulling(BePulling),
 }
 
-/// Complete and serving.
+/// The payload of [`Phase::Serving`]. Protobuf needs a message for every variant.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Serving {}
 
-/// On its way here. (Its configuration is the one at which it is acquired.)
+/// The target's state of a move. The move's config is [`ShardState::acquired_config`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Pulling {
-    /// The old owner.
+    /// The gid of the source.
     #[prost(uint64, tag = "1")]
     pub from: u64,
-    /// Where the copy stands; none: at the beginning.
+    /// The position at which the next chunk must start, or `None` before the first chunk.
     #[prost(message, optional, tag = "2")]
     pub cursor: Option<TransferCursor>,
-    /// Bytes installed.
+    /// The total size of the chunks installed so far.
     #[prost(uint64, tag = "3")]
     pub bytes_done: u64,
-    /// What the old owner said is still to come. In committed state, as the seal is decided from it.
+    /// The source's latest estimate of the bytes that remain. It is replicated because the seal is decided
+    /// from it.
     #[prost(uint64, tag = "4")]
     pub bytes_remaining: u64,
 }
 
-/// On its way to another group; serves until sealed.
+/// The source's state of a move.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct BePulling {
-    /// The configuration of the move.
+    /// The config that started the move.
     #[prost(uint64, tag = "1")]
     pub config: u64,
-    /// The new owner.
+    /// The gid of the target.
     #[prost(uint64, tag = "2")]
     pub to: u64,
-    /// Whether it has stopped serving. Nothing undoes it but the end of the move.
+    /// Whether the shard has stopped serving. A seal is never undone.
     #[prost(bool, tag = "3")]
     pub sealed: bool,
-    /// The number of the last change row.
+    /// The number of the latest change-log entry.
     #[prost(uint64, tag = "4")]
     pub last_change: u64,
-    /// Change rows up to this number are of an earlier move of these rows, which was taken back.
+    /// The change number at the start of this move. Entries up to it are left over from rolled-back moves.
     #[prost(uint64, tag = "5")]
     pub base_change: u64,
 }
 
 impl ShardState {
-    /// Where its rows are.
+    /// Returns the key prefix of the shard's rows.
     pub fn prefix(&self, shard: ShardId) -> ShardPrefix {
         ShardPrefix { shard, acquired_config: ConfigNum(self.acquired_config) }
     }
 
-    /// Whether it takes reads and writes.
+    /// Returns whether the shard's phase allows reads and writes.
     pub fn is_serving(&self) -> bool {
         match &self.phase {
             Some(Phase::Serving(_)) => true,
@@ -170,7 +176,7 @@ impl ShardState {
         }
     }
 
-    /// The configuration of its move, if it moves. A shard that does not has processed all there are.
+    /// Returns the config of the move in progress, or `None` if the shard is not moving.
     pub fn move_config(&self) -> Option<ConfigNum> {
         match &self.phase {
             Some(Phase::Pulling(_)) => Some(ConfigNum(self.acquired_config)),
@@ -191,7 +197,7 @@ impl ShardState {
         }
     }
 
-    /// Absent or Serving -> BePulling.
+    /// Serving -> BePulling.
     pub(crate) fn start_be_pulling(&mut self, config: ConfigNum, to: GroupId) {
         let (last_change, base_change) = (self.last_change, self.last_change);
         let moving =
@@ -199,7 +205,7 @@ impl ShardState {
         self.phase = Some(Phase::BePulling(moving));
     }
 
-    /// BePulling -> Serving: the move was taken back before the seal. Its change log is no longer needed.
+    /// BePulling -> Serving: rolls back a move that has not been sealed.
     pub(crate) fn roll_back_move(&mut self) {
         if let Some(Phase::BePulling(moving)) = &self.phase {
             self.last_change = moving.last_change;
@@ -214,25 +220,28 @@ impl ShardState {
         self.phase = Some(Phase::Pulling(Pulling { from: from.get(), ..Pulling::default() }));
     }
 
-    /// Absent -> Serving, empty: nobody had it before.
+    /// Absent -> Serving, for a shard that had no previous owner and therefore starts empty.
     pub(crate) fn start_empty(&mut self, config: ConfigNum) {
         self.reset_counts();
         self.acquired_config = config.get();
         self.phase = Some(Phase::Serving(Serving {}));
     }
 
-    /// Serving -> Serving, empty, as if nothing had ever come: nobody has seen what did.
+    /// Serving -> Serving, empty and under a new prefix. Only for abandoning a restore, which no client has
+    /// seen.
     pub(crate) fn reset(&mut self, config: ConfigNum) {
         self.start_empty(config);
         (self.counter, self.restored_time_ms) = (0, 0);
     }
 
-    /// Whether there are data rows. Where there are none, some of a restore that is still to come may be there all the same, after a crash.
+    /// Returns whether the shard has data rows. If not, reads must skip the engine: after a crash it may hold
+    /// SSTs of a restore whose commands have yet to be replayed.
     pub(crate) fn has_rows(&self) -> bool {
         self.keys > 0
     }
 
-    /// BePulling or Pulling -> Absent. The rows stay behind as garbage. Counter, time and floor stay, as they only grow.
+    /// BePulling or Pulling -> Absent. The rows become garbage. The counter, time and floor are kept, because
+    /// they must never decrease. Clients are redirected to group `to`.
     pub(crate) fn mark_deleted(&mut self, to: u64) {
         self.reset_counts();
         self.phase = None;

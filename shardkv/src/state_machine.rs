@@ -1,4 +1,5 @@
-//! The machine: what it holds in memory, and the doors through which everything passes.
+//! [`ShardKv`] and its [`StateMachine`] implementation, which dispatches commands and queries to the other
+//! modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,44 +23,47 @@ use crate::shard_txn::ShardTxn;
 use crate::state::{FreezeRow, GroupRow, ShardState};
 use crate::values::{decode_u64, or_corrupt};
 
-/// A shard group's replicated state: a mirror in memory of all rows but the clients'.
+/// The replicated state machine of a shard group.
+///
+/// It caches the group's metadata in memory. Keys, sessions and their indexes are only in the engine. Cloning
+/// is cheap.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ShardKv {
     pub(crate) options: Options,
     pub(crate) group: GroupRow,
-    /// Every adopted configuration that some shard still has to compare with its successor, and the newest.
-    /// Empty only before a new group has seen its base, the configuration before its Join.
+    /// The latest config, and every earlier one that a moving shard has yet to compare with its successor.
+    /// Empty only until a new group has fetched its base config, the one before its `Join`.
     pub(crate) configs: Arc<BTreeMap<ConfigNum, Arc<ShardConfig>>>,
     pub(crate) shards: ShardTable,
-    /// Shards in Pulling or BePulling.
+    /// The shards in `Pulling` or `BePulling`.
     pub(crate) moving: Arc<BTreeSet<ShardId>>,
-    /// Shards with keys that expire.
+    /// The shards that may have keys with a TTL.
     pub(crate) expiring: Arc<BTreeSet<ShardId>>,
-    /// The source groups that have yet to delete a shard that moved here, by configuration and shard.
+    /// The source groups that have yet to delete a shard that moved here, by config and shard.
     pub(crate) pending_source_gcs: Arc<BTreeMap<(ConfigNum, ShardId), GroupId>>,
-    /// The freezes in force, by id.
+    /// The active freezes, by id.
     pub(crate) freezes: Arc<BTreeMap<u64, FreezeRow>>,
-    /// Shards that clients have written to in this round: their states' rows follow at its end.
+    /// The shards whose state row must be written at the end of the current apply batch.
     dirty_shards: BTreeSet<ShardId>,
 }
 
 impl ShardKv {
-    /// This group.
+    /// Returns the group's id.
     pub fn gid(&self) -> GroupId {
         self.options.gid
     }
 
-    /// The newest configuration adopted.
+    /// Returns the number of the latest adopted config.
     pub fn config(&self) -> ConfigNum {
         ConfigNum(self.group.config)
     }
 
-    /// The newest configuration adopted, in full; none before a new group has adopted any.
+    /// Returns the latest adopted config, or `None` if a new group has not fetched any yet.
     pub fn latest_config(&self) -> Option<&ShardConfig> {
         self.configs.get(&self.config()).map(AsRef::as_ref)
     }
 
-    /// Where a shard stands here; `Absent` if there is no such shard.
+    /// Returns the phase of `shard` in this group, or `Absent` if the id is out of range.
     pub fn phase(&self, shard: ShardId) -> ShardPhase {
         self.shards.get(shard).map_or(ShardPhase::Absent, |state| {
             let acquired_config = ConfigNum(state.acquired_config);
@@ -67,17 +71,17 @@ impl ShardKv {
         })
     }
 
-    /// The state of a shard that is known to exist.
+    /// Returns the state of `shard`. Panics if the id is out of range.
     pub(crate) fn state(&self, shard: ShardId) -> &ShardState {
         self.shards.get(shard).expect("callers check that the shard exists")
     }
 
-    /// The configuration a shard has processed.
+    /// Returns the config of the shard's move in progress, or the latest config if the shard is not moving.
     pub(crate) fn processed_config(&self, shard: ShardId) -> ConfigNum {
         self.state(shard).move_config().unwrap_or(self.config())
     }
 
-    /// Opens a working copy of one shard's state, to be given back to [`ShardKv::store_shard`].
+    /// Starts changing one shard. The caller must pass the resulting state to [`ShardKv::store_shard`].
     pub(crate) fn begin_txn<'w, 't>(&self, rows: &'w mut Txn<'t>, shard: ShardId) -> ShardTxn<'w, 't> {
         let (state, limits) = (self.state(shard).clone(), self.options.limits);
         ShardTxn { rows, shard, state, has_timestamp: false, limits }
@@ -90,7 +94,8 @@ impl ShardKv {
         self.cache_state(shard, state);
     }
 
-    /// The same after a client's write, of which a round has many: the row is written once, at its end.
+    /// Replaces a shard's state in memory after a client write. The row is written only once, at the end of
+    /// the apply batch, which usually has many writes to the same shard.
     pub(crate) fn store_shard_deferred(&mut self, shard: ShardId, state: ShardState) {
         debug_assert!(
             self.state(shard).is_serving(),
@@ -116,21 +121,21 @@ impl ShardKv {
         self.shards.set(shard, state);
     }
 
-    /// Writes the group's own row.
+    /// Replaces the group-wide state, in memory and in its row.
     pub(crate) fn store_group(&mut self, rows: &mut Txn<'_>, group: GroupRow) {
         debug_assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
         rows.put(RowKey::Group.encode(), group.to_bytes());
         self.group = group;
     }
 
-    /// A machine without rows: the group before its Join.
+    /// Returns the state of a new group, at the config before its `Join`.
     fn initial(options: &Options) -> Self {
         let base = options.incarnation.previous();
         let mut configs = BTreeMap::new();
         if base == ConfigNum(0) {
-            // Configuration 0 needs no fetching: it gives every shard to nobody.
-            let nobody = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
-            configs.insert(base, Arc::new(ShardConfig { num: 0, shards: nobody }));
+            // Config 0 need not be fetched: all its shards are unassigned.
+            let unassigned = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
+            configs.insert(base, Arc::new(ShardConfig { num: 0, shards: unassigned }));
         }
         Self {
             options: *options,
@@ -181,7 +186,10 @@ impl StateMachine for ShardKv {
             return Ok(Response { reply: Some(refusal) });
         }
         let reply = match command.kind {
-            None => Reply::refused(Code::Invalid, "a command without a kind: who proposed it may be too old"),
+            None => Reply::refused(
+                Code::Invalid,
+                "the command has no kind; its proposer may run an incompatible version",
+            ),
             Some(Kind::Write(write)) => self.write(rows, write)?,
             Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config),
             Some(Kind::InsertShards(chunk)) => self.insert_shards(rows, chunk)?,
@@ -251,13 +259,14 @@ impl StateMachine for ShardKv {
 }
 
 impl Hints<Command, Query> for ShardKv {
-    // Only a batch can hold another.
+    // A batch is the only recursive message.
     fn skip_decode_check(command: &Command) -> bool {
         let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
         matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))
     }
 
-    // Not the steps of a move: all writers of its shard may be waiting for one.
+    // Move commands must not linger, because all writers of the shard may be waiting for one during the
+    // cutover.
     fn may_linger(command: &Command) -> bool {
         matches!(&command.kind, Some(Kind::Write(_)))
     }
@@ -293,7 +302,7 @@ impl Hints<Command, Query> for ShardKv {
     }
 }
 
-/// Done, or done before.
+/// Returns the reply to a command that has taken effect, now or earlier.
 pub(crate) fn ok_reply() -> Reply {
     Reply::ok()
 }
@@ -352,5 +361,5 @@ fn open_freezes(rows: &dyn Reader) -> Result<BTreeMap<u64, FreezeRow>, EngineErr
 }
 
 fn unexpected_key(key: &[u8]) -> EngineError {
-    EngineError::corrupt(format!("a row that is not of this group: key {key:02x?}"))
+    EngineError::corrupt(format!("unexpected key {key:02x?} in the shard group's metadata"))
 }

@@ -1,4 +1,4 @@
-//! The truth about a group's shards.
+//! Builds the reply to `Query::Status`: the group's config, and each shard's phase, size and move progress.
 
 use flotilla_types::{ConfigNum, ShardId};
 
@@ -31,7 +31,7 @@ impl ShardKv {
         }
     }
 
-    // It has arrived, and its old owner has yet to delete it.
+    // Returns the move status of a shard that has arrived and that its source has yet to delete.
     fn deletion_status(&self, shard: ShardId, state: &ShardState) -> Option<MoveStatus> {
         let from = self.pending_source_gcs.get(&(ConfigNum(state.acquired_config), shard))?;
         let step = "deleting".to_owned();

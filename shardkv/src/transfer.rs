@@ -1,10 +1,10 @@
 //! The source group's side of a move: builds the chunks that the target requests.
 //!
-//! A move has three phases. The base copy sends the data rows and then the session rows, in key order. The
-//! delta phase sends the rows named in the change log, in rounds, until little enough remains to seal the
-//! shard.
+//! The base phase sends the data rows and then the session rows, in key order. The delta phase sends the rows
+//! named in the change log until little enough remains to seal the shard. It works in *rounds*: a round ends
+//! when the cursor has passed every change that existed when the round began.
 //!
-//! The source keeps no state per request, so any replica that has applied the move's configuration may build
+//! The source keeps no state between requests, so any replica that has applied the move's config may build
 //! the next chunk from its own rows. A lagging replica is safe: every row that changes during the move has a
 //! change-log entry, and the copy ends only when a replica that has applied the seal finds no entry beyond
 //! the cursor. If a lagging replica sends an old value, the row's latest entry is still ahead of the cursor.
@@ -28,22 +28,22 @@ use crate::values::{ChangeRow, DataRow, SessionRow, or_corrupt};
 
 /// The encoding overhead of one row in a chunk.
 const ROW_OVERHEAD_BYTES: usize = 12;
-/// Installing a larger chunk row by row takes longer than committing one more chunk.
+/// The size above which installing a chunk row by row takes longer than committing one more chunk.
 const LARGE_CHUNK_BYTES: usize = 64 * 1024;
 /// The maximum size of the chunk that ends the data rows. The target sized its request for an SST, but it
 /// applies this chunk row by row, while the other shards of its group wait.
 const MIXED_CHUNK_BYTES: usize = 256 * 1024;
-/// A target that is more than this many changes behind is far from the end, even if its last round was small.
-/// Each write makes two changes: one of its key and one of its session.
+/// The backlog, in changes, above which the target is far from the end even if its last round was small. Each
+/// write makes two changes: one to its key and one to its session.
 const FAR_BEHIND_CHANGES: u64 = 2048;
-/// Up to this many changes are fetched by point reads. A scan first writes the engine's write cache back to
+/// The largest backlog that is fetched by point reads. A scan first writes the engine's write cache back to
 /// RocksDB, which takes as long as a commit and would lengthen the cutover.
 const POINT_READ_CHANGES_MAX: u64 = 1024;
-/// A target that asks for the seal while this many changes behind has stalled since it found that little
-/// remains.
+/// The backlog above which a seal request is ignored. The target decided to seal when little remained, and
+/// must have stalled since.
 const STALE_SEAL_CHANGES: u64 = 8 * FAR_BEHIND_CHANGES;
 
-/// `Query::Transfer`.
+/// The fields of a `Query::Transfer`.
 pub(crate) struct TransferRequest {
     pub(crate) shard: ShardId,
     pub(crate) config: ConfigNum,
@@ -59,9 +59,9 @@ impl ShardKv {
         request: TransferRequest,
     ) -> Result<TransferReply, EngineError> {
         let moving = match self.source_position(request.shard, request.config) {
-            SourcePosition::BeforeMove => return Ok(TransferReply::NotReady),
-            SourcePosition::AfterMove => return Ok(TransferReply::OutDated),
-            SourcePosition::InMove(moving) => moving,
+            SourcePosition::NotStarted => return Ok(TransferReply::NotReady),
+            SourcePosition::Ended => return Ok(TransferReply::OutDated),
+            SourcePosition::InProgress(moving) => moving,
         };
         let cursor = request.cursor.unwrap_or_default();
         if cursor.phase() == TransferPhase::Delta {
@@ -100,7 +100,7 @@ impl ShardKv {
         cursor: &TransferCursor,
     ) -> bool {
         cursor.counter >= cursor.round_until
-            && matches!(self.source_position(shard, config), SourcePosition::InMove(moving) if can_use_point_reads(&moving, cursor))
+            && matches!(self.source_position(shard, config), SourcePosition::InProgress(moving) if can_use_point_reads(&moving, cursor))
     }
 }
 
@@ -170,7 +170,7 @@ impl<'r> ChunkBuilder<'r> {
         if !self.moving.sealed && bytes > LARGE_CHUNK_BYTES { bytes as u64 } else { 0 }
     }
 
-    // Adds rows of one table from `key` on. Returns the first key that did not fit.
+    // Adds the rows of one key space, starting at `key`. Returns the first key that did not fit.
     fn add_base_rows(
         &mut self,
         key_space: KeySpace,
@@ -241,7 +241,7 @@ impl<'r> ChunkBuilder<'r> {
         Ok(0)
     }
 
-    // The change rows after the cursor, in order.
+    // Returns the change-log entries after the cursor, in order.
     fn changes_after(&self, cursor: &TransferCursor) -> KvPairs<'r> {
         let (rows, prefix) = (self.rows, self.prefix);
         let key_after =
@@ -301,8 +301,8 @@ impl<'r> ChunkBuilder<'r> {
         self.chunk_rows.push(Row { kind: kind.into(), key, value });
     }
 
-    // Estimates what the base copy has left after `sent` bytes. Never 0, which would mean that the copy has
-    // caught up.
+    // Estimates what the base phase has left after `sent` bytes. Never returns 0, which would mean that the
+    // copy has caught up.
     fn estimate_base_remaining(&self, sent: u64) -> u64 {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;
@@ -334,7 +334,7 @@ pub(crate) fn row_size(key: &Bytes, value: Option<&Bytes>) -> usize {
 
 fn decode_change((key, value): (Bytes, Bytes)) -> Result<(u64, ChangeRow), EngineError> {
     let Some(RowKey::Change { number, .. }) = RowKey::decode(&key) else {
-        return Err(EngineError::corrupt("a change row's key does not decode"));
+        return Err(EngineError::corrupt("cannot decode the key of a change-log entry"));
     };
-    Ok((number, or_corrupt(ChangeRow::decode(&value), "change")?))
+    Ok((number, or_corrupt(ChangeRow::decode(&value), "change-log")?))
 }

@@ -1,4 +1,4 @@
-//! What can be said of a write by looking at it alone: shape and limits.
+//! Stateless validation of writes: required fields, size limits, and that all keys belong to the named shard.
 
 use flotilla_types::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{ShardId, shard_of_key};
@@ -7,7 +7,7 @@ use crate::api::command::Write;
 use crate::api::op::{Expected, Kind, Op};
 use crate::api::{Code, Reply, WriteId};
 
-/// A write whose shape is right.
+/// A write that has passed [`validate_write`].
 pub(crate) struct ValidatedWrite {
     pub(crate) shard: ShardId,
     pub(crate) id: WriteId,
@@ -15,19 +15,19 @@ pub(crate) struct ValidatedWrite {
     pub(crate) now_ms: u64,
 }
 
-/// Checks a write in a cluster of `shards` shards.
+/// Validates a write for a cluster of `shards` shards. The error is an `Invalid` or `TooLarge` refusal.
 pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
     let shard = ShardId(write.shard);
     if write.shard >= shards {
-        return invalid(format!("shard {shard}: this cluster has shards 0 to {}", shards - 1));
+        return invalid(format!("shard {shard} does not exist: this cluster has shards 0 to {}", shards - 1));
     }
     let Some(id) = write.id else {
-        return invalid("a write without an id: give client, lane, seq and issued_at_ms");
+        return invalid("the write has no id; set client, lane, seq and issued_at_ms");
     };
     if id.seq == 0 || id.issued_at_ms == 0 {
-        return invalid("a write id with seq or issued_at_ms 0: both start at 1");
+        return invalid("seq and issued_at_ms of a write id must be greater than 0");
     }
-    let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("a write without an operation") };
+    let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("the write has no operation") };
     let validator = Validator { shard, shards };
     match &op {
         Kind::Batch(batch) => validator.check_batch(&batch.ops)?,
@@ -39,17 +39,17 @@ pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite
 /// Checks a key's length.
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Reply> {
     match key.len() {
-        0 => invalid("an empty key: a key has 1 to 4096 bytes"),
-        len if len > KEY_BYTES_MAX => too_large("key", len, KEY_BYTES_MAX),
+        0 => invalid("the key is empty; keys must be 1 to 4096 bytes long"),
+        len if len > KEY_BYTES_MAX => too_large("the key", len, KEY_BYTES_MAX),
         _ => Ok(()),
     }
 }
 
-/// A refusal that names the limit.
-pub(crate) fn too_large<T>(reason: &str, len: usize, max: usize) -> Result<T, Reply> {
+/// Returns a `TooLarge` refusal that names the subject, its size and the limit.
+pub(crate) fn too_large<T>(subject: &str, len: usize, max: usize) -> Result<T, Reply> {
     Err(Reply::refused(
         Code::TooLarge,
-        format!("{reason} of {len} bytes is over the limit of {max} bytes: make it smaller"),
+        format!("{subject} is {len} bytes, which exceeds the limit of {max} bytes"),
     ))
 }
 
@@ -67,22 +67,25 @@ impl Validator {
         if ops.is_empty() || ops.len() > BATCH_OPS_MAX {
             let (len, max) = (ops.len(), BATCH_OPS_MAX);
             let code = if ops.is_empty() { Code::Invalid } else { Code::TooLarge };
-            return Err(Reply::refused(code, format!("a batch of {len} operations: a batch has 1 to {max}")));
+            return Err(Reply::refused(
+                code,
+                format!("the batch has {len} operations; it must have 1 to {max}"),
+            ));
         }
         let mut bytes = 0;
         for op in ops {
             match &op.kind {
-                None => return invalid("a batch with an operation that is none"),
+                None => return invalid("the batch contains an empty operation"),
                 Some(Kind::Batch(_)) => {
-                    return invalid("a batch inside a batch: put its operations in the outer one");
+                    return invalid("batches cannot be nested; move the operations into the outer batch");
                 }
                 Some(single) => bytes += self.check_op(single)?,
             }
         }
-        if bytes > BATCH_BYTES_MAX { too_large("batch", bytes, BATCH_BYTES_MAX) } else { Ok(()) }
+        if bytes > BATCH_BYTES_MAX { too_large("the batch", bytes, BATCH_BYTES_MAX) } else { Ok(()) }
     }
 
-    // Gives the bytes of key and values.
+    // Validates one operation, and returns the total size of its key and values.
     fn check_op(&self, op: &Kind) -> Result<usize, Reply> {
         let (key, values): (_, [&[u8]; 2]) = match op {
             Kind::Get(get) => (&get.key, [b"", b""]),
@@ -96,19 +99,20 @@ impl Validator {
                 };
                 (&cas.key, [cas.new.as_deref().unwrap_or_default(), expected])
             }
-            Kind::Batch(_) => return invalid("a batch inside a batch"),
+            Kind::Batch(_) => return invalid("batches cannot be nested"),
         };
         self.check_key_shard(key)?;
         for value in values {
             if value.len() > VALUE_BYTES_MAX {
-                return too_large("value", value.len(), VALUE_BYTES_MAX);
+                return too_large("the value", value.len(), VALUE_BYTES_MAX);
             }
         }
         let bytes = key.len() + values.iter().map(|value| value.len()).sum::<usize>();
-        // Only a compare-and-set has two values.
+        // Only a compare-and-set can exceed this limit, because it has two values.
         if bytes > BATCH_BYTES_MAX {
             let message = format!(
-                "a compare-and-set of {bytes} bytes, {BATCH_BYTES_MAX} is the limit: compare by version"
+                "the compare-and-set is {bytes} bytes, which exceeds the limit of {BATCH_BYTES_MAX} bytes; \
+                 compare by version instead of by value"
             );
             return Err(Reply::refused(Code::TooLarge, message));
         }
@@ -119,13 +123,16 @@ impl Validator {
         check_key(key)?;
         let shard = shard_of_key(key, self.shards);
         if shard != self.shard {
-            return invalid(format!("a key of shard {shard} in a write to shard {}", self.shard));
+            return invalid(format!(
+                "a key belongs to shard {shard}, but the write is for shard {}",
+                self.shard
+            ));
         }
         Ok(())
     }
 }
 
-/// Whether an operation changes nothing, whatever the state.
+/// Returns whether `op` is a get or a batch of gets.
 pub(crate) fn is_read_only(op: &Kind) -> bool {
     match op {
         Kind::Get(_) => true,
@@ -152,7 +159,7 @@ mod tests {
             }))
         };
         assert!(cas(VALUE_BYTES_MAX, 1024).is_ok());
-        let refused = cas(VALUE_BYTES_MAX, VALUE_BYTES_MAX).expect_err("more than a batch may have");
+        let refused = cas(VALUE_BYTES_MAX, VALUE_BYTES_MAX).expect_err("two maximal values exceed the limit");
         assert_eq!(refused.code(), Code::TooLarge);
     }
 }

@@ -1,4 +1,5 @@
-//! The values of the rows that are written most, in fixed layouts behind a format byte. (The others are prost.)
+//! The encodings of the most frequently written rows: fixed big-endian layouts that start with a format byte.
+//! Metadata rows use protobuf instead (see [`crate::state`]).
 
 use bytes::Bytes;
 use flotilla_types::EngineError;
@@ -6,27 +7,27 @@ use flotilla_types::EngineError;
 use crate::api::{Code, Reply, RowKind};
 use crate::rows::Decoder;
 
-/// The first byte of every value of this file. Another one is a newer format.
+/// The format byte. A value that starts with another byte is rejected.
 const FORMAT: u8 = 1;
-/// A value's length that means "no value".
+/// The `value_len` that marks an absent value in a session row.
 const NO_VALUE_LEN: u32 = u32::MAX;
 
-/// A key's value: `format(1) version(8) expires_at(8) value`.
+/// The stored value of a client's key: `format(1) version(8) expires_at(8) value`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataRow {
     /// The shard's write counter at the key's last write.
     pub version: u64,
-    /// When it expires, in the shard's time; 0 never.
+    /// The replicated time at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,
-    /// The value.
+    /// The client's value.
     pub value: Bytes,
 }
 
 impl DataRow {
-    /// How many bytes the layout adds to a value.
+    /// The size of the fields that precede the value.
     pub const HEADER_BYTES: usize = 17;
 
-    /// The stored bytes.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::HEADER_BYTES + self.value.len());
         out.push(FORMAT);
@@ -36,7 +37,8 @@ impl DataRow {
         out
     }
 
-    /// Reads stored bytes; the value shares their memory. None: not of this layout.
+    /// Decodes a row without copying the value. Returns `None` if `bytes` is malformed or has an unknown
+    /// format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
@@ -45,7 +47,7 @@ impl DataRow {
         Some(Self { version: input.u64()?, expires_at_ms: input.u64()?, value: input.rest() })
     }
 
-    /// When the row expires and how long its value is. None: not of this layout.
+    /// Returns the expiry time and the value length of an encoded row, or `None` if it is malformed.
     pub(crate) fn decode_header(bytes: &Bytes) -> Option<(u64, u64)> {
         let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
@@ -55,34 +57,38 @@ impl DataRow {
         Some((expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
     }
 
-    /// Whether its time has come.
+    /// Returns whether the key has expired at `time_ms`.
     pub fn is_expired(&self, time_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= time_ms
     }
 }
 
-/// What is remembered of a lane:
-/// `format(1) seq(8) issued_at(8) code(1) version(8) batch_len(2) { code(1) version(8) value_len(4) value }*`.
+/// A session: the last write of one lane and its reply. The layout is:
+///
+/// ```text
+/// format(1) seq(8) issued_at(8) code(1) version(8) batch_len(2) { code(1) version(8) value_len(4) value }*
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionRow {
-    /// The lane's last write.
+    /// The sequence number of the lane's last write to this shard.
     pub seq: u64,
-    /// The greatest `issued_at` of the lane's writes.
+    /// The highest `issued_at_ms` of the lane's writes. The row is live while this is above the session
+    /// floor.
     pub issued_at_ms: u64,
-    /// What the last write answered.
+    /// The result of the last write.
     pub result: OpResult,
-    /// What each operation of a batch answered.
+    /// The result of each operation, if the last write was a batch.
     pub batch: Vec<OpResult>,
 }
 
-/// What one operation answered.
+/// The stored result of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpResult {
     /// `Ok`, `NoKey` or `CompareFailed`.
     pub code: Code,
-    /// The version it named.
+    /// The version in the reply.
     pub version: u64,
-    /// The value it read (only inside a batch).
+    /// The value that a get inside a batch returned.
     pub value: Option<Bytes>,
 }
 
@@ -97,22 +103,22 @@ impl OpResult {
 }
 
 impl SessionRow {
-    /// How many bytes its key (client, lane) and the fixed part of its value take.
+    /// The size of the key (client and lane) plus the value of a session without batch results.
     pub const TYPICAL_BYTES: usize = 12 + 28;
 
-    /// Remembers a reply.
+    /// Returns the session row that records `reply` for write `seq`.
     pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
         let batch = reply.batch.iter().map(OpResult::from_reply).collect();
         Self { seq, issued_at_ms, result: OpResult::from_reply(reply), batch }
     }
 
-    /// The reply that was remembered.
+    /// Rebuilds the recorded reply, to answer a retry.
     pub fn into_reply(self) -> Reply {
         let batch = self.batch.into_iter().map(OpResult::into_reply).collect();
         Reply { batch, ..self.result.into_reply() }
     }
 
-    /// The stored bytes.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(28 + self.batch.len() * 13);
         out.push(FORMAT);
@@ -134,7 +140,7 @@ impl SessionRow {
         out
     }
 
-    /// Reads stored bytes. None: not of this layout.
+    /// Decodes a row. Returns `None` if `bytes` is malformed or has an unknown format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
@@ -154,19 +160,19 @@ impl SessionRow {
     }
 }
 
-/// What changed: `format(1) kind(1) bytes(4) key`.
+/// A change-log entry, which names a changed row: `format(1) kind(1) bytes(4) key`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeRow {
-    /// The kind of row.
+    /// Whether a data row or a session row changed.
     pub kind: RowKind,
-    /// About how many bytes the change will take to ship.
+    /// The approximate size of the row in a chunk, used to estimate the backlog.
     pub bytes: u32,
     /// The row's key, without the shard prefix.
     pub key: Bytes,
 }
 
 impl ChangeRow {
-    /// The stored bytes.
+    /// Encodes the entry.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(6 + self.key.len());
         out.extend_from_slice(&[FORMAT, self.kind as u8]);
@@ -175,7 +181,7 @@ impl ChangeRow {
         out
     }
 
-    /// Reads stored bytes. None: not of this layout.
+    /// Decodes an entry. Returns `None` if `bytes` is malformed or has an unknown format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
@@ -186,14 +192,14 @@ impl ChangeRow {
     }
 }
 
-/// Reads a stored number of 8 bytes.
+/// Decodes a value that is exactly one big-endian `u64`.
 pub(crate) fn decode_u64(bytes: &Bytes) -> Option<u64> {
     bytes.as_ref().try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Turns "not of this layout" into what it means for a stored row: the storage is corrupt.
-pub(crate) fn or_corrupt<T>(decoded: Option<T>, reason: &str) -> Result<T, EngineError> {
-    decoded.ok_or_else(|| EngineError::corrupt(format!("a stored {reason} row does not decode")))
+/// Turns a failure to decode a stored row into a corruption error that names the kind of row.
+pub(crate) fn or_corrupt<T>(decoded: Option<T>, row_kind: &str) -> Result<T, EngineError> {
+    decoded.ok_or_else(|| EngineError::corrupt(format!("cannot decode a stored {row_kind} row")))
 }
 
 /// The codes that a session can record. A session row stores the index into this list, not the protocol's

@@ -1,10 +1,12 @@
-//! A client's write, from the log to the rows.
+//! Applies a client's write.
 //!
-//! The order: shape, ownership, session, freeze, operation. Ownership stands before the session because a session row is only
-//! authoritative where the shard is served: an absent shard's rows are garbage, a pulling one's are half a copy, and a
-//! sealed one's have an heir that may know more. Each of these answers with the group to ask. Among groups that serve
-//! (at most one at any configuration) the session decides first, so that a retry hears the answer it missed whatever
-//! has happened to the key since.
+//! The steps are: validate the write, check that the group serves the shard, look up the session, execute the
+//! operations, and store the reply in the session. A frozen group stops after the session lookup.
+//!
+//! Ownership is checked before the session, because a session row is authoritative only in the group that
+//! serves the shard. An absent shard's rows are garbage, a pulling shard's rows are incomplete, and a sealed
+//! shard's rows may have been superseded at the target. The session is checked before the operations run, so
+//! that a retry gets the original reply whatever has happened to the key since.
 
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Txn};
@@ -19,8 +21,9 @@ use crate::state_machine::ShardKv;
 use crate::validate::{ValidatedWrite, is_read_only, validate_write};
 use crate::values::SessionRow;
 
-/// The most bytes of values that a batch of reads alone may answer. Many such batches can be in one round of applies, on
-/// every replica; larger reads go one by one, past the log.
+/// The maximum total size of the values that a read-only batch may return. Such batches go through the Raft
+/// log, so every replica builds their replies, many per apply batch. Larger values must be read by single
+/// gets, which bypass the log.
 const READ_ONLY_BATCH_BYTES_MAX: usize = 256 * 1024;
 
 impl ShardKv {
@@ -53,7 +56,8 @@ impl ShardTxn<'_, '_> {
     fn write(&mut self, write: ValidatedWrite) -> Result<Reply, EngineError> {
         self.advance_time(write.now_ms);
         if is_read_only(&write.op) {
-            // Nothing to remember: a retry reads again, within the time of the same call.
+            // Reads need no session. A retry reads again, which is linearizable because the call is still
+            // open.
             return Ok(self.stage(&write.op)?.0);
         }
         match self.lookup_session(write.id)? {
@@ -62,7 +66,7 @@ impl ShardTxn<'_, '_> {
                 let Some(staged) = staged else { return Ok(reply) };
                 if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some()
                 {
-                    return staged.commit(self).map(|()| Reply::refused(Code::WrongGroup, "planted"));
+                    return staged.commit(self).map(|()| Reply::refused(Code::WrongGroup, "injected bug"));
                 }
                 let record_first = mutants::hash_order();
                 if record_first {
@@ -80,13 +84,15 @@ impl ShardTxn<'_, '_> {
         }
     }
 
-    /// Moves the shard's time on. It never goes back; 0 is a leader that does not trust its clock.
+    /// Advances the shard's replicated time to `now_ms` if that is later. 0 means that the leader does not
+    /// trust its clock.
     pub(crate) fn advance_time(&mut self, now_ms: u64) {
         self.has_timestamp = now_ms != 0;
         self.state.time_ms = self.state.time_ms.max(now_ms);
     }
 
-    // The reply and what to commit with it (which is nothing after a failed compare); no staging: a refusal.
+    // Executes `op` and returns its reply and effects. A failed compare has empty effects but is still
+    // recorded in the session. A refusal has none (`None`) and is not recorded.
     fn stage(&self, op: &Kind) -> Result<(Reply, Option<StagedWrite>), EngineError> {
         let mut stager = WriteStager::new(self);
         let reply = match op {
@@ -101,7 +107,7 @@ impl ShardTxn<'_, '_> {
     }
 
     fn run_batch(&self, stager: &mut WriteStager<'_, '_, '_>, batch: &Batch) -> Result<Reply, EngineError> {
-        // What a writing batch reads is remembered for its retries, so it is bounded; a reading one's travels once.
+        // The values read by a batch that also writes are stored in the session row, so their limit is lower.
         let writes = !batch.ops.iter().filter_map(|op| op.kind.as_ref()).all(is_read_only);
         let max = if writes { self.limits.batch_reads_bytes_max } else { READ_ONLY_BATCH_BYTES_MAX };
         let mut read_bytes = 0;
@@ -118,7 +124,7 @@ impl ShardTxn<'_, '_> {
             match batch_reply.code() {
                 Code::Ok => {}
                 Code::NoKey => batch_reply.code = Code::Ok.into(),
-                // Nothing of it happens, so no version beyond the present one may be named.
+                // The whole batch is discarded, so the reply must not expose the versions that it had staged.
                 _ => {
                     batch_reply
                         .batch
@@ -145,8 +151,7 @@ impl ShardTxn<'_, '_> {
 }
 
 fn batch_reads_too_large(max: usize) -> Reply {
-    let message = format!(
-        "a batch that reads more than {max} bytes: read less in it, or read in a batch without writes"
-    );
+    let message =
+        format!("the batch reads more than the limit of {max} bytes; read the values with separate gets");
     Reply::refused(Code::TooLarge, message)
 }

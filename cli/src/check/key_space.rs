@@ -1,6 +1,8 @@
-//! I7 on a live cluster: the groups' shards make up the whole key space, and nothing is left behind.
+//! Checks the key-space invariant on a live cluster: each shard is served by exactly the group that the
+//! config names, and no group retains a shard that it has given away.
 //!
-//! While shards move this is not so, and rightly. So it is asked again and again, and the last answer counts.
+//! The check legitimately fails while shards move, so it is repeated for a few seconds and the last result
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,12 +14,10 @@ use crate::GlobalArgs;
 use crate::probe;
 use crate::status::phase_name;
 
-/// How often it is asked.
 const ATTEMPTS_MAX: u32 = 20;
-/// The wait between two times.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What is wrong, in words; nothing: it holds.
+/// Returns a description of each violation. The list is empty if the invariant holds.
 pub async fn find_problems(common: &GlobalArgs) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for attempt in 1..=ATTEMPTS_MAX {
@@ -32,9 +32,7 @@ pub async fn find_problems(common: &GlobalArgs) -> Result<Vec<String>> {
 
 fn problems_in(view: &probe::ClusterView) -> Vec<String> {
     let Some(config) = &view.config else {
-        return vec![
-            "no replica of the controller answers, so the owners of shards are not known".to_owned(),
-        ];
+        return vec!["no controller replica is reachable, so the shard owners are unknown".to_owned()];
     };
     let mut problems = Vec::new();
     let mut served: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
@@ -44,14 +42,17 @@ fn problems_in(view: &probe::ClusterView) -> Vec<String> {
             continue;
         };
         if group.pending_source_gcs > 0 {
-            problems.push(format!("group {gid} still owes {} deletions", group.pending_source_gcs));
+            problems.push(format!(
+                "group {gid} has {} pending shard deletions at source groups",
+                group.pending_source_gcs
+            ));
         }
         for shard in &group.shards {
             if shard.phase() == ShardPhase::Serving {
                 served.entry(shard.shard).or_default().insert(gid);
             } else {
                 let phase = phase_name(shard.phase()).to_lowercase();
-                problems.push(format!("group {gid} still has shard {} as {phase}", shard.shard));
+                problems.push(format!("group {gid} still has shard {} in phase {phase}", shard.shard));
             }
         }
     }
@@ -60,16 +61,18 @@ fn problems_in(view: &probe::ClusterView) -> Vec<String> {
         match (serving_gids.as_slice(), owner) {
             ([], 0) => {}
             ([gid], _) if gid == owner => {}
-            ([], _) => problems.push(format!("nobody serves shard {shard}, which belongs to group {owner}")),
+            ([], _) => {
+                problems.push(format!("no group serves shard {shard}, which belongs to group {owner}"))
+            }
             _ => problems
                 .push(format!("groups {serving_gids:?} serve shard {shard}, which belongs to group {owner}")),
         }
     }
-    problems.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
+    problems.extend(served.keys().map(|shard| format!("shard {shard} is served but is not in the config")));
     problems
 }
 
-/// The leader of each shard group. If several replicas claim to lead, the latest incarnation and term wins.
+/// Returns the leader of each shard group. If several replicas claim to lead, the latest incarnation and term wins.
 fn leaders(view: &probe::ClusterView) -> BTreeMap<u64, &ReplicaStatus> {
     let replicas = view.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.replicas);
     let mut claims: Vec<_> =
@@ -102,15 +105,15 @@ mod tests {
         assert_eq!(problems_in(&view(vec![1, 1, 0], vec![serving(0), serving(1)])), Vec::<String>::new());
         assert_eq!(
             problems_in(&view(vec![1, 1], vec![serving(0)])),
-            ["nobody serves shard 1, which belongs to group 1"]
+            ["no group serves shard 1, which belongs to group 1"]
         );
         let sealed = ShardStatus { phase: ShardPhase::Sealed.into(), ..serving(1) };
         assert_eq!(
             problems_in(&view(vec![1, 0], vec![serving(0), sealed])),
-            ["group 1 still has shard 1 as sealed"]
+            ["group 1 still has shard 1 in phase sealed"]
         );
         let unknown = probe::ClusterView { config: None, ..view(vec![], vec![]) };
-        assert!(problems_in(&unknown)[0].contains("no replica of the controller"));
+        assert!(problems_in(&unknown)[0].contains("no controller replica"));
     }
 
     /// Group 1 serves shard 0 in term 0; `other` also claims to be a leader.
@@ -131,14 +134,17 @@ mod tests {
                 ..GroupStatus::default()
             })
         };
-        assert_eq!(problems_with_extra_leader(leader(1, group(0, 2))), ["group 1 still owes 2 deletions"]);
+        assert_eq!(
+            problems_with_extra_leader(leader(1, group(0, 2))),
+            ["group 1 has 2 pending shard deletions at source groups"]
+        );
         assert_eq!(
             problems_with_extra_leader(leader(2, group(0, 0))),
             ["groups [1, 2] serve shard 0, which belongs to group 1"]
         );
         assert_eq!(
             problems_with_extra_leader(leader(2, group(1, 0))),
-            ["shard 1 is served and does not exist"]
+            ["shard 1 is served but is not in the config"]
         );
         assert_eq!(
             problems_with_extra_leader(leader(2, None)),

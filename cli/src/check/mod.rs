@@ -10,13 +10,14 @@ use anyhow::Result;
 use crate::{GlobalArgs, exit};
 
 const AFTER_HELP: &str = "\
-A live cluster: all replicas of a group at the same applied index must hold the same rows (I6), and the groups' shards must
-make up the whole key space, each served by the group that the configuration names, with nothing left behind (I7). While
-shards move the second is not known; it is asked for some seconds.
+Runs two checks on a live cluster. First, all replicas of a group must hold identical data at the same applied \
+index; this reads all data of every replica. Second, each shard must be served by exactly the group that the \
+config names, with no leftover copy on another group. The second check fails while shards move, so it is retried \
+for a few seconds.
 
-To check the history of a recorded run, use flotilla-lab check --history.
+To check the history of a recorded run, use `flotilla-lab check --history`.
 
-Exit codes: 0 everything holds; 1 something does not, or is not known; 3 nobody answered.";
+Exit codes: 0 if both checks pass, 1 if one fails or is inconclusive, 3 if the cluster is unreachable.";
 
 /// Arguments of `flotilla check`.
 #[derive(clap::Args, Debug)]
@@ -27,7 +28,7 @@ pub struct CheckArgs {
     history: Option<PathBuf>,
 }
 
-/// `flotilla check`.
+/// Runs `flotilla check`.
 pub async fn run(common: &GlobalArgs, args: CheckArgs) -> Result<()> {
     match args.history {
         Some(_) => Err(exit::lab_command_error("check --history")),

@@ -1,8 +1,9 @@
-//! `flotilla check` on a live cluster: replicas of a group at the same applied index hold the same bytes (I6), and the
-//! groups' shards make up the whole key space (I7, in `key_space`).
+//! Checks that all replicas of a group hold identical data at the same applied index, and prints the results
+//! of `flotilla check`.
 //!
-//! Replicas are asked one by one, and a group in use moves on meanwhile. So each is asked again and again, and what is
-//! compared are digests taken at the same index. A pair that differs there settles the matter at once.
+//! A group keeps applying entries while its replicas compute their digests, so one round rarely finds them at
+//! the same index. The check therefore collects digests over several rounds and compares those with equal
+//! indexes. One mismatch ends it immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,42 +21,44 @@ use crate::status::{active_groups, group_name};
 use crate::table::{self, table};
 use crate::{exit, output};
 
-/// How often replicas are asked until they have been seen at the same index.
+/// The maximum number of rounds in which to find all replicas at the same applied index.
 const ATTEMPTS_MAX: u32 = 25;
-/// The same, where a replica does not answer.
+/// The maximum number of rounds if a replica is unreachable.
 const UNREACHABLE_ATTEMPTS_MAX: u32 = 3;
-/// Each round reads all rows of all replicas: none begins after so long.
+/// The time after which no further round starts. Each round scans all data of all replicas.
 const RETRY_DURATION_MAX: Duration = Duration::from_secs(30);
-/// The wait between two rounds.
+/// The delay between two rounds.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(150);
 
-/// One replica: what it said, by applied index, or why it said nothing last time.
+/// The digests that one replica has reported, by applied index, and the error of the last request, if any.
 #[derive(Clone, Debug, Default)]
 struct ReplicaDigests {
     node: u64,
     address: String,
-    /// What it takes on disk.
+    /// The size of the replica on disk, which determines the timeout of a digest request.
     bytes: u64,
     digests: BTreeMap<u64, u64>,
     error: Option<String>,
 }
 
-/// What there is to say of a group.
+/// The result for one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Comparison {
-    /// All replicas hold the same at this index.
+    /// All replicas have this digest at this applied index.
     Equal { applied: u64, digest: u64 },
-    /// These two nodes differ at this index.
+    /// The replicas on these two nodes differ at this applied index.
     Different { applied: u64, nodes: (u64, u64) },
-    /// Not known, and why.
+    /// The check was inconclusive for this reason.
     Unknown(String),
 }
 
-/// `flotilla check`.
+/// Runs both checks and prints the results.
 pub async fn run(common: &GlobalArgs) -> Result<()> {
     let view = probe::cluster_view(&common.endpoints.0, common.timeout).await?;
     if view.registry.groups.is_empty() {
-        return Err(exit::unreachable("no replica of the controller answers, so the replicas are not known"));
+        return Err(exit::unreachable(
+            "no controller replica is reachable, so the replicas cannot be listed",
+        ));
     }
     let prober = Prober::new(common.timeout);
     let mut results = Vec::new();
@@ -89,7 +92,7 @@ async fn check_group(
         ..ReplicaDigests::default()
     };
     let mut replicas: Vec<_> = group.replicas.iter().map(|record| replica(record.node)).collect();
-    let mut comparison = Comparison::Unknown("it has no replicas".to_owned());
+    let mut comparison = Comparison::Unknown("the group has no replicas".to_owned());
     for attempt in 1..=ATTEMPTS_MAX {
         join_all(replicas.iter_mut().map(|replica| fetch_digest(prober, group.gid, replica))).await;
         comparison = compare(&replicas);
@@ -111,7 +114,7 @@ async fn fetch_digest(prober: &Prober, gid: u64, replica: &mut ReplicaDigests) {
             replica.digests.insert(response.applied, response.digest);
             None
         }
-        Ok(_) => Some("it has no such replica".to_owned()),
+        Ok(_) => Some("the node hosts no replica of this group".to_owned()),
         Err(reason) => Some(reason),
     };
 }
@@ -131,7 +134,9 @@ fn compare(replicas: &[ReplicaDigests]) -> Comparison {
         replicas.first(),
     ) {
         (Some(applied), Some(first)) => Comparison::Equal { applied, digest: first.digests[&applied] },
-        _ => Comparison::Unknown("it is too busy: its replicas were never seen at the same index".to_owned()),
+        _ => Comparison::Unknown(
+            "its replicas were never at the same applied index; retry under less write load".to_owned(),
+        ),
     }
 }
 
@@ -159,7 +164,7 @@ fn print_results(
             .iter()
             .map(|(gid, (comparison, replicas))| group_json(*gid, comparison, replicas))
             .collect();
-        let key_space = json!({ "whole": problems.is_empty(), "problems": problems });
+        let key_space = json!({ "ok": problems.is_empty(), "problems": problems });
         output::json(&json!({ "equal": equal, "groups": groups, "key_space": key_space }))?;
     } else {
         output::raw(&[format_table(results).as_bytes()])?;
@@ -167,7 +172,7 @@ fn print_results(
             output::line("all replicas are equal")?;
         }
         if problems.is_empty() {
-            output::line("the groups' shards make up the whole key space")?;
+            output::line("every shard is served by exactly its owner")?;
         }
     }
     if equal && problems.is_empty() { Ok(()) } else { Err(exit::failure(failure_message(results, problems))) }
@@ -186,12 +191,12 @@ fn failure_message(results: &[(u64, (Comparison, Vec<ReplicaDigests>))], problem
 }
 
 fn format_table(results: &[(u64, (Comparison, Vec<ReplicaDigests>))]) -> String {
-    let mut rows = table(["group", "replicas", ">index", "digest", "verdict"]);
+    let mut rows = table(["group", "replicas", ">index", "digest", "result"]);
     for (gid, (comparison, replicas)) in results {
         let (applied, digest, label) = match comparison {
             Comparison::Equal { applied, digest } => (applied.to_string(), format!("{digest:016x}"), "equal"),
             Comparison::Different { applied, .. } => (applied.to_string(), "-".to_owned(), "DIFFERENT"),
-            Comparison::Unknown(_) => ("-".to_owned(), "-".to_owned(), "not known"),
+            Comparison::Unknown(_) => ("-".to_owned(), "-".to_owned(), "unknown"),
         };
         let nodes: Vec<_> = replicas.iter().map(|replica| replica.node.to_string()).collect();
         rows.add_row([group_name(*gid), nodes.join(","), applied, digest, label.to_owned()]);
@@ -199,7 +204,7 @@ fn format_table(results: &[(u64, (Comparison, Vec<ReplicaDigests>))]) -> String 
     table::render(&rows)
 }
 
-/// `equal` is true, false, or null where it is not known.
+/// Returns the result for one group as JSON. `equal` is null if the check was inconclusive.
 fn group_json(gid: u64, comparison: &Comparison, replicas: &[ReplicaDigests]) -> Value {
     let (equal, applied, reason) = match comparison {
         Comparison::Equal { applied, .. } => (Some(true), Some(*applied), None),
@@ -209,10 +214,10 @@ fn group_json(gid: u64, comparison: &Comparison, replicas: &[ReplicaDigests]) ->
     let replica = |replica: &ReplicaDigests| {
         let digest = applied.and_then(|applied| replica.digests.get(&applied));
         let digest = digest.map(|digest| format!("{digest:016x}"));
-        json!({ "node": replica.node, "digest": digest, "trouble": replica.error })
+        json!({ "node": replica.node, "digest": digest, "error": replica.error })
     };
     let replicas: Vec<_> = replicas.iter().map(replica).collect();
-    json!({ "gid": gid, "equal": equal, "applied": applied, "why": reason, "replicas": replicas })
+    json!({ "gid": gid, "equal": equal, "applied": applied, "reason": reason, "replicas": replicas })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `flotilla ctl`: asks the controller, and tells it what to change.
+//! `flotilla ctl`: queries and changes the controller's state.
 
 mod rebalance;
 pub mod replicas;
@@ -19,132 +19,134 @@ use crate::{connect, exit, output};
 
 pub use settle::WaitArgs;
 
-/// What `ctl` takes.
+/// Arguments of `flotilla ctl`.
 #[derive(clap::Args, Debug)]
 pub struct CtlArgs {
-    /// What to ask or do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: CtlCommand,
 }
 
-/// The commands of `ctl`.
+/// The subcommands of `flotilla ctl`.
 #[derive(Subcommand, Debug)]
 pub enum CtlCommand {
-    /// Show a configuration: who owns each shard, and where each group's replicas are
+    /// Show a config: the owner of each shard and the nodes of each group
     Query {
-        /// Its number; without one, the latest
+        /// Config number [default: the latest]
         num: Option<u64>,
     },
-    /// Create groups and spread the shards anew: as few as possible move
+    /// Add groups and redistribute the shards, moving as few as possible
     #[command(
-        after_help = "All groups of one call join in one configuration. It returns when that is committed; --wait, when the \
-shards have arrived."
+        after_help = "All groups join in one config. The command returns when that config is committed or, with --wait, \
+            when the shards have moved."
     )]
     Join {
-        /// A new group and the nodes of its replicas, as in 3=1,2,3
+        /// Id of a new group and the nodes for its replicas, such as 3=1,2,3
         #[arg(required = true, value_name = "GID=NODE,NODE,...", value_parser = spec::parse)]
         groups: Vec<NewGroup>,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Let groups go: their shards move to the others
+    /// Remove groups and move their shards to the remaining groups
     Leave {
-        /// The group
+        /// Group id
         #[arg(required = true, value_name = "GID")]
         gids: Vec<GroupId>,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Give one shard to one group, until a join, a leave or a rebalance (by hand or automatic) moves it
+    /// Move a shard to a group. A later join, leave or rebalance may move it again
     Move {
-        /// The shard, from 0
+        /// Shard number, starting at 0
         shard: ShardId,
-        /// Its new owner
+        /// Id of the target group
         gid: GroupId,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Take the move of a shard back: its old owner serves on
+    /// Cancel a shard move, so that the source group keeps the shard
     #[command(
-        after_help = "If the old owner has already stopped serving the shard, the move ends first, and then the shard moves back. One \
-that has arrived stays where it is: give it back with `ctl move`."
+        after_help = "If the source group has already stopped serving the shard, the move completes and the shard then \
+            moves back. A completed move cannot be cancelled; reverse it with `flotilla ctl move`."
     )]
     CancelMove {
-        /// The shard
+        /// Shard number
         shard: ShardId,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Move shards so that groups are about equally loaded, by bytes and by operations
+    /// Move shards to balance the size and request rate of the groups
     #[command(
-        after_help = "Shows the plan, then moves a few shards at a time and waits for them. A plan holds for the configuration that it \
-was made for: if somebody else changes the configuration meanwhile, it stops and says so."
+        after_help = "Prints the plan, then moves the shards in batches and waits for each batch. The plan is valid only \
+            for the config that it was computed from, so the command fails if the config is changed concurrently."
     )]
     Rebalance(rebalance::RebalanceArgs),
-    /// Show the cluster's settings, or change some: NAME=VALUE, where the value `default` leaves it to each node
+    /// Show the effective cluster settings, or change them
+    #[command(after_help = settings::AFTER_HELP)]
     Settings {
-        /// Changes
+        /// Settings to change
         #[arg(value_name = "NAME=VALUE", value_parser = settings::parse)]
-        changes: Vec<(String, String)>,
+        changes: Vec<settings::SettingChange>,
     },
-    /// Give a group one more replica, on a node (group 0 is the controller)
+    /// Add a replica of a group on a node
     #[command(
-        after_help = "The new replica gets a copy first and votes when it has caught up. The decision is replicated: it is carried \
-out whoever fails meanwhile. To take it back while it is under way, remove the replica."
+        after_help = "The new replica joins as a learner and becomes a voter when it has caught up. The controller \
+            replicates the request, so it completes even if nodes fail. To cancel it, remove the new replica."
     )]
     AddReplica {
-        /// The group
+        /// Group id; 0 is the controller
         gid: GroupId,
-        /// The node
+        /// Node that gets the replica
         node: NodeId,
         #[command(flatten)]
         wait: replicas::WaitArgs,
     },
-    /// Take a group's replica on a node away
-    #[command(after_help = "With --to NODE the replica moves there, in one change of the members.")]
+    /// Remove a group's replica from a node
+    #[command(after_help = "With --to, the replica moves to another node in a single membership change.")]
     RemoveReplica {
-        /// The group
+        /// Group id; 0 is the controller
         gid: GroupId,
-        /// The node
+        /// Node that hosts the replica
         node: NodeId,
-        /// The node that gets a replica instead
+        /// Replace the replica with one on this node
         #[arg(long, value_name = "NODE")]
         to: Option<NodeId>,
         #[command(flatten)]
         wait: replicas::WaitArgs,
     },
-    /// Let the replica of a group on this node lead it; returns when it does
+    /// Transfer the leadership of a group to a node, and wait until that node leads
     #[command(
-        after_help = "It stays there for ten minutes, or until the controller elects a leader again; then leaders may be spread evenly."
+        after_help = "Leader balancing leaves the group alone for ten minutes, or until the controller elects a new leader."
     )]
     TransferLeader {
-        /// The group
+        /// Group id; 0 is the controller
         gid: GroupId,
-        /// The node
+        /// Node that becomes the leader
         node: NodeId,
     },
-    /// Empty a node: its leaderships go elsewhere at once, its replicas one after the other; then it is safe to stop for good
+    /// Move all leaders and replicas off a node, so that it can be decommissioned
     #[command(
-        after_help = "To restart a node, do not drain it: stop it with SIGTERM, which hands over its leaderships."
+        after_help = "Leaders are transferred immediately, and replicas move one after another. There is no need to drain \
+            a node for a restart: on SIGTERM it transfers its leaders before it exits."
     )]
     Drain {
-        /// The node
+        /// Node id
         node: NodeId,
         #[command(flatten)]
         wait: replicas::WaitArgs,
     },
-    /// Let a drained node host replicas again
+    /// Allow a drained node to host replicas again
     Undrain {
-        /// The node
+        /// Node id
         node: NodeId,
     },
-    /// List the nodes that have registered, whether they are alive, and why replicas cannot go where they should
+    /// List the registered nodes, their liveness, and anything that blocks replica placement
     Nodes,
-    /// List the groups with their replicas
+    /// List the groups and their replicas
     Groups,
 }
 
-/// `flotilla ctl`.
+/// Runs a subcommand of `flotilla ctl`.
 pub async fn run(common: &GlobalArgs, command: CtlCommand) -> Result<()> {
     let client = connect::for_one_operation(common).await?;
     match command {
@@ -186,8 +188,10 @@ pub async fn run(common: &GlobalArgs, command: CtlCommand) -> Result<()> {
 async fn query(common: &GlobalArgs, client: &Client, num: Option<u64>) -> Result<()> {
     let ConfigQueryResult { config, latest, oldest } = client.admin().query(num).await?;
     let config = config.ok_or_else(|| {
-        let description = num.map_or_else(|| "the configuration".to_owned(), |num| format!("config {num}"));
-        exit::failure(format!("{description} is not kept: kept are {oldest} to {latest}"))
+        let description = num.map_or_else(|| "the config".to_owned(), |num| format!("config {num}"));
+        exit::failure(format!(
+            "{description} is not available: the controller retains configs {oldest} to {latest}"
+        ))
     })?;
     let registry = client.admin().registry().await?;
     if common.json {
@@ -202,7 +206,7 @@ async fn nodes(common: &GlobalArgs, client: &Client) -> Result<()> {
     let scheduler = client.admin().scheduler_status().await?;
     if common.json {
         output::json(
-            &json!({ "nodes": show::nodes_json(&registry, &scheduler), "obstacles": scheduler.blockers }),
+            &json!({ "nodes": show::nodes_json(&registry, &scheduler), "blockers": scheduler.blockers }),
         )
     } else {
         output::raw(&[show::nodes_text(&registry, &scheduler).as_bytes()])

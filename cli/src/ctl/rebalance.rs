@@ -1,4 +1,4 @@
-//! Shards are moved so that groups weigh about the same: planned by the controller, shown, carried out a few at a time.
+//! `flotilla ctl rebalance`: fetches a plan from the controller, prints it, and executes it in batches.
 
 use std::time::Duration;
 
@@ -12,28 +12,29 @@ use crate::GlobalArgs;
 use crate::table::{self, format_bytes, table};
 use crate::{duration, exit, output};
 
-/// What `ctl rebalance` takes.
+/// Arguments of `flotilla ctl rebalance`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RebalanceArgs {
-    /// Show what would be moved, and move nothing
+    /// Print the plan without moving any shard
     #[arg(long)]
     dry_run: bool,
-    /// How much heavier than the average a group may be, in percent; without it, as the cluster's settings say
+    /// Percentage by which a group's load may exceed the average [default: the cluster setting
+    /// rebalance-tolerance-percent]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(1..=1000))]
     tolerance: Option<u64>,
-    /// Move so many shards at a time
+    /// Number of shards to move concurrently
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
     batch_size: u64,
-    /// Give up waiting for a step after this (exit code 3); the step itself goes on
+    /// Exit with 3 if a batch takes longer than this; its moves continue [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait_timeout: Option<Duration>,
 }
 
-/// `ctl rebalance`.
+/// Runs `flotilla ctl rebalance`.
 pub async fn run(common: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
     let plan = client.admin().plan_rebalance(args.tolerance.unwrap_or(0)).await?;
     if !plan.refusal.is_empty() {
-        return Err(exit::failure(format!("no plan: {}", plan.refusal)));
+        return Err(exit::failure(format!("cannot plan a rebalance: {}", plan.refusal)));
     }
     if args.dry_run || plan.moves.is_empty() {
         return print_plan(common, &plan, 0);
@@ -69,9 +70,9 @@ fn print_plan(common: &GlobalArgs, plan: &PlanRebalanceResponse, moved: usize) -
     }
 }
 
-/// The spread of the groups' weights before and after the plan.
+/// Returns the range of the groups' loads before and after the plan.
 fn spreads(plan: &PlanRebalanceResponse) -> Result<(LoadSpread, LoadSpread)> {
-    plan.before.zip(plan.after).context("the controller's plan lacks the weights of the groups")
+    plan.before.zip(plan.after).context("the controller's plan does not include the group loads")
 }
 
 fn plan_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
@@ -107,7 +108,7 @@ fn format_plan(plan: &PlanRebalanceResponse) -> Result<String> {
     let percent = |thousandths: u64| format!("{} %", thousandths / 10);
     let mut text = table::render(&groups);
     text += &format!(
-        "\nweights, of the average: heaviest group {}, lightest {}\n",
+        "\nload relative to the average: heaviest group {}, lightest {}\n",
         percent(before.heaviest),
         percent(before.lightest)
     );
@@ -129,7 +130,12 @@ fn format_plan(plan: &PlanRebalanceResponse) -> Result<String> {
         plan.moves.len(),
         format_bytes(total_bytes(plan))
     );
-    Ok(text + &format!("; then heaviest {}, lightest {}\n", percent(after.heaviest), percent(after.lightest)))
+    Ok(text
+        + &format!(
+            "; afterwards heaviest {}, lightest {}\n",
+            percent(after.heaviest),
+            percent(after.lightest)
+        ))
 }
 
 #[cfg(test)]
@@ -149,7 +155,7 @@ mod tests {
         assert!(format_plan(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());
         let text = format_plan(&plan).unwrap();
         for expected in
-            ["heaviest group 150 %", "1 shards, 2.0 KiB to move", "then heaviest 104 %, lightest 96 %"]
+            ["heaviest group 150 %", "1 shards, 2.0 KiB to move", "afterwards heaviest 104 %, lightest 96 %"]
         {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }

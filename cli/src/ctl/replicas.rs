@@ -1,4 +1,5 @@
-//! Replicas and leaders by hand: says what was decided, and waits until it is so if that was asked for.
+//! The `ctl` subcommands that change replicas and leaders: `add-replica`, `remove-replica`,
+//! `transfer-leader`, `drain` and `undrain`.
 
 use std::time::{Duration, Instant};
 
@@ -12,21 +13,20 @@ use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{duration, exit, output, probe};
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Whether to wait.
+/// The flags for waiting until a replica change or drain is complete.
 #[derive(clap::Args, Clone, Debug)]
 pub struct WaitArgs {
-    /// Return only when it is done
+    /// Wait until the change is complete
     #[arg(long)]
     wait: bool,
-    /// Give up waiting after this (exit code 3); the change itself goes on
+    /// Exit with 3 after waiting this long; the change continues [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "wait")]
     wait_timeout: Option<Duration>,
 }
 
-/// `ctl add-replica`, `ctl remove-replica`.
+/// Adds a replica of `gid` on node `add` and removes the one on node `remove`. Either may be 0 for none.
 pub async fn change(
     common: &GlobalArgs,
     client: &Client,
@@ -53,7 +53,7 @@ pub async fn change(
     output::line(format_args!("group {gid} {tense} on nodes {}", nodes.join(", ")))
 }
 
-/// `ctl transfer-leader`.
+/// Runs `flotilla ctl transfer-leader`.
 pub async fn transfer(common: &GlobalArgs, client: &Client, gid: GroupId, node: NodeId) -> Result<()> {
     client.admin().transfer_leader(gid, node.get()).await?;
     if common.json {
@@ -62,7 +62,7 @@ pub async fn transfer(common: &GlobalArgs, client: &Client, gid: GroupId, node: 
     output::line(format_args!("node {node} leads group {gid}"))
 }
 
-/// `ctl drain`.
+/// Runs `flotilla ctl drain`.
 pub async fn drain(common: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
     client.admin().drain(node.get(), false).await?;
     if wait.wait {
@@ -77,14 +77,14 @@ pub async fn drain(common: &GlobalArgs, client: &Client, node: NodeId, wait: &Wa
         );
     }
     match remaining.len() {
-        0 => output::line(format_args!("node {node} hosts nothing: it is safe to stop")),
+        0 => output::line(format_args!("node {node} hosts no replicas and is safe to stop")),
         count => output::line(format_args!(
-            "node {node} is being drained: {count} replicas are to go; flotilla ctl drain {node} --wait waits until it is safe to stop"
+            "node {node} is being drained: {count} replicas remaining; run `flotilla ctl drain {node} --wait` to wait until it is safe to stop"
         )),
     }
 }
 
-/// `ctl undrain`.
+/// Runs `flotilla ctl undrain`.
 pub async fn undrain(common: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
     client.admin().drain(node.get(), true).await?;
     if common.json {
@@ -93,7 +93,7 @@ pub async fn undrain(common: &GlobalArgs, client: &Client, node: NodeId) -> Resu
     output::line(format_args!("node {node} may host replicas again"))
 }
 
-/// What is still to be done; none: nothing.
+/// A description of the remaining work, or `None` if the change is complete.
 pub type PendingWork = Option<String>;
 
 async fn wait_until_done(
@@ -116,14 +116,14 @@ async fn wait_until_done(
         if let Some(timeout) = wait.wait_timeout.filter(|timeout| started.elapsed() >= *timeout) {
             let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "{subject} is not done after {timeout}: {waiting}; it goes on by itself"
+                "timed out after {timeout} waiting for {subject}: {waiting}; the change continues in the background"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The groups that are on a node, or still have to leave it.
+/// Returns the groups that have a replica on `node`, including replicas that are being removed.
 fn groups_on_node(registry: &Registry, node: u64) -> Vec<u64> {
     let is_hosted = |group: &&GroupRecord| {
         let is_leaving = group.removing_replicas().iter().any(|replica| replica.node == node);
@@ -132,28 +132,28 @@ fn groups_on_node(registry: &Registry, node: u64) -> Vec<u64> {
     registry.groups.iter().filter(is_hosted).map(|group| group.gid).collect()
 }
 
-/// What is still to be done of a change of a group's replicas.
+/// Describes the current step of the replica change of group `gid`, if one is in progress.
 pub fn pending_group_change(view: &probe::ClusterView, gid: u64) -> PendingWork {
     if view.registry.revision == 0 {
-        return Some("waiting for a controller that answers".to_owned());
+        return Some("waiting for the controller to respond".to_owned());
     }
     let group = view.registry.group(gid)?;
     let change = group.change.as_ref()?;
     let Some((leader, replica)) = view.leader(gid) else {
-        return Some("it has no leader now; the change goes on when it has one".to_owned());
+        return Some("waiting for the group to elect a leader".to_owned());
     };
     let joining = replica.members.iter().find(|member| member.node == change.adding_node);
     let detail = match joining {
-        _ if change.adding_node == 0 => "the others are to confirm it".to_owned(),
-        None => format!("node {} is to join", change.adding_node),
-        Some(member) if member.voter => format!("node {} votes", change.adding_node),
+        _ if change.adding_node == 0 => "waiting for the membership change to commit".to_owned(),
+        None => format!("waiting for node {} to be added as a learner", change.adding_node),
+        Some(member) if member.voter => format!("node {} is a voter", change.adding_node),
         Some(_) => format!(
             "node {} is catching up{}",
             change.adding_node,
             format_lag(view, gid, change.adding_node, replica.last_log)
         ),
     };
-    Some(format!("{detail} (its leader is on node {leader})"))
+    Some(format!("{detail} (leader on node {leader})"))
 }
 
 fn format_lag(view: &probe::ClusterView, gid: u64, node: u64, last: u64) -> String {
@@ -166,16 +166,16 @@ fn format_lag(view: &probe::ClusterView, gid: u64, node: u64, last: u64) -> Stri
 
 fn pending_drain(view: &probe::ClusterView, node: u64) -> PendingWork {
     if view.registry.revision == 0 {
-        return Some("waiting for a controller that answers".to_owned());
+        return Some("waiting for the controller to respond".to_owned());
     }
     let remaining = groups_on_node(&view.registry, node);
     let first = remaining.first()?;
     let changing =
         remaining.iter().find_map(|gid| Some(format!("group {gid}: {}", pending_group_change(view, *gid)?)));
-    let obstacles = view.scheduler.as_ref().map(|scheduler| scheduler.blockers.join("; "));
-    let detail = changing.or(obstacles.filter(|text| !text.is_empty()));
-    let detail = detail.unwrap_or_else(|| format!("group {first} waits for its turn"));
-    Some(format!("{} replicas are to go; {detail}", remaining.len()))
+    let blockers = view.scheduler.as_ref().map(|scheduler| scheduler.blockers.join("; "));
+    let detail = changing.or(blockers.filter(|text| !text.is_empty()));
+    let detail = detail.unwrap_or_else(|| format!("group {first} is queued"));
+    Some(format!("{} replicas remaining; {detail}", remaining.len()))
 }
 
 #[cfg(test)]
@@ -202,11 +202,11 @@ mod tests {
         let groups = vec![GroupRecord { gid: 1, replicas, ..GroupRecord::default() }];
         let registry = Registry { revision: 1, groups, ..Registry::default() };
         let mut view = probe::ClusterView { registry, ..probe::ClusterView::default() };
-        let describe = |view: &probe::ClusterView| pending_drain(view, 2).expect("a replica is there");
-        assert_eq!(describe(&view), "1 replicas are to go; group 1 waits for its turn");
+        let describe = |view: &probe::ClusterView| pending_drain(view, 2).expect("the node hosts a replica");
+        assert_eq!(describe(&view), "1 replicas remaining; group 1 is queued");
         let blockers = vec!["no node can take it".to_owned()];
         view.scheduler =
             Some(GetSchedulerStatusResponse { blockers, ..GetSchedulerStatusResponse::default() });
-        assert_eq!(describe(&view), "1 replicas are to go; no node can take it");
+        assert_eq!(describe(&view), "1 replicas remaining; no node can take it");
     }
 }

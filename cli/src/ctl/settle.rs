@@ -1,4 +1,4 @@
-//! After a change is committed: says so, and waits until every group has carried it out if that was asked for.
+//! Reports a committed config and, with `--wait`, waits until every group has settled it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,21 +12,21 @@ use crate::progress::Progress;
 use crate::status::{ActiveMove, active_moves, assess};
 use crate::{duration, exit, output, probe};
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Whether to wait.
+/// The flags for waiting until a config is settled.
 #[derive(clap::Args, Clone, Debug)]
 pub struct WaitArgs {
-    /// Return only when everything settled: shards have arrived, old owners have deleted, groups that left are gone
+    /// Wait until all shards have moved, the source groups have deleted them, and removed groups are torn
+    /// down
     #[arg(long)]
     wait: bool,
-    /// Give up waiting after this (exit code 3); the change itself goes on
+    /// Exit with 3 after waiting this long; the change continues [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "wait")]
     wait_timeout: Option<Duration>,
 }
 
-/// Reports configuration `config`, after waiting for it if asked to; `leaving` are the groups that must be gone then.
+/// Reports that `config` is committed. With `--wait`, first calls [`wait_until_settled`].
 pub async fn report_committed(
     common: &GlobalArgs,
     config: u64,
@@ -44,7 +44,7 @@ pub async fn report_committed(
     }
 }
 
-/// Waits until every group has carried out a configuration; says meanwhile what is going on.
+/// Waits, showing progress, until every group has settled `config` and the groups in `leaving` are torn down.
 pub async fn wait_until_settled(
     common: &GlobalArgs,
     config: u64,
@@ -69,19 +69,19 @@ pub async fn wait_until_settled(
         if let Some(timeout) = timeout.filter(|timeout| started.elapsed() >= *timeout) {
             let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "config {config} is committed, but not settled after {timeout}: {waiting}; it goes on by itself"
+                "config {config} is committed, but not settled after {timeout}: {waiting}; the moves continue in the background"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// How large the shards are that were seen on their way.
+/// The size in bytes of each shard that has been seen moving.
 #[derive(Default)]
 struct CopyProgress(BTreeMap<u32, u64>);
 
 impl CopyProgress {
-    /// How much has arrived, and how much it is. A shard that is no longer on its way counts as arrived.
+    /// Returns the copied and the total bytes. A shard that is no longer in `moves` counts as fully copied.
     fn update(&mut self, moves: &[ActiveMove]) -> (u64, u64) {
         for shard_move in moves.iter().filter(|shard_move| shard_move.bytes_remaining > 0) {
             self.0.insert(shard_move.shard, shard_move.bytes_done.saturating_add(shard_move.bytes_remaining));
@@ -91,10 +91,10 @@ impl CopyProgress {
     }
 }
 
-/// What is still to be done; none: everything settled.
+/// Describes the remaining work, or returns `None` if `config` is settled.
 fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Option<String> {
     if view.config.as_ref().is_none_or(|current| current.num < config) {
-        return Some("waiting for a controller that knows it".to_owned());
+        return Some("waiting for a controller replica that has applied it".to_owned());
     }
     let has_left = |group: &&GroupRecord| leaving.contains(&group.gid) && group.incarnation <= config;
     let unsettled = |group: &&GroupRecord| {
@@ -135,7 +135,11 @@ mod tests {
         };
         let mut copied = CopyProgress::default();
         assert_eq!(copied.update(&[shard(1, 60, 40), shard(2, 0, 50)]), (60, 150));
-        assert_eq!(copied.update(&[shard(1, 0, 0), shard(2, 10, 40)]), (110, 150), "its old owner deletes");
+        assert_eq!(
+            copied.update(&[shard(1, 0, 0), shard(2, 10, 40)]),
+            (110, 150),
+            "shard 1 is being deleted at its source"
+        );
         assert_eq!(copied.update(&[]), (150, 150));
     }
 

@@ -1,4 +1,4 @@
-//! Configurations, groups and nodes, as JSON and as tables.
+//! Formats configs, groups and nodes as JSON and as tables.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::duration;
 use crate::status::state_name;
 use crate::table::{self, format_ranges, table};
 
-/// Every group of a configuration with its nodes: those that had joined by then and not left, and any other owner.
+/// Returns the current nodes of each group that was a member in `config`. A shard owner that is missing from
+/// the registry is listed without nodes.
 fn group_nodes(config: &ShardConfig, registry: &Registry) -> BTreeMap<u64, Vec<u64>> {
     let is_member = |group: &&GroupRecord| {
         group.gid != 0
@@ -29,14 +30,14 @@ fn group_nodes(config: &ShardConfig, registry: &Registry) -> BTreeMap<u64, Vec<u
     by_group
 }
 
-/// `{"num", "shards": [gid, ...], "groups": {gid: [node, ...]}}`.
-pub fn config_json(config_json: &ShardConfig, registry: &Registry) -> Value {
-    json!({ "num": config_json.num, "shards": config_json.shards, "groups": group_nodes(config_json, registry) })
+/// Returns `{"num": n, "shards": [gid, ...], "groups": {gid: [node, ...]}}`.
+pub fn config_json(config: &ShardConfig, registry: &Registry) -> Value {
+    json!({ "num": config.num, "shards": config.shards, "groups": group_nodes(config, registry) })
 }
 
-/// A configuration for people: each group with its nodes and shards.
+/// Formats `config` as a table of groups with their nodes and shards.
 pub fn config_text(config: &ShardConfig, registry: &Registry) -> String {
-    let mut rows = table([">group", "nodes", ">shards", "which"]);
+    let mut rows = table([">group", "nodes", ">shards", "shard ids"]);
     let shards_of = |gid: u64| -> Vec<u32> {
         let owned = config.owners().filter(|(_, owner)| owner.get() == gid);
         owned.map(|(shard, _)| shard.get()).collect()
@@ -48,7 +49,7 @@ pub fn config_text(config: &ShardConfig, registry: &Registry) -> String {
     let unassigned = shards_of(0);
     if !unassigned.is_empty() {
         rows.add_row([
-            "nobody".into(),
+            "unassigned".into(),
             String::new(),
             unassigned.len().to_string(),
             format_ranges(&unassigned),
@@ -61,57 +62,58 @@ fn join_ids(numbers: &[u64]) -> String {
     numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Every group of the directory.
+/// Returns every group in the registry as JSON.
 pub fn groups_json(registry: &Registry) -> Vec<Value> {
     registry.groups.iter().map(group_json).collect()
 }
 
-fn group_json(group_json: &GroupRecord) -> Value {
+fn group_json(group: &GroupRecord) -> Value {
     let replica = |replica: &flotilla_proto::ctrl_v1::Replica| json!({ "node": replica.node, "member": replica.member, "disk": replica.disk });
     json!({
-        "gid": group_json.gid,
-        "incarnation": group_json.incarnation,
-        "state": state_name(group_json.state()),
-        "initialised": group_json.initialised,
-        "settled": group_json.settled,
-        "left": group_json.leave_config,
-        "replicas": group_json.replicas.iter().map(replica).collect::<Vec<_>>(),
-        "change": group_json.change.as_ref().map(|change| json!({
+        "gid": group.gid,
+        "incarnation": group.incarnation,
+        "state": state_name(group.state()),
+        "initialised": group.initialised,
+        "settled": group.settled,
+        "leave_config": group.leave_config,
+        "replicas": group.replicas.iter().map(replica).collect::<Vec<_>>(),
+        "change": group.change.as_ref().map(|change| json!({
             "cause": cause_name(change.cause()),
-            "joins": change.adding_node,
-            "goes": change.removing.iter().map(|replica| replica.node).collect::<Vec<_>>(),
+            "adding_node": change.adding_node,
+            "removing_nodes": change.removing.iter().map(|replica| replica.node).collect::<Vec<_>>(),
         })),
     })
 }
 
-/// Why replicas change, in a word.
 fn cause_name(cause: ChangeCause) -> &'static str {
     match cause {
-        ChangeCause::Requested => "asked for",
-        ChangeCause::Drain => "drained",
+        ChangeCause::Requested => "requested",
+        ChangeCause::Drain => "drain",
         ChangeCause::Lost => "lost",
         ChangeCause::Zone => "zone",
-        ChangeCause::Rollback => "taken back",
-        ChangeCause::Wiped => "new disk",
+        ChangeCause::Rollback => "rollback",
+        ChangeCause::Wiped => "wiped",
         ChangeCause::Balance => "balance",
     }
 }
 
-/// A change of replicas for people: `node 4 joins, node 2 goes (drained)`.
+/// Formats a replica change: `adding node 4, removing node 2 (drain)`.
 pub fn change_text(change: &ReplicaChange) -> String {
-    let joining = Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
-    let leaving = change.removing.iter().map(|replica| format!("node {} goes", replica.node));
+    let joining =
+        Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("adding node {node}"));
+    let leaving = change.removing.iter().map(|replica| format!("removing node {}", replica.node));
     let parts: Vec<String> = joining.into_iter().chain(leaving).collect();
     format!("{} ({})", parts.join(", "), cause_name(change.cause()))
 }
 
-/// Every group of the directory, for people.
+/// Formats every group in the registry as a table.
 pub fn groups_text(registry: &Registry) -> String {
-    let mut rows = table(["group", "state", ">since config", ">settled", "nodes", "members", "changing"]);
+    let mut rows =
+        table(["group", "state", ">since config", ">settled", "nodes", "members", "replica change"]);
     for group in &registry.groups {
         let name = if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() };
         let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-        let group_nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.member).collect();
+        let members: Vec<u64> = group.replicas.iter().map(|replica| replica.member).collect();
         let state = if group.initialised { state_name(group.state()) } else { "starting" };
         rows.add_row([
             name,
@@ -119,14 +121,14 @@ pub fn groups_text(registry: &Registry) -> String {
             group.incarnation.to_string(),
             group.settled.to_string(),
             join_ids(&nodes),
-            join_ids(&group_nodes),
+            join_ids(&members),
             group.change.as_ref().map_or_else(String::new, change_text),
         ]);
     }
     table::render(&rows)
 }
 
-/// What the controller's leader knows of a node's life.
+/// Returns the liveness of `node` as the controller leader sees it.
 pub fn node_liveness(
     scheduler: &GetSchedulerStatusResponse,
     node: u64,
@@ -134,23 +136,23 @@ pub fn node_liveness(
     scheduler.nodes.iter().find(|liveness| liveness.node == node)
 }
 
-/// A node's life for people: `is_live`, `out of touch for 12.0 s`.
+/// Formats a node's liveness: `alive`, `no heartbeat for 12.0 s`.
 pub fn health_text(liveness: &get_scheduler_status_response::Node) -> String {
-    let silence = format!("out of touch for {}", duration::format(Duration::from_millis(liveness.silent_ms)));
+    let silence = format!("no heartbeat for {}", duration::format(Duration::from_millis(liveness.silent_ms)));
     match liveness.health.as_str() {
         "alive" if liveness.stopping => "stopping".to_owned(),
         "alive" => "alive".to_owned(),
-        "lost" => format!("given up: {silence}"),
+        "lost" => format!("lost: {silence}"),
         _ => silence,
     }
 }
 
-/// Why replicas cannot go where they should, a line each.
-pub fn obstacles_text(scheduler: &GetSchedulerStatusResponse) -> String {
-    scheduler.blockers.iter().map(|obstacle| format!("stuck: {obstacle}\n")).collect()
+/// Formats the reasons why the scheduler cannot place replicas, one per line.
+pub fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
+    scheduler.blockers.iter().map(|blocker| format!("scheduler blocked: {blocker}\n")).collect()
 }
 
-/// Every node of the directory.
+/// Returns every node in the registry as JSON.
 pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> Vec<Value> {
     let node = |record: &NodeRecord| {
         let liveness = node_liveness(scheduler, record.node);
@@ -161,7 +163,7 @@ pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
             "disk": record.disk,
             "drained": record.drained,
             "groups": hosted_groups(registry, record.node),
-            "leads": liveness.map(|liveness| liveness.leaders),
+            "leaders": liveness.map(|liveness| liveness.leaders),
             "health": liveness.map(|liveness| &liveness.health),
             "silent_ms": liveness.map(|liveness| liveness.silent_ms),
         })
@@ -169,14 +171,14 @@ pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
     registry.nodes.iter().map(node).collect()
 }
 
-/// The groups that have a replica on a node, without those that are gone.
+/// Returns the groups that have a replica on `node` and are not torn down.
 fn hosted_groups(registry: &Registry, node: u64) -> Vec<u64> {
     let is_hosted = |group: &&GroupRecord| group.replicas.iter().any(|replica| replica.node == node);
     let is_live = |group: &&GroupRecord| state_name(group.state()) != "torn down";
     registry.groups.iter().filter(is_hosted).filter(is_live).map(|group| group.gid).collect()
 }
 
-/// Every node of the directory, for people.
+/// Formats every node in the registry as a table, followed by the scheduler's blockers.
 pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> String {
     let mut rows = table([">node", "address", "zone", "groups (0 is the controller)", "state"]);
     for record in &registry.nodes {
@@ -192,7 +194,7 @@ pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
             state.join(", "),
         ]);
     }
-    table::render(&rows) + &obstacles_text(scheduler)
+    table::render(&rows) + &blockers_text(scheduler)
 }
 
 #[cfg(test)]

@@ -1,14 +1,17 @@
-//! A new group as it is typed: `3=1,2,3`.
+//! Parses the group argument of `ctl join`, such as `3=1,2,3`.
 
 use flotilla_proto::ctrl_v1::NewGroup;
 
-/// Parses `GID=NODE,NODE,...`. Whether the group may join is the controller's to say.
+/// Parses `GID=NODE,NODE,...`. The controller, not this function, checks whether the group may join.
+///
+/// # Errors
+/// Returns a message for the user if the `=` is missing or an id is not a decimal number.
 pub fn parse(text: &str) -> Result<NewGroup, String> {
-    let invalid = |reason: String| format!("{text:?} is not GID=NODE,NODE,... as in 3=1,2,3: {reason}");
-    let (gid, nodes) = text.split_once('=').ok_or_else(|| invalid("the = is missing".into()))?;
-    let gid = parse_id(gid).map_err(|bad| invalid(format!("the group {bad:?} is no number")))?;
+    let invalid = |reason: String| format!("{reason}; expected GID=NODE,NODE,... such as 3=1,2,3");
+    let (gid, nodes) = text.split_once('=').ok_or_else(|| invalid("'=' is missing".into()))?;
+    let gid = parse_id(gid).map_err(|bad| invalid(format!("group id {bad:?} is not a number")))?;
     let nodes: Result<Vec<u64>, String> = nodes.split(',').map(parse_id).collect();
-    let nodes = nodes.map_err(|bad| invalid(format!("the node {bad:?} is no number")))?;
+    let nodes = nodes.map_err(|bad| invalid(format!("node id {bad:?} is not a number")))?;
     Ok(NewGroup { gid, nodes })
 }
 

@@ -1,4 +1,4 @@
-//! Asks any node about migrations, and then the one that leads the controller.
+//! A client for `MigrationService` that finds the controller leader and retries until the timeout.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use tonic::{Response, Status};
 use crate::GlobalArgs;
 use crate::{duration, exit};
 
-/// One attempt: looking at a target takes its time.
+/// The timeout of one RPC. It is long because preflight checks contact the object store.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two rounds over the nodes.
+/// The delay between two passes over the endpoints.
 const RETRY_INTERVAL: Duration = Duration::from_millis(150);
-const NO_LEADER_MESSAGE: &str = "the controller has no leader at the moment";
+const NO_LEADER_MESSAGE: &str = "the controller has no leader";
 
-/// A generated client.
+/// The generated gRPC client of `MigrationService`.
 pub type MigrationGrpc = MigrationServiceClient<GrpcService>;
 
-/// Asks until somebody answers in the controller's name, or the deadline has passed.
+/// Sends migration requests to the controller leader.
 pub struct MigrationClient {
     environment: Environment,
     endpoints: Vec<String>,
@@ -32,23 +32,26 @@ pub struct MigrationClient {
 }
 
 impl MigrationClient {
-    /// Of the cluster that `--endpoints` names, within `--timeout`.
+    /// Creates a client that uses `--endpoints` and `--timeout`.
     pub fn new(common: &GlobalArgs) -> Self {
         let endpoints = common.endpoints.0.clone();
         Self { environment: Environment::real(), endpoints, timeout: common.timeout }
     }
 
-    /// What it reaches the nodes through.
+    /// Returns the environment whose network this client uses.
     pub fn environment(&self) -> &Environment {
         &self.environment
     }
 
-    /// An id for a request that must act once.
+    /// Returns a random nonzero request id, by which the controller deduplicates retries.
     pub fn request_id(&self) -> u64 {
         self.environment.random.next_u64().max(1)
     }
 
-    /// A client of one node.
+    /// Returns a gRPC client for the node at `address`.
+    ///
+    /// # Errors
+    /// Returns a message if `address` is invalid.
     pub fn grpc(&self, address: &str) -> Result<MigrationGrpc, String> {
         let service = self
             .environment
@@ -59,7 +62,11 @@ impl MigrationClient {
         Ok(grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Calls the leader of the controller, and searches for it again until the timeout.
+    /// Runs `call` on the controller leader, following redirects and retrying on errors.
+    ///
+    /// # Errors
+    /// Fails with exit code 3 if no leader responds within the timeout. The request may still have taken
+    /// effect.
     pub async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T>
     where
         T: Redirect,
@@ -86,7 +93,7 @@ impl MigrationClient {
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
                 let waited = duration::format(self.timeout);
-                return Err(exit::unreachable(format!("no answer within {waited}: {last_error}")));
+                return Err(exit::unreachable(format!("no response within {waited}: {last_error}")));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -99,22 +106,25 @@ impl MigrationClient {
     {
         match tokio::time::timeout(timeout, call(self.grpc(address)?)).await {
             Ok(response) => response.map(Response::into_inner).map_err(|status| status.message().to_owned()),
-            Err(_) => Err(format!("no answer within {}", duration::format(timeout))),
+            Err(_) => Err(format!("no response within {}", duration::format(timeout))),
         }
     }
 }
 
-/// An accepted change, or the refusal as this command's end.
+/// Returns `response` if the controller accepted the change.
+///
+/// # Errors
+/// Returns the refusal, with exit code 2 if the request was invalid and 1 otherwise.
 pub fn ensure_accepted(response: ChangeResponse) -> Result<ChangeResponse> {
-    let (verdict, mut message) = (response.code(), response.message.clone());
+    let (code, mut message) = (response.code(), response.message.clone());
     if let Some(failure) = &response.failure {
-        let retry_hint = if failure.retryable { "; the same may help later" } else { "" };
+        let retry_hint = if failure.retryable { "; a retry may succeed" } else { "" };
         message = format!("{message} ({}, in {}{retry_hint})", failure.code, failure.phase());
     }
-    match verdict {
+    match code {
         ChangeCode::Accepted => Ok(response),
         ChangeCode::Unspecified => Err(exit::failure(format!(
-            "the node answered with the unknown code {}, so the outcome is unknown",
+            "the node responded with unrecognized code {}, so the outcome is unknown",
             response.code
         ))),
         ChangeCode::Invalid => Err(exit::usage_error(message)),

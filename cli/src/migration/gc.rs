@@ -1,4 +1,4 @@
-//! `flotilla migration gc`: what lies at a target and belongs to no dump.
+//! `flotilla migration gc`: finds and deletes orphaned objects and uploads at a target.
 
 use std::collections::BTreeSet;
 
@@ -15,23 +15,24 @@ use crate::{output, table};
 /// Arguments of `flotilla migration gc`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "An orphan is an object in a migration's folder (m<ID>-a<ATTEMPT>) that MANIFEST.json does not name, or an upload that \
-was neither completed nor aborted. The cluster is asked which migrations are not over; their folders are left alone. \
-An upload with parts, under a key that MANIFEST.json names, is spared: they may be the dump's."
+    after_help = "An orphan is an object under a migration's prefix (m<ID>-a<ATTEMPT>) that MANIFEST.json does not \
+        list, or a multipart upload that was neither completed nor aborted. The prefixes of migrations that are still \
+        running or cleaning up are not touched. An upload that has parts and whose key MANIFEST.json lists is skipped, \
+        because the parts may hold the backup's data."
 )]
 pub struct GcArgs {
     /// The target.
     #[command(flatten)]
     target: TargetArgs,
-    /// Delete what was found; without it, it is only shown
+    /// Delete the orphans instead of only listing them
     #[arg(long)]
     delete: bool,
-    /// Do not ask a cluster which migrations are not over: nothing is carried to this target now
+    /// Do not ask the cluster for running migrations. Safe only if no backup is being written to this target
     #[arg(long)]
     no_cluster: bool,
 }
 
-/// Finds orphans, and deletes them if asked to.
+/// Runs `flotilla migration gc`.
 pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };
@@ -42,7 +43,7 @@ pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: GcArgs) ->
     print_orphans(common, &orphans, args.delete)
 }
 
-/// The folders of migrations that are not over or not tidied up.
+/// Returns the prefixes of the jobs that are still running or cleaning up.
 async fn active_prefixes(client: &MigrationClient) -> Result<BTreeSet<String>> {
     let response = client
         .call_leader(|mut grpc| async move {
@@ -57,11 +58,11 @@ fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Resul
     if common.json {
         let objects: Vec<_> =
             orphans.objects.iter().map(|object| json!({ "key": object.key, "bytes": object.size })).collect();
-        let [uploads, spared]: [Vec<_>; 2] = [&orphans.uploads, &orphans.spared].map(|uploads| {
+        let [uploads, skipped]: [Vec<_>; 2] = [&orphans.uploads, &orphans.spared].map(|uploads| {
             uploads.iter().map(|upload| json!({ "key": upload.key, "upload": upload.upload_id })).collect()
         });
         return output::json(
-            &json!({ "objects": objects, "uploads": uploads, "spared": spared, "bytes": bytes, "deleted": deleted }),
+            &json!({ "objects": objects, "uploads": uploads, "skipped": skipped, "bytes": bytes, "deleted": deleted }),
         );
     }
     for object in &orphans.objects {
@@ -71,15 +72,16 @@ fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Resul
         output::line(format!("upload  {}  {}", upload.key, upload.upload_id))?;
     }
     for upload in &orphans.spared {
-        let reason = "an upload whose parts may be the dump's; it is an orphan once the manifest is gone";
-        output::line(format!("spared  {}  {}: {reason}", upload.key, upload.upload_id))?;
+        let reason =
+            "its parts may hold the backup's data; it becomes an orphan when the manifest is deleted";
+        output::line(format!("skipped {}  {}: {reason}", upload.key, upload.upload_id))?;
     }
     let (objects, uploads, size) = (orphans.objects.len(), orphans.uploads.len(), table::format_bytes(bytes));
     match (objects + uploads, deleted) {
         (0, _) => output::line("no orphans"),
-        (_, true) => output::line(format!("deleted: objects {objects} ({size}), uploads {uploads}")),
+        (_, true) => output::line(format!("deleted {objects} objects ({size}) and {uploads} uploads")),
         (_, false) => output::line(format!(
-            "orphans: objects {objects} ({size}), uploads {uploads}; --delete removes them"
+            "found {objects} orphaned objects ({size}) and {uploads} uploads; pass --delete to remove them"
         )),
     }
 }

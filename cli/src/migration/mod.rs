@@ -1,10 +1,14 @@
-//! `flotilla migration`: carries the cluster to object storage.
+//! `flotilla migration`: manages cloud migrations, the jobs that dump the cluster to object storage.
+//!
+//! The top-level commands `backup` and `restore` run [`MigrationCommand::Start`] and
+//! [`MigrationCommand::Restore`]. In requests, the job id 0 selects the latest job, or for `cancel` every
+//! unfinished job.
 
 pub mod client;
 mod gc;
 pub mod restore;
 mod show;
-mod start;
+pub mod start;
 pub mod store;
 pub mod target;
 mod verify;
@@ -22,71 +26,67 @@ use crate::{exit, output};
 use client::{MigrationClient, ensure_accepted};
 use start::{JobArgs, StartArgs};
 
-/// What `migration` takes.
+/// Arguments of `flotilla migration`.
 #[derive(clap::Args, Debug)]
 pub struct MigrationArgs {
-    /// What to ask or do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: MigrationCommand,
 }
 
-/// The commands of `migration`.
+/// The subcommands of `flotilla migration`.
 #[derive(Subcommand, Debug)]
 pub enum MigrationCommand {
-    /// Look at what would fail later: the target, the groups, the disks; and estimate bytes and time
+    /// Check the target, the groups and the disks before a backup, and estimate its size and duration
     Preflight(JobArgs),
-    /// Carry the cluster to object storage: s3://bucket/prefix, or the http address of a migration store
-    #[command(
-        after_help = "Credentials come from each node's environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, \
-AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file, which each node reads; they are never part of the record.\n\
-While the groups are frozen, writes are refused as read-only; see --freeze-until."
-    )]
+    /// Back up the cluster to object storage (same as `flotilla backup`)
     Start(Box<StartArgs>),
-    /// Show a migration; without an id, the newest
+    /// Show the status of a migration
     Status {
-        /// Its id
+        /// Migration id [default: the latest]
         id: Option<u64>,
     },
-    /// Follow a migration until it is over and tidied up; exit code 1 unless it is done
+    /// Follow a migration until it has finished and cleaned up; exits with 1 unless it succeeded
     Watch {
-        /// Its id
+        /// Migration id [default: the latest]
         id: Option<u64>,
     },
-    /// Call off a migration; without an id, the one that is going on
+    /// Cancel a migration
     Cancel {
-        /// Its id
+        /// Migration id [default: the running migration]
         id: Option<u64>,
-        /// All that are not over
+        /// Cancel all unfinished migrations
         #[arg(long, conflicts_with = "id")]
         all: bool,
     },
-    /// Try one that failed or was cancelled again, as a new migration; without an id, the newest
+    /// Retry a failed or cancelled migration as a new job
     Retry {
-        /// Its id
+        /// Migration id [default: the latest]
         id: Option<u64>,
-        /// Wait until it is over
+        /// Wait for the job to finish and show its progress
         #[arg(long)]
         wait: bool,
     },
-    /// List the migrations that are remembered
+    /// List current and past migrations
     List,
-    /// Remove the record of one that is over and tidied up
+    /// Remove a finished migration from the list
     Forget {
-        /// Its id
+        /// Migration id
         id: u64,
-        /// Also if something is still to be tidied up: on nodes that are away it goes when they come back, in the store with gc
+        /// Remove it even if cleanup is pending. Nodes that are down delete their files when they return; use
+        /// `migration gc` for the object store
         #[arg(long)]
         force: bool,
     },
-    /// Look whether a dump is whole; needs no cluster. Exit code 1 if it is not
+    /// Verify that a backup is complete and intact; needs no cluster. Exits with 1 if it is damaged
     Verify(verify::VerifyArgs),
-    /// Bring a dump back into an empty cluster, with any number of groups and shards; nothing is served before all of it is there
+    /// Restore a backup into an empty cluster (same as `flotilla restore`)
     Restore(restore::RestoreArgs),
-    /// Show what lies at a target and belongs to no dump, or delete it
+    /// List or delete objects and uploads at a target that belong to no backup
     Gc(gc::GcArgs),
 }
 
-/// Does what was asked.
+/// Runs a subcommand of `flotilla migration`.
 pub async fn run(common: &GlobalArgs, command: MigrationCommand) -> Result<()> {
     let client = MigrationClient::new(common);
     match command {
@@ -114,9 +114,9 @@ async fn status(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Resul
     match job {
         Some(job) if common.json => output::json(&show::json(&job, &workers)),
         Some(job) => output::raw(&[show::text(&job, &workers).as_bytes()]),
-        None if id > 0 => Err(exit::failure(format!("there is no migration {id}"))),
+        None if id > 0 => Err(exit::failure(format!("migration {id} not found"))),
         None if common.json => output::json(&json!(null)),
-        None => output::line("no migration yet; start one with flotilla migration start s3://bucket/prefix"),
+        None => output::line("no migrations; start one with `flotilla backup s3://bucket/prefix`"),
     }
 }
 
@@ -155,6 +155,6 @@ async fn forget(common: &GlobalArgs, client: &MigrationClient, id: u64, force: b
     if common.json {
         output::json(&json!({ "forgotten": id }))
     } else {
-        output::line(format!("migration {id} forgotten"))
+        output::line(format!("removed migration {id} from the list"))
     }
 }

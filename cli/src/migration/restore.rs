@@ -1,4 +1,7 @@
-//! `flotilla migration restore`: a dump comes back into a cluster that is empty.
+//! `flotilla restore` (also `migration restore`): loads a dump into an empty cluster.
+//!
+//! One node coordinates the restore and streams its progress to this command. The progress is replicated, so
+//! another node can resume the restore if that node fails.
 
 use std::time::{Duration, Instant};
 
@@ -13,43 +16,47 @@ use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
-/// How long a node may take to answer at all.
+/// The timeout for a node to accept the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Arguments of `flotilla migration restore`.
+/// Arguments of `flotilla restore` and `flotilla migration restore`.
 #[derive(clap::Args, Debug)]
+#[command(
+    after_help = "The cluster must be empty, and may have any number of groups and shards. It serves no \
+    requests until the restore is complete. If the restore is interrupted, run the same command again to resume it."
+)]
 pub struct RestoreArgs {
-    /// s3://bucket/prefix, or the http address of a migration store
+    /// Location of the backup: `s3://bucket/prefix`, or the HTTP address of a migration store
     #[arg(required_unless_present = "abandon")]
     url: Option<String>,
-    /// A file with the credentials, on every node; without it, their environment. The node that is asked reads for those that have none
+    /// Path of a credentials file on the nodes. The coordinating node reads the backup for nodes that have no
+    /// credentials [default: each node's environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<String>,
-    /// What the migration store calls the dump
+    /// Id of the backup in the migration store
     #[arg(long, value_name = "ID")]
     external_id: Option<String>,
-    /// Give up the restore that is open: the cluster begins anew, empty
+    /// Abandon an unfinished restore and reset the cluster to empty
     #[arg(long, conflicts_with = "url")]
     abandon: bool,
 }
 
-/// How long to look for a node that goes on, after one broke off.
+/// The time allowed for finding another node after the coordinating node has failed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks.
+/// The delay between two passes over the endpoints.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What became of a restore at one node.
+/// The outcome of asking one node to coordinate the restore.
 enum AttemptOutcome {
-    /// It came to an end, good or bad.
+    /// The restore succeeded or failed; this is its last progress report.
     Finished(Step),
-    /// It began there, and the node broke off.
+    /// The node accepted the request, but the stream ended before the restore did.
     Interrupted(String),
-    /// It did not begin there.
+    /// The node did not accept the request.
     NotStarted(String),
 }
 
-/// Restores, and says how far it is. When a node breaks off another one goes on where it was; after a failure the same
-/// command does.
+/// Runs `flotilla restore`.
 pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: RestoreArgs) -> Result<()> {
     let request = RunRequest {
         url: args.url.unwrap_or_default(),
@@ -63,7 +70,12 @@ pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: RestoreArg
     report_result(common, &request, &step)
 }
 
-/// Has these nodes restore, one after the other if one breaks off, until it came to an end, good or bad.
+/// Runs a restore on the first of `endpoints` that accepts it, and fails over to another if that node fails.
+/// Returns the last progress report, whose `failure` is set if the restore failed.
+///
+/// # Errors
+/// Fails with exit code 3 if no node accepts the request, or if none resumes an interrupted restore within a
+/// minute.
 pub async fn run_with_failover(
     client: &MigrationClient,
     endpoints: &[String],
@@ -72,15 +84,18 @@ pub async fn run_with_failover(
 ) -> Result<Step> {
     let mut deadline = None;
     loop {
-        let mut last_error = "no endpoint is known".to_owned();
+        let mut last_error = "no endpoints given".to_owned();
         for address in endpoints {
             match attempt_on_node(client, address, request.clone(), bar).await {
                 AttemptOutcome::Finished(step) => return Ok(step),
                 AttemptOutcome::Interrupted(reason) => {
-                    bar.set_status(format!("{address} broke off: {reason}; another node goes on"));
+                    bar.set_status(format!(
+                        "restore on {address} was interrupted: {reason}; resuming on another node"
+                    ));
                     deadline = Some(Instant::now() + FAILOVER_TIMEOUT);
-                    last_error =
-                        format!("{address} broke off: {reason}; the same command goes on where it was");
+                    last_error = format!(
+                        "restore on {address} was interrupted: {reason}; run the same command again to resume"
+                    );
                 }
                 AttemptOutcome::NotStarted(reason) => last_error = format!("{address}: {reason}"),
             }
@@ -105,7 +120,10 @@ async fn attempt_on_node(
     let mut grpc = RestoreServiceClient::new(service);
     let mut stream = match tokio::time::timeout(RESPONSE_TIMEOUT, grpc.run(request)).await {
         Err(_) => {
-            return AttemptOutcome::NotStarted(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
+            return AttemptOutcome::NotStarted(format!(
+                "no response within {} s",
+                RESPONSE_TIMEOUT.as_secs()
+            ));
         }
         Ok(Err(status)) => return AttemptOutcome::NotStarted(status.message().to_owned()),
         Ok(Ok(opened)) => opened.into_inner(),
@@ -114,7 +132,7 @@ async fn attempt_on_node(
     loop {
         match stream.message().await {
             Ok(Some(step)) => {
-                // Where nobody looks on, a line for each phase is enough.
+                // Without a terminal, print only one line per phase.
                 if step.phase == last.phase {
                     bar.set_label(format_progress(&step))
                 } else {
@@ -124,7 +142,9 @@ async fn attempt_on_node(
             }
             Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
             Ok(None) => {
-                return AttemptOutcome::Interrupted("it stopped before the restore was done".to_owned());
+                return AttemptOutcome::Interrupted(
+                    "the node stopped before the restore finished".to_owned(),
+                );
             }
             Err(status) => return AttemptOutcome::Interrupted(status.message().to_owned()),
         }
@@ -138,7 +158,7 @@ fn format_progress(step: &Step) -> String {
 
 fn report_result(common: &GlobalArgs, request: &RunRequest, last: &Step) -> Result<()> {
     if !last.failure.is_empty() {
-        let retry_hint = if last.retryable { "; the same may help later" } else { "" };
+        let retry_hint = if last.retryable { "; a retry may succeed" } else { "" };
         return Err(exit::failure(format!(
             "{} ({}, in {}{retry_hint})",
             last.failure, last.failure_code, last.phase
@@ -150,10 +170,13 @@ fn report_result(common: &GlobalArgs, request: &RunRequest, last: &Step) -> Resu
         }));
     }
     if request.abandon {
-        return output::line("given up: the cluster is empty, and serves");
+        return output::line("restore abandoned; the cluster is empty and serving requests");
     }
-    if last.phase == "done before" {
-        return output::line("this dump was restored here before: nothing to do, the cluster serves");
+    if last.phase == "already restored" {
+        return output::line("this backup was already restored; the cluster is serving requests");
     }
-    output::line(format!("restored: {} keys from {} files; the cluster serves", last.keys, last.files))
+    output::line(format!(
+        "restored {} keys from {} files; the cluster is serving requests",
+        last.keys, last.files
+    ))
 }

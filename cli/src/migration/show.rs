@@ -1,4 +1,4 @@
-//! A migration in words and as JSON.
+//! Formats migration jobs as text and JSON.
 
 use std::fmt::Write as _;
 
@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 
 use crate::table;
 
-/// Everything there is to say, secrets excepted: there are none in a record.
+/// Returns the full status of `job` and its workers as JSON. A job contains no credentials.
 pub fn json(job: &Job, workers: &[GetWorkerStatusResponse]) -> Value {
     let mut value = json!(JobView::from_job(job));
     let nodes: Vec<Value> = workers.iter().map(worker_json).collect();
-    value["work"] = nodes.into();
+    value["workers"] = nodes.into();
     value
 }
 
@@ -25,11 +25,11 @@ fn worker_json(worker: &GetWorkerStatusResponse) -> Value {
         "upload_bytes_per_second": worker.upload_bytes_per_second,
         "parts_in_flight": worker.parts_in_flight,
         "part_retries": worker.part_retries,
-        "problem": worker.last_error,
+        "last_error": worker.last_error,
     })
 }
 
-/// For people.
+/// Formats the status of `job` and its workers as text.
 pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
     let view = JobView::from_job(job);
     let mut text = String::new();
@@ -41,27 +41,27 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
         "migration {} (attempt {}): {}, {} %",
         view.id, view.attempt, view.state, view.progress
     ));
-    push_line(format!("  to {}, read-only until {}", view.target, view.freeze_until));
+    push_line(format!("  target {}, read-only until {}", view.target, view.freeze_until));
     if let Some(error) = &view.error {
-        let retry_hint = if error.retryable { "; flotilla migration retry may help" } else { "" };
+        let retry_hint = if error.retryable { "; `flotilla migration retry` may succeed" } else { "" };
         push_line(format!("  error {} in {}: {}{retry_hint}", error.code, error.phase, error.message));
     }
     if let Some(owner) = &view.owner {
-        push_line(format!("  driven by node {} (epoch {})", owner.node, owner.epoch));
+        push_line(format!("  coordinated by node {} (epoch {})", owner.node, owner.epoch));
     }
     if let Some(freeze) = &view.freeze {
-        let window = freeze.read_only_ms.map_or("still on".to_owned(), |ms| format!("{ms} ms"));
-        push_line(format!("  freeze {} at configuration {}: {window}", freeze.id, freeze.config));
+        let window = freeze.read_only_ms.map_or("still active".to_owned(), |ms| format!("{ms} ms"));
+        push_line(format!("  freeze {} at config {}: {window}", freeze.id, freeze.config));
     }
     if let Some(id) = view.files_of {
         push_line(format!(
-            "  with the files of migration {id}: what was written since that freeze is not in them"
+            "  reuses the files of migration {id}, which do not include writes made after that freeze"
         ));
     }
     let (dumped, sent) = (table::format_bytes(view.bytes_dumped), table::format_bytes(view.bytes_uploaded));
     let (planned, files) = (table::format_bytes(view.bytes_planned), table::format_bytes(view.bytes_files));
     push_line(format!("  dumped {} of {} files, {dumped} of {planned}", view.files_dumped, view.files));
-    push_line(format!("  in the store {} of {} files, {sent} of {files}", view.files_done, view.files));
+    push_line(format!("  uploaded {} of {} files, {sent} of {files}", view.files_done, view.files));
     for node in workers {
         let problem =
             if node.last_error.is_empty() { String::new() } else { format!("; {}", node.last_error) };
@@ -70,23 +70,23 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
             table::format_bytes(node.upload_bytes_per_second),
         );
         push_line(format!(
-            "  node {}: dumps {dump}/s, sends {send}/s, {} retries{problem}",
+            "  node {}: dump {dump}/s, upload {send}/s, {} retries{problem}",
             node.node, node.part_retries
         ));
     }
     if view.files_kept {
         push_line(
-            "  the nodes keep its files: flotilla migration retry sends them, and forget removes them"
+            "  the nodes keep the dump files: `flotilla migration retry` uploads them, `flotilla migration forget` deletes them"
                 .to_owned(),
         );
     }
     for cleanup in &view.cleanup_pending {
-        push_line(format!("  to tidy up: {cleanup}"));
+        push_line(format!("  cleanup pending: {cleanup}"));
     }
     text
 }
 
-/// All of them, a line each.
+/// Formats `jobs` as a table with one row per job.
 pub fn list(jobs: &[Job]) -> String {
     let mut rows = table::table(["id", "state", "%", "files", "size", "target"]);
     for job in jobs {
@@ -94,7 +94,7 @@ pub fn list(jobs: &[Job]) -> String {
         let state = if view.cleanup_pending.is_empty() {
             view.state.to_owned()
         } else {
-            format!("{}, tidying up", view.state)
+            format!("{}, cleaning up", view.state)
         };
         rows.add_row([
             view.id.to_string(),

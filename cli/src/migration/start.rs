@@ -1,4 +1,4 @@
-//! Starting a migration, and looking first.
+//! `flotilla backup` (also `migration start`) and `migration preflight`.
 
 use anyhow::Result;
 use flotilla_cloud_migration::FreezeUntil;
@@ -10,98 +10,134 @@ use serde_json::json;
 use super::client::{MigrationClient, ensure_accepted};
 use super::{show, watch};
 use crate::GlobalArgs;
+use crate::units::{Millis, Rate, Size, Unit};
 use crate::{exit, output, table};
 
-/// Where a migration goes, and how.
+const AFTER_HELP: &str = "\
+The backup runs in the cluster as a cloud migration job. Follow it with --wait or `flotilla migration watch`, and \
+stop it with `flotilla migration cancel`. While the groups are frozen, reads are served and writes are rejected; \
+see --freeze-until.
+
+Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, \
+AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file. Credentials are never stored in the job.";
+
+/// The target and options of a migration job.
 #[derive(clap::Args, Debug)]
 pub struct JobArgs {
-    /// s3://bucket/prefix, or the http address of a migration store
+    /// Backup target: `s3://bucket/prefix`, or the HTTP address of a migration store
     url: String,
-    /// A file on every node that holds the credentials; without it, they come from each node's environment
-    #[arg(long, default_value = "", hide_default_value = true)]
-    credentials_file: String,
-    /// When writes are accepted again: pinned, dumped, uploaded, done
-    #[arg(long, default_value = "dumped", value_parser = parse_freeze_until)]
+    /// Path of a credentials file on every node [default: each node's environment]
+    #[arg(long, value_name = "FILE")]
+    credentials_file: Option<String>,
+    /// When writes resume: pinned (every group has taken a checkpoint), dumped (all files are written on the
+    /// nodes), uploaded (all files are uploaded) or done (the manifest is written)
+    #[arg(long, value_name = "STAGE", default_value = defaults().freeze_until().name(), value_parser = parse_freeze_until)]
     freeze_until: FreezeUntil,
-    /// How long moves that are under way may take, in milliseconds
-    #[arg(long, default_value_t = 300_000)]
-    drain_timeout_ms: u64,
-    /// How long the groups may take to become read-only, in milliseconds
-    #[arg(long, default_value_t = 30_000)]
-    freeze_timeout_ms: u64,
-    /// How long a node may be silent before its work goes to another one, in milliseconds
-    #[arg(long, default_value_t = 10_000)]
-    node_timeout_ms: u64,
-    /// About how many bytes of keys and values a file has
-    #[arg(long, default_value_t = 128 << 20)]
-    file_bytes: u64,
-    /// Files larger than this go in parts
-    #[arg(long, default_value_t = 100_000_000)]
-    multipart_bytes: u64,
-    /// The length of a part, 5 MiB to 5 GiB
-    #[arg(long, default_value_t = 16 << 20)]
-    part_bytes: u64,
-    /// Parts that each node sends at a time
-    #[arg(long, default_value_t = 4)]
+    /// Timeout for shard moves in progress to finish before the freeze
+    #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().drain_timeout_ms))]
+    drain_timeout_ms: Millis,
+    /// Timeout for all groups to become read-only
+    #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().freeze_timeout_ms))]
+    freeze_timeout_ms: Millis,
+    /// Time after which the work of an unresponsive node is reassigned
+    #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().node_timeout_ms))]
+    node_timeout_ms: Millis,
+    /// Approximate size of the keys and values in one dump file, before compression
+    #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().file_bytes))]
+    file_bytes: Size,
+    /// Use a multipart upload for files larger than this
+    #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().multipart_bytes))]
+    multipart_bytes: Size,
+    /// Part size of multipart uploads, from 5MiB to 5GiB
+    #[arg(long, value_name = "SIZE", default_value_t = Size(defaults().part_bytes))]
+    part_bytes: Size,
+    /// Number of parts that each node uploads concurrently
+    #[arg(long, value_name = "N", default_value_t = defaults().parallel_parts)]
     parallel_parts: u32,
-    /// How many bytes a second each node dumps; 0: no limit
-    #[arg(long, default_value_t = 0)]
-    dump_bytes_per_second: u64,
-    /// How many bytes a second each node sends; 0: no limit
-    #[arg(long, default_value_t = 0)]
-    upload_bytes_per_second: u64,
-    /// How blocks are written: zstd, or none for debugging
-    #[arg(long, default_value = "zstd", value_parser = ["zstd", "none"])]
+    /// Per-node rate limit for writing dump files; 0 is unlimited
+    #[arg(long, value_name = "RATE", default_value_t = Rate(defaults().dump_bytes_per_second))]
+    dump_bytes_per_second: Rate,
+    /// Per-node rate limit for uploads; 0 is unlimited
+    #[arg(long, value_name = "RATE", default_value_t = Rate(defaults().upload_bytes_per_second))]
+    upload_bytes_per_second: Rate,
+    /// Compression of dump files; none is meant for debugging
+    #[arg(long, default_value = if defaults().uncompressed { "none" } else { "zstd" }, value_parser = ["zstd", "none"])]
     codec: String,
-    /// Leave finished objects in the store if the migration is cancelled or fails
+    /// Keep the uploaded objects if the job is cancelled or fails
     #[arg(long)]
     keep_objects: bool,
-    /// Leave the dumped files on the nodes if the migration fails on its way to the store: a retry sends them, and freezes nothing
+    /// Keep the dump files on the nodes if the upload fails, so that `migration retry` can upload them
+    /// without another freeze
     #[arg(long)]
     keep_files: bool,
 }
 
-/// What `start` takes.
+/// Arguments of `flotilla backup` and `flotilla migration start`.
 #[derive(clap::Args, Debug)]
+#[command(after_help = AFTER_HELP)]
 pub struct StartArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// Wait until it is over, with a progress bar
+    /// Wait for the job to finish and show its progress
     #[arg(long)]
     wait: bool,
-    /// Do not look first at what would fail later
+    /// Skip the preflight checks
     #[arg(long)]
     skip_preflight: bool,
 }
 
+/// Returns the options that the controller uses where a request sets none.
+fn defaults() -> JobOptions {
+    JobOptions::default().with_defaults()
+}
+
+/// Checks `options` against the controller's bounds, so that the error can name the flag and use units.
+fn check_bounds(options: &JobOptions) -> Result<()> {
+    for ((field, value, min, max), (_, default, ..)) in
+        options.with_defaults().bounds().into_iter().zip(defaults().bounds())
+    {
+        if !(min..=max).contains(&value) {
+            let (flag, unit) = (field.replace('_', "-"), Unit::of(field));
+            return Err(exit::usage_error(format!(
+                "--{flag} {} is out of range: must be {} (the default is --{flag} {})",
+                unit.format(value),
+                unit.format_range(min, max),
+                unit.format(default)
+            )));
+        }
+    }
+    Ok(())
+}
 fn parse_freeze_until(name: &str) -> Result<FreezeUntil, String> {
-    FreezeUntil::from_name(name).ok_or_else(|| format!("{name:?} is none of pinned, dumped, uploaded, done"))
+    FreezeUntil::from_name(name).ok_or_else(|| "expected pinned, dumped, uploaded or done".to_owned())
 }
 
 impl JobArgs {
-    fn into_target_and_options(self) -> (JobTarget, JobOptions) {
+    fn into_target_and_options(self) -> Result<(JobTarget, JobOptions)> {
         let options = JobOptions {
             freeze_until: self.freeze_until.into(),
-            drain_timeout_ms: self.drain_timeout_ms,
-            freeze_timeout_ms: self.freeze_timeout_ms,
-            node_timeout_ms: self.node_timeout_ms,
-            file_bytes: self.file_bytes,
-            multipart_bytes: self.multipart_bytes,
-            part_bytes: self.part_bytes,
+            drain_timeout_ms: self.drain_timeout_ms.0,
+            freeze_timeout_ms: self.freeze_timeout_ms.0,
+            node_timeout_ms: self.node_timeout_ms.0,
+            file_bytes: self.file_bytes.0,
+            multipart_bytes: self.multipart_bytes.0,
+            part_bytes: self.part_bytes.0,
             parallel_parts: self.parallel_parts,
-            dump_bytes_per_second: self.dump_bytes_per_second,
-            upload_bytes_per_second: self.upload_bytes_per_second,
+            dump_bytes_per_second: self.dump_bytes_per_second.0,
+            upload_bytes_per_second: self.upload_bytes_per_second.0,
             uncompressed: self.codec == "none",
             keep_objects: self.keep_objects,
             keep_files: self.keep_files,
         };
-        (JobTarget { url: self.url, credentials_file: self.credentials_file }, options)
+        check_bounds(&options)?;
+        let credentials_file = self.credentials_file.unwrap_or_default();
+        Ok((JobTarget { url: self.url, credentials_file }, options))
     }
 }
 
-/// Looks at what would fail later.
+/// Runs `flotilla migration preflight`.
 pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
-    let (target, options) = args.into_target_and_options();
+    let (target, options) = args.into_target_and_options()?;
     let request = PreflightRequest { target: Some(target), options: Some(options) };
     let call = |mut grpc: super::client::MigrationGrpc| {
         let request = request.clone();
@@ -116,11 +152,11 @@ pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobA
         )?;
     } else {
         for check in &response.checks {
-            let label = if check.ok { "ok" } else { "NO" };
+            let label = if check.ok { "ok" } else { "FAILED" };
             output::line(format!("{:<8} {label}  {}", check.name, check.message).trim_end())?;
         }
         output::line(format!(
-            "about {} of keys and values, {} s or more",
+            "estimate: {} of keys and values, at least {} s",
             table::format_bytes(response.bytes),
             response.seconds
         ))?;
@@ -139,9 +175,9 @@ fn check_json(check: &PreflightCheck) -> serde_json::Value {
     })
 }
 
-/// Starts a migration.
+/// Runs `flotilla backup` and `flotilla migration start`.
 pub async fn start(common: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
-    let (target, options) = args.job.into_target_and_options();
+    let (target, options) = args.job.into_target_and_options()?;
     let request = StartRequest {
         request_id: client.request_id(),
         target: Some(target),
@@ -156,7 +192,7 @@ pub async fn start(common: &GlobalArgs, client: &MigrationClient, args: StartArg
     report_started(common, client, &response, args.wait).await
 }
 
-/// Says that a migration has begun, and follows it if that was asked for.
+/// Reports that a job has started and, if `wait` is set, follows it until it finishes.
 pub async fn report_started(
     common: &GlobalArgs,
     client: &MigrationClient,
@@ -171,7 +207,7 @@ pub async fn report_started(
         Some(job) if common.json => output::json(&show::json(job, &[])),
         _ if common.json => output::json(&json!({ "id": response.id })),
         _ => output::line(format!(
-            "migration {} started; follow it with flotilla migration watch",
+            "migration {} started; follow it with `flotilla migration watch`",
             response.id
         )),
     }

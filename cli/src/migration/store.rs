@@ -1,7 +1,8 @@
-//! `flotilla migration-store`: hands out presigned URLs, so that clusters need no keys of the bucket.
+//! `flotilla migration-store`: serves presigned URLs, so that clusters do not need the bucket's credentials.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -13,34 +14,39 @@ use super::target;
 use crate::GlobalArgs;
 use crate::node::log;
 use crate::stop::ShutdownSignals;
+use crate::units::Unit;
 use crate::{duration, output};
+
+static URL_TTL_DEFAULT: LazyLock<String> =
+    LazyLock::new(|| Unit::Seconds.format(ServerOptions::new("").url_ttl.as_secs()));
 
 /// Arguments of `flotilla migration-store`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Keys of the bucket come from the environment (AWS_*) or --credentials-file. With FLOTILLA_STORE_TOKEN set in either, \
-clients must show the same token: nodes have it in their environment or credentials file under the same name. The store has \
-no state of its own; put TLS in front of it where the network is not trusted."
+    after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If either sets \
+        FLOTILLA_STORE_TOKEN, clients must present that token; set it under the same name in the environment or \
+        credentials file of each node. The migration store is stateless and serves plain HTTP, so put it behind a TLS \
+        proxy on untrusted networks."
 )]
 pub struct StoreArgs {
-    /// The bucket that migrations are kept in
+    /// Bucket and prefix that hold the backups
     #[arg(value_name = "s3://bucket/prefix")]
     bucket: String,
-    /// Where to listen
+    /// HTTP listen address
     #[arg(long, default_value = "127.0.0.1:7900", value_name = "ADDR")]
     listen: SocketAddr,
-    /// How long a URL that is handed out may be used
-    #[arg(long, default_value = "15m", value_parser = duration::parse)]
+    /// Lifetime of a presigned URL
+    #[arg(long, value_name = "DURATION", default_value = URL_TTL_DEFAULT.as_str(), value_parser = duration::parse)]
     url_ttl: Duration,
-    /// A file with the credentials (mode 0600, lines of NAME=value)
+    /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// Write the log in JSON
+    /// Write the log as JSON, one object per line
     #[arg(long)]
     log_json: bool,
 }
 
-/// Serves until asked to stop.
+/// Runs `flotilla migration-store` until SIGTERM or SIGINT.
 pub async fn run(common: &GlobalArgs, args: StoreArgs) -> Result<()> {
     log::init(args.log_json)?;
     let credentials =
@@ -54,7 +60,7 @@ pub async fn run(common: &GlobalArgs, args: StoreArgs) -> Result<()> {
         output::json(&serde_json::json!({ "url": format!("http://{address}") }))?;
     } else {
         output::line(format!(
-            "migration store on http://{address}; flotilla migration start http://{address}"
+            "migration store listening on http://{address}; back up with `flotilla backup http://{address}`"
         ))?;
     }
     let mut signals = ShutdownSignals::listen()?;

@@ -1,4 +1,4 @@
-//! A target as this command reaches it: with the credentials of whoever types.
+//! Direct access to a backup target, with the credentials of this process rather than those of the nodes.
 
 use std::path::PathBuf;
 
@@ -6,18 +6,19 @@ use flotilla_objstore::{Location, ObjstoreError, RequestOptions, Target};
 
 use crate::exit;
 
-/// Which target, and whose keys.
+/// The location of a backup and the credentials for it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct TargetArgs {
-    /// Where the dump is: s3://bucket/prefix, or https://store/api/v2/migration/ID of a migration store
+    /// Location of the backup: `s3://bucket/prefix`, or `https://HOST/api/v2/migration/ID` for a migration
+    /// store
     #[arg(value_name = "URL")]
     pub url: String,
-    /// A file with the credentials (mode 0600, lines of NAME=value); without it they come from this command's environment
+    /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
 }
 
-/// Opens it.
+/// Opens the target that `args` describe.
 pub fn open(args: &TargetArgs) -> anyhow::Result<Target> {
     let location = Location {
         url: args.url.clone(),
@@ -27,7 +28,7 @@ pub fn open(args: &TargetArgs) -> anyhow::Result<Target> {
     Target::open(&location, RequestOptions::default()).map_err(|error| to_exit_error(&error))
 }
 
-/// The error, with the exit code that it calls for.
+/// Converts an object store error to an error with the matching exit code.
 pub fn to_exit_error(error: &ObjstoreError) -> anyhow::Error {
     let message = error.to_string();
     match error {

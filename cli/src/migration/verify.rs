@@ -1,4 +1,4 @@
-//! `flotilla migration verify`: whether a dump at a target is whole. Needs no cluster.
+//! `flotilla migration verify`: checks that a dump is complete and intact. It needs no cluster.
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
@@ -16,17 +16,18 @@ pub struct VerifyArgs {
     /// The target.
     #[command(flatten)]
     target: TargetArgs,
-    /// Read every byte: blocks, digests, counts and the checksum over all rows. Without it, lengths and ETags are compared
+    /// Download every file and verify its blocks, digests, row counts and checksum. By default, only sizes
+    /// and ETags are compared
     #[arg(long)]
     deep: bool,
 }
 
-/// Shows how far the reading is.
+/// Adapts [`Progress`], which is not `Sync`, to [`VerifyEvents`].
 struct VerifyProgress(std::sync::Mutex<Progress>);
 
 impl VerifyProgress {
     fn with(&self, update: impl FnOnce(&Progress)) {
-        // A thread that panicked while showing progress has spoilt nothing but the picture.
+        // Poisoning is harmless, because the lock protects only the progress bar.
         update(&self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
     }
 }
@@ -37,7 +38,7 @@ impl VerifyEvents for VerifyProgress {
     }
 }
 
-/// Looks, and says what was found.
+/// Runs `flotilla migration verify`.
 pub async fn run(common: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = VerifyProgress(Progress::bytes(None).into());
@@ -55,8 +56,8 @@ pub async fn run(common: &GlobalArgs, args: VerifyArgs) -> Result<()> {
 fn explain_error(url: &str, error: &ObjstoreError) -> anyhow::Error {
     match error {
         ObjstoreError::NotFound { key } if key == MANIFEST_NAME => {
-            let reason = "there was never a dump, or the migration did not end";
-            exit::failure(format!("{url}: no {MANIFEST_NAME} here, so this is no whole dump: {reason}"))
+            let reason = "no backup was written here, or it did not finish";
+            exit::failure(format!("{url}: {MANIFEST_NAME} not found: {reason}"))
         }
         other => target::to_exit_error(other),
     }
@@ -69,7 +70,7 @@ fn as_json(verified: &VerifyReport) -> Value {
         .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
         .collect();
     json!({
-        "whole": damaged.is_empty(),
+        "valid": damaged.is_empty(),
         "deep": sums.is_some(),
         "cluster": manifest.cluster,
         "migration": manifest.migration,
@@ -81,18 +82,18 @@ fn as_json(verified: &VerifyReport) -> Value {
         "bytes": manifest.bytes,
         "raw_bytes": manifest.raw_bytes,
         "sums": manifest.sums,
-        "wrong": damaged,
+        "damaged": damaged,
     })
 }
 
 fn as_text(verified: &VerifyReport) -> String {
     let VerifyReport { manifest, damaged, sums } = verified;
     let mut text = format!(
-        "dump of cluster {}, migration {} (attempt {}), configuration {}, {} shards\n",
+        "backup of cluster {}, migration {} (attempt {}), config {}, {} shards\n",
         manifest.cluster, manifest.migration, manifest.attempt, manifest.config, manifest.shards
     );
     text += &format!(
-        "  {} files, {} ({} of rows): {} keys, {} sessions, checksum {}\n",
+        "  {} files, {} ({} uncompressed): {} keys, {} sessions, checksum {}\n",
         manifest.files.len(),
         table::format_bytes(manifest.bytes),
         table::format_bytes(manifest.raw_bytes),
@@ -103,13 +104,18 @@ fn as_text(verified: &VerifyReport) -> String {
     let method = if sums.is_some() {
         "every byte was read"
     } else {
-        "lengths and ETags were compared; --deep reads every byte"
+        "sizes and ETags were compared; --deep reads every byte"
     };
     for (_, error) in damaged {
         text += &format!("  damaged: {error}\n");
     }
     match damaged.len() {
-        0 => text + &format!("whole: {method}\n"),
-        count => text + &format!("NOT whole: {count} of {} files damaged; {method}\n", manifest.files.len()),
+        0 => text + &format!("backup is valid: {method}\n"),
+        count => {
+            text + &format!(
+                "backup is INVALID: {count} of {} files are damaged; {method}\n",
+                manifest.files.len()
+            )
+        }
     }
 }

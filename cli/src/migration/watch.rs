@@ -1,4 +1,4 @@
-//! Following a migration: a bar with bytes, speed and the time that is left.
+//! `flotilla migration watch`: follows a job and shows its progress, rate and remaining time.
 
 use std::time::{Duration, Instant};
 
@@ -11,20 +11,22 @@ use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
-/// Between two nodes that are asked to tell.
+/// The delay before the next endpoint is tried after a watch stream has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
-/// How long a stream may be silent: nodes speak twice a second.
+/// The time after which an idle watch stream is dropped. Nodes send an update twice per second.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for the next thing to be tidied up. What a dead node or a store that is gone owes may stay for ever.
+/// The time without cleanup progress after which the command returns. Cleanup on a dead node or an
+/// unreachable object store may never finish.
 const CLEANUP_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Follows one migration until it is over and tidied up, as far as that goes now. With `--json` a line for each change.
+/// Follows job `id` until it has finished and its cleanup is complete or stalled. With `--json`, prints one
+/// line per change. Fails unless the job succeeded.
 pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
     let Some(first) = get(client, id).await?.job else {
         return Err(exit::failure(if id == 0 {
-            "no migration yet".to_owned()
+            "no migrations".to_owned()
         } else {
-            format!("there is no migration {id}")
+            format!("migration {id} not found")
         }));
     };
     let mut printer = ProgressPrinter { json: common.json, ..ProgressPrinter::default() };
@@ -40,11 +42,11 @@ pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> R
         }
         if printer.should_continue(&last) {
             tokio::time::sleep(RECONNECT_DELAY).await;
-            // Whoever was followed may have gone; if nobody answers any more, this says so.
-            last = get(client, id)
-                .await?
-                .job
-                .ok_or_else(|| exit::failure(format!("migration {id} was forgotten")))?;
+            // The watched node may be down. Query the leader, which fails if the whole cluster is
+            // unreachable.
+            last = get(client, id).await?.job.ok_or_else(|| {
+                exit::failure(format!("migration {id} was removed by `flotilla migration forget`"))
+            })?;
             printer.update(&last, &[])?;
         }
     }
@@ -52,7 +54,7 @@ pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> R
     report_result(common, &last)
 }
 
-/// Listens to one node as long as it speaks.
+/// Prints the updates of one node until its stream ends or idles, and returns the last state of the job.
 async fn watch_node(
     client: &MigrationClient,
     address: &str,
@@ -87,16 +89,17 @@ struct ProgressPrinter {
     json: bool,
     bar: Option<Progress>,
     last: Option<Job>,
-    /// The state that was last said aloud.
+    /// The last job state for which a line was printed.
     printed_state: Option<JobState>,
-    /// When bytes of the present state were first seen, and how many there were.
+    /// The current job state, the time at which it was first seen, and the byte count at that time.
     rate_baseline: Option<(JobState, Instant, u64)>,
-    /// How many things were to be tidied up, and since when.
+    /// The number of pending cleanup steps, and the time at which that number last changed.
     cleanup_pending: Option<(usize, Instant)>,
 }
 
 impl ProgressPrinter {
-    /// Whether more is to be waited for. Thaws always are: the owner sees to their end.
+    /// Returns whether to keep watching. A pending thaw is always awaited, because the job's owner ensures
+    /// that it completes.
     fn should_continue(&mut self, job: &Job) -> bool {
         if !job.state().is_terminal() || job.holds_freeze() {
             return true;
@@ -120,7 +123,7 @@ impl ProgressPrinter {
         }
         let line = self.format_line(job, workers);
         let bar = self.bar.get_or_insert_with(Progress::spinner);
-        // Where nobody looks on, a line for each state is enough.
+        // Without a terminal, print only one line per state.
         if self.printed_state.replace(job.state()) == Some(job.state()) {
             bar.set_label(line);
         } else {
@@ -138,7 +141,7 @@ impl ProgressPrinter {
             _ => {
                 let pending = job.compensations.len();
                 let cleanup =
-                    if pending > 0 { format!(", {pending} things to tidy up") } else { String::new() };
+                    if pending > 0 { format!(", {pending} cleanup steps pending") } else { String::new() };
                 return format!("{:>3} %  {state}{cleanup}", job.progress);
             }
         };
@@ -155,7 +158,8 @@ impl ProgressPrinter {
         )
     }
 
-    /// Bytes per second since the state began, and the time that is left at that speed.
+    /// Returns the average rate in the current state, in bytes per second, and the remaining time at that
+    /// rate.
     fn rate_and_eta(&mut self, state: JobState, done: u64, total: u64) -> (u64, String) {
         let fresh = (state, Instant::now(), done);
         let (_, since, from) = *match &mut self.rate_baseline {
@@ -168,5 +172,5 @@ impl ProgressPrinter {
     }
 }
 
-/// Characters of the bar.
+/// The width of the progress bar, in characters.
 const BAR_WIDTH: usize = 30;

@@ -1,4 +1,4 @@
-//! `flotilla node`: one node in the foreground, until a signal or its own end.
+//! `flotilla node`: runs one node in the foreground until it receives a signal or fails.
 
 pub mod log;
 mod settings;
@@ -11,70 +11,80 @@ use flotilla_env::Environment;
 use flotilla_node::{Node, NodeError};
 use serde_json::json;
 
+use crate::args::with_default;
 use crate::{exit, output, stop::ShutdownSignals};
 
 pub use settings::SettingFlags;
 
+/// The number of shards of a new cluster, unless `--shards` is given.
+pub const SHARDS_DEFAULT: u32 = 64;
+
 const AFTER_HELP: &str = "\
-Every flag can also come from the environment variable named beside it or from the file that --settings names; a flag wins over
-the environment, which wins over the file. In the file:
+A flag overrides its environment variable, which overrides the file given with --settings. Example file:
 
-  node = 1
-  cluster = \"0123456789abcdef0123456789abcdef\"
-  dir = \"/var/lib/flotilla\"
-  listen = \"10.0.0.1:7101\"
-  controllers = [\"1=10.0.0.1:7101\", \"2=10.0.0.2:7101\", \"3=10.0.0.3:7101\"]
-  # advertise, http, shards and zone likewise
+    node = 1
+    cluster = \"0123456789abcdef0123456789abcdef\"
+    dir = \"/var/lib/flotilla\"
+    listen = \"10.0.0.1:7101\"
+    controllers = [\"1=10.0.0.1:7101\", \"2=10.0.0.2:7101\", \"3=10.0.0.3:7101\"]
+    # Optional: advertise, http, shards, zone
 
-  [settings]
-  heartbeat_ms = 100
-  # the other flags under \"Settings\" likewise, with _ for -
+    [settings]
+    # Any flag under \"Node settings\", with _ in place of -
+    heartbeat_ms = 100
+    block_cache_bytes = \"1GiB\"
 
-To create a cluster by hand: choose a cluster id (32 hexadecimal digits, `openssl rand -hex 16`), and start the nodes named in
---controllers once with --bootstrap and the same --shards. All others, and all later starts, go without. SIGTERM and SIGINT stop
-politely; a second one, at once. FLOTILLA_LOG filters the log, which goes to stderr: debug, or info,flotilla_node=trace.";
+A cluster setting (see `flotilla ctl settings`) overrides the node setting of the same name.
 
-/// What `node` takes.
+To create a cluster manually, generate a cluster id (`openssl rand -hex 16`) and start each node listed in \
+--controllers once with --bootstrap and the same --shards. Omit --bootstrap on other nodes and on later starts.
+
+SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately. The log goes to stderr. \
+FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace.";
+
+/// Arguments of `flotilla node`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub struct NodeArgs {
-    /// This node's id, from 1, unique in the cluster
+    /// Node id: at least 1, and unique in the cluster (required)
     #[arg(long, env = "FLOTILLA_NODE", value_name = "N")]
     node: Option<u64>,
-    /// The cluster's id: 32 hexadecimal digits, the same for all nodes
+    /// Cluster id: 32 hexadecimal digits, the same on all nodes (required)
     #[arg(long, env = "FLOTILLA_CLUSTER", value_name = "ID")]
     cluster: Option<String>,
-    /// The data directory: of this node alone; created if it is not there
+    /// Data directory of this node; created if it does not exist (required)
     #[arg(long, env = "FLOTILLA_DIR")]
     dir: Option<PathBuf>,
-    /// The address to serve gRPC on; port 0 takes any free one
+    /// gRPC listen address; port 0 selects a free port (required)
     #[arg(long, env = "FLOTILLA_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// The address by which others reach this node; without one, the listening address
+    /// Address at which peers and clients reach this node [default: the listen address]
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// The address to serve HTTP on (health, readiness, metrics); without one, none
+    /// HTTP listen address for health, readiness, metrics and the REST API [default: disabled]
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// The nodes that ran the controller when the cluster was created
+    /// Initial members of the controller (required)
     #[arg(long, env = "FLOTILLA_CONTROLLERS", value_name = "N=HOST:PORT,...", value_delimiter = ',')]
     controllers: Vec<String>,
-    /// Create the cluster: only the first time, only on the nodes of --controllers, only into an empty directory
+    /// Create the cluster. Use only on the first start of a node in --controllers, with an empty data
+    /// directory
     #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
     bootstrap: bool,
-    /// How many shards the new cluster has, for ever: 1 to 16384; only with --bootstrap [default: 64]
     #[arg(long, env = "FLOTILLA_SHARDS", value_name = "N")]
+    #[arg(help = with_default("Number of shards, from 1 to 16384. Used only with --bootstrap; cannot be changed later", SHARDS_DEFAULT))]
     shards: Option<u32>,
-    /// The failure domain of this node, such as a rack
+    /// Failure domain of this node, such as a rack [default: none]
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
-    /// A TOML file with any of these
+    /// TOML file with options and node settings (see below)
     #[arg(long = "settings", env = "FLOTILLA_SETTINGS", value_name = "FILE")]
     file: Option<PathBuf>,
-    /// How many threads serve requests [default: half of the processors; the log and RocksDB have threads of their own]
+    /// Number of threads that serve requests. The Raft log and RocksDB have their own threads [default: half
+    /// the CPUs]
     #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
     workers: Option<u16>,
-    /// Log in JSON, a line each
+    /// Write the log as JSON, one object per line
     #[arg(long, env = "FLOTILLA_LOG_JSON")]
     log_json: bool,
     #[command(flatten)]
@@ -82,15 +92,17 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// How many threads the asynchronous runtime has. With as many as there are processors, tasks that wait for each other sit on different
-    /// ones, and waking a thread costs more than what it then does.
+    /// Returns the number of tokio worker threads.
+    ///
+    /// The default is half the CPUs. With one thread per CPU, tasks that wait for each other often run on
+    /// different threads, and waking a thread costs more than the work that it then does.
     pub fn workers(&self) -> usize {
         let half = || std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).max(1));
         self.workers.map_or_else(half, usize::from)
     }
 }
 
-/// `flotilla node`.
+/// Runs `flotilla node`.
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_json = args.log_json;
     let options = settings::options(args)?;
@@ -100,29 +112,29 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let starting = Box::pin(Node::start(options, Environment::real()));
     let node = tokio::select! {
         node = starting => node.map_err(|error| startup_error(id.get(), error))?,
-        signal = signals.next() => return Err(exit::failure(format!("{signal} came while node {id} was starting"))),
+        signal = signals.next() => return Err(exit::failure(format!("received {signal} while node {id} was starting"))),
     };
     output::line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }))?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
-            Ok(()) => Err(exit::failure(format!("node {id} stopped by itself"))),
+            Ok(()) => Err(exit::failure(format!("node {id} stopped unexpectedly"))),
             Err(error) => Err(error),
         },
         signal = signals.next() => {
-            tracing::info!(signal, "stopping politely; a second signal stops at once");
+            tracing::info!(signal, "shutting down gracefully; a second signal exits immediately");
             Ok(())
         }
     };
-    // Also after an end of its own: the process must not end with its databases open.
+    // Stop the node after a failure too, so that the process does not exit with its databases open.
     tokio::select! {
         () = node.stop() => result,
-        signal = signals.next() => Err(exit::failure(format!("a second {signal}: node {id} stops at once"))),
+        signal = signals.next() => Err(exit::failure(format!("received {signal} during shutdown; node {id} exits immediately"))),
     }
 }
 
 fn startup_error(id: u64, error: NodeError) -> anyhow::Error {
     match error {
-        NodeError::Options(error) => exit::usage_error(format!("node {id} does not start: {error}")),
-        error => anyhow::Error::new(error).context(format!("node {id} does not start")),
+        NodeError::Options(error) => exit::usage_error(format!("node {id} failed to start: {error}")),
+        error => anyhow::Error::new(error).context(format!("node {id} failed to start")),
     }
 }

@@ -1,84 +1,110 @@
-//! What a node is started with: flags, then environment, then a TOML file, then defaults. Clap merges the first two.
+//! Builds a node's options from flags, environment variables, the settings file and the defaults, in that
+//! order of precedence. Clap merges the first two.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use flotilla_node::{NodeOptions, NodeSettings};
+use clap::Arg;
+use flotilla_node::{NodeOptions, NodeSettings, OptionsError};
 use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::NodeArgs;
+use super::{NodeArgs, SHARDS_DEFAULT};
+use crate::args::with_default;
+use crate::units::{Millis, Rate, Size, Unit};
 use crate::{endpoints, exit};
 
-/// How many shards a cluster has if nobody says.
-const SHARDS_DEFAULT: u32 = 64;
-
-/// Everything that can be tuned; what is not given comes from the file, or is the default.
+/// The flags for the fields of [`NodeSettings`]. They have no clap defaults, which would override the file.
 #[derive(clap::Args, Serialize, Debug)]
-#[command(next_help_heading = "Settings")]
+#[command(next_help_heading = "Node settings", mut_args = show_default)]
 pub struct SettingFlags {
-    /// How often a leader says that it is there, in milliseconds; a third as often while all
-    /// members answer, if election_max_ms is at least 6.5 times this
-    #[arg(long, env = "FLOTILLA_HEARTBEAT_MS", value_name = "MS")]
-    heartbeat_ms: Option<u64>,
-    /// The shortest silence after which a follower asks for an election; at least twice the heartbeat
-    #[arg(long, env = "FLOTILLA_ELECTION_MIN_MS", value_name = "MS")]
-    election_min_ms: Option<u64>,
-    /// The longest one; also the leader's lease
-    #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "MS")]
-    election_max_ms: Option<u64>,
-    /// Longest time for which a leader with at least 8 concurrent writes holds back a small log entry, so
-    /// that more writes share it; from 0 (off) to 100 [default: 3]
-    #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "MS")]
-    linger_ms: Option<u64>,
-    /// Take a snapshot, and drop the log before it, after at most so many entries
+    /// Raft heartbeat interval, from 5ms to 10s. Tripled while all members respond, if --election-max-ms is
+    /// at least 6.5 times this value
+    #[arg(long, env = "FLOTILLA_HEARTBEAT_MS", value_name = "DURATION")]
+    heartbeat_ms: Option<Millis>,
+    /// Minimum Raft election timeout; at least twice the heartbeat interval
+    #[arg(long, env = "FLOTILLA_ELECTION_MIN_MS", value_name = "DURATION")]
+    election_min_ms: Option<Millis>,
+    /// Maximum Raft election timeout, which is also the duration of the leader lease
+    #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "DURATION")]
+    election_max_ms: Option<Millis>,
+    /// Maximum time for which a leader with at least 8 concurrent writes delays a small log entry to batch
+    /// more writes into it, from 0 (disabled) to 100ms
+    #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "DURATION")]
+    linger_ms: Option<Millis>,
+    /// Number of Raft log entries that triggers a snapshot and log compaction
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_ENTRIES", value_name = "N")]
     snapshot_log_entries: Option<u64>,
-    /// ... or after so many bytes of log
-    #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "BYTES")]
-    snapshot_log_bytes: Option<u64>,
-    /// The maximum size of a chunk of a moving shard; chunks are smaller under client traffic
-    #[arg(long, env = "FLOTILLA_CHUNK_BYTES", value_name = "BYTES")]
-    chunk_bytes: Option<u64>,
-    /// Pieces with so many bytes of new rows go to replicas as tables, which they keep as they are
-    #[arg(long, env = "FLOTILLA_BULK_BYTES_MIN", value_name = "BYTES")]
-    bulk_bytes_min: Option<u64>,
-    /// How fast this node pulls moving shards, all together; 0: as fast as it can
-    #[arg(long, env = "FLOTILLA_MOVE_BYTES_PER_SECOND", value_name = "BYTES")]
-    move_bytes_per_second: Option<u64>,
-    /// How many shards this node pulls at a time
+    /// Size of new Raft log entries that triggers a snapshot and log compaction
+    #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "SIZE")]
+    snapshot_log_bytes: Option<Size>,
+    /// Maximum size of a chunk of a moving shard, up to 4MiB. Chunks are smaller under client traffic
+    #[arg(long, env = "FLOTILLA_CHUNK_BYTES", value_name = "SIZE")]
+    chunk_bytes: Option<Size>,
+    /// Size from which a chunk of a shard move or restore is replicated and ingested as an SST
+    #[arg(long, env = "FLOTILLA_BULK_BYTES_MIN", value_name = "SIZE")]
+    bulk_bytes_min: Option<Size>,
+    /// Rate limit for all shards that this node pulls; 0 is unlimited
+    #[arg(long, env = "FLOTILLA_MOVE_BYTES_PER_SECOND", value_name = "RATE")]
+    move_bytes_per_second: Option<Rate>,
+    /// Maximum number of shards that this node pulls concurrently, from 1 to 1024
     #[arg(long, env = "FLOTILLA_MOVES_MAX", value_name = "N")]
     moves_max: Option<u64>,
-    /// How fast this node sends snapshots to other replicas, all together; 0: as fast as it can
-    #[arg(long, env = "FLOTILLA_SNAPSHOT_BYTES_PER_SECOND", value_name = "BYTES")]
-    snapshot_bytes_per_second: Option<u64>,
-    /// After so long a silence, at least 8000 ms, a node's replicas are placed elsewhere, and so is a replica that has been stopped
-    /// for as long; 0: never. This and the next three count on the node that leads the controller, where the cluster's settings say nothing
-    #[arg(long, env = "FLOTILLA_NODE_LOST_AFTER_MS", value_name = "MS")]
-    node_lost_after_ms: Option<u64>,
-    /// How many groups may be changing their replicas by themselves at a time; 0: none
+    /// Rate limit for all Raft snapshots that this node sends; 0 is unlimited
+    #[arg(long, env = "FLOTILLA_SNAPSHOT_BYTES_PER_SECOND", value_name = "RATE")]
+    snapshot_bytes_per_second: Option<Rate>,
+    /// Time after which the replicas of an unresponsive node, or a stopped replica, are replaced: at least
+    /// 8s, or 0 for never. Used while this node leads the controller
+    #[arg(long, env = "FLOTILLA_NODE_LOST_AFTER_MS", value_name = "DURATION")]
+    node_lost_after_ms: Option<Millis>,
+    /// Maximum number of concurrent automatic replica changes; 0 disables them. Used while this node leads
+    /// the controller
     #[arg(long, env = "FLOTILLA_REPLICA_CHANGES_MAX", value_name = "N")]
     replica_changes_max: Option<u64>,
-    /// How long leaders must have been unevenly spread before one is moved; 0: they stay
-    #[arg(long, env = "FLOTILLA_BALANCE_LEADERS_AFTER_MS", value_name = "MS")]
-    balance_leaders_after_ms: Option<u64>,
-    /// How long nodes must have hosted unequally many replicas before one is moved; 0: they stay
-    #[arg(long, env = "FLOTILLA_BALANCE_REPLICAS_AFTER_MS", value_name = "MS")]
-    balance_replicas_after_ms: Option<u64>,
-    /// RocksDB's block cache, shared by all replicas of this node
-    #[arg(long, env = "FLOTILLA_BLOCK_CACHE_BYTES", value_name = "BYTES")]
-    block_cache_bytes: Option<u64>,
-    /// How many operations may be in work at a time on one client's connection
+    /// Time for which leaders must be unbalanced before one is transferred; 0 disables leader balancing. Used
+    /// while this node leads the controller
+    #[arg(long, env = "FLOTILLA_BALANCE_LEADERS_AFTER_MS", value_name = "DURATION")]
+    balance_leaders_after_ms: Option<Millis>,
+    /// Time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
+    /// balancing. Used while this node leads the controller
+    #[arg(long, env = "FLOTILLA_BALANCE_REPLICAS_AFTER_MS", value_name = "DURATION")]
+    balance_replicas_after_ms: Option<Millis>,
+    /// Size of the RocksDB block cache, which all replicas on this node share; at least 1MiB
+    #[arg(long, env = "FLOTILLA_BLOCK_CACHE_BYTES", value_name = "SIZE")]
+    block_cache_bytes: Option<Size>,
+    /// Maximum number of operations in flight on one client connection, from 1 to 65536
     #[arg(long, env = "FLOTILLA_STREAM_IN_FLIGHT_MAX", value_name = "N")]
     stream_in_flight_max: Option<u64>,
-    /// FOR TESTS ONLY: acknowledge writes that are not on disk yet; a power cut loses them
+    /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes
     #[arg(long, env = "FLOTILLA_UNSAFE_NO_FSYNC", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     unsafe_no_fsync: Option<bool>,
 }
 
-/// The settings file.
+/// Returns the default of the node setting `name`, or `None` if there is no such setting.
+fn default_value(name: &str) -> Option<Value> {
+    Table::try_from(NodeSettings::default()).ok()?.remove(name)
+}
+
+/// Like [`default_value`], but formatted with the setting's unit.
+fn format_default(name: &str) -> Option<String> {
+    match default_value(name)? {
+        Value::Integer(value) => Some(Unit::of(name).format(u64::try_from(value).ok()?)),
+        other => Some(other.to_string()),
+    }
+}
+
+/// Appends the default from [`NodeSettings::default`] to the help text of `arg`, if `arg` is a node setting.
+fn show_default(arg: Arg) -> Arg {
+    let help = arg.get_help().zip(format_default(arg.get_id().as_str()));
+    match help.map(|(help, default)| with_default(help, default)) {
+        Some(help) => arg.help(help),
+        None => arg,
+    }
+}
+
+/// The contents of the file given with `--settings`.
 #[derive(Deserialize, Default, Debug)]
 #[serde(deny_unknown_fields, default)]
 struct SettingsFile {
@@ -94,7 +120,7 @@ struct SettingsFile {
     settings: Table,
 }
 
-/// Puts everything together and checks it.
+/// Merges the arguments with the settings file and validates the result.
 pub fn options(args: NodeArgs) -> Result<NodeOptions> {
     let file = match &args.file {
         Some(path) => read(path)?,
@@ -107,7 +133,7 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
         node: NodeId(require(args.node.or(file.node), "the node id", "node")?),
         cluster: cluster.parse::<ClusterId>().map_err(|error| exit::usage_error(error.to_string()))?,
         dir: require(args.dir.or(file.dir), "the data directory", "dir")?,
-        listen: require(args.listen.or(file.listen), "the address to listen on", "listen")?,
+        listen: require(args.listen.or(file.listen), "the listen address", "listen")?,
         advertise: args.advertise.or(file.advertise),
         http: args.http.or(file.http),
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
@@ -119,10 +145,16 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
     if let Some(address) = &options.advertise {
         endpoints::validate(address).map_err(|reason| exit::usage_error(format!("advertise: {reason}")))?;
     }
-    options.validate().map_err(|error| exit::usage_error(error.to_string()))?;
+    options.validate().map_err(|error| invalid_option(&error))?;
     Ok(options)
 }
 
+/// Converts `error` to a usage error. For a node setting, it adds the flag with its default as an example.
+fn invalid_option(error: &OptionsError) -> anyhow::Error {
+    let flag = error.field.replace('_', "-");
+    let example = format_default(error.field).map(|default| format!(" (the default is --{flag} {default})"));
+    exit::usage_error(format!("{error}{}", example.unwrap_or_default()))
+}
 fn read(path: &Path) -> Result<SettingsFile> {
     let name = path.display();
     let text =
@@ -131,22 +163,32 @@ fn read(path: &Path) -> Result<SettingsFile> {
         .map_err(|error| exit::usage_error(format!("settings file {name}: {}", error.to_string().trim())))
 }
 
-/// The file's settings, with those of flags and environment on top.
+/// Overlays `flags`, which include environment variables, on the file's `[settings]` table.
 fn merge_settings(mut table: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<NodeSettings> {
     let flags = Table::try_from(flags)
         .map_err(|error| exit::usage_error(format!("a setting is too large: {error}")))?;
     table.extend(flags);
-    Value::Table(table).try_into().map_err(|error: toml::de::Error| {
+    let invalid = |reason: &str| {
         let name = file.map(|path| format!("settings file {}, ", path.display())).unwrap_or_default();
-        exit::usage_error(format!("{name}[settings]: {}", error.to_string().trim()))
-    })
+        exit::usage_error(format!("{name}[settings]: {reason}"))
+    };
+    // In the file, a value with a unit is a string. Convert it to the integer that `NodeSettings` expects.
+    for (name, value) in &mut table {
+        if let (Value::String(text), Some(Value::Integer(_))) = (&*value, default_value(name)) {
+            let number = Unit::of(name)
+                .parse(text)
+                .map_err(|error| invalid(&format!("{name} = {text:?}: {error}")))?;
+            *value = Value::Integer(number.try_into()?);
+        }
+    }
+    Value::Table(table).try_into().map_err(|error: toml::de::Error| invalid(error.to_string().trim()))
 }
 
 fn require<T>(value: Option<T>, description: &str, name: &str) -> Result<T> {
     value.ok_or_else(|| {
         let variable = format!("FLOTILLA_{}", name.to_uppercase());
         exit::usage_error(format!(
-            "{description} is missing: give --{name}, {variable}, or {name} in the file of --settings"
+            "{description} is missing: set --{name}, {variable}, or `{name}` in the --settings file"
         ))
     })
 }
@@ -154,11 +196,11 @@ fn require<T>(value: Option<T>, description: &str, name: &str) -> Result<T> {
 fn parse_controller(text: &str) -> Result<(NodeId, String)> {
     let invalid = |reason: &str| {
         exit::usage_error(format!(
-            "controllers: {text:?} is not N=HOST:PORT, as in 1=10.0.0.1:7101: {reason}"
+            "invalid controller {text:?}: {reason}; expected N=HOST:PORT, such as 1=10.0.0.1:7101"
         ))
     };
-    let (node, address) = text.trim().split_once('=').ok_or_else(|| invalid("the = is missing"))?;
-    let node = node.parse::<NodeId>().map_err(|_| invalid("the node is no number"))?;
+    let (node, address) = text.trim().split_once('=').ok_or_else(|| invalid("'=' is missing"))?;
+    let node = node.parse::<NodeId>().map_err(|_| invalid("the node id is not a number"))?;
     endpoints::validate(address).map_err(|reason| invalid(&reason))?;
     Ok((node, address.to_owned()))
 }

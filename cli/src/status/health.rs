@@ -1,4 +1,4 @@
-//! What is well in a cluster and what is not. Moving shards are well, as long as somebody serves them.
+//! Assesses the health of a cluster. A moving shard is healthy while a group serves it or it is in cutover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,36 +9,36 @@ use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 use crate::probe::ClusterView;
 use crate::table::format_ranges;
 
-/// The judgement on a [`ClusterView`].
+/// The health of a [`ClusterView`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
-    /// What is not well and why, a sentence each; empty: everything is well.
+    /// One sentence per problem; empty if the cluster is healthy.
     pub problems: Vec<String>,
     /// The shards that each group serves now.
     pub serving: BTreeMap<u64, Vec<u32>>,
-    /// Shards on their way that nobody serves for the moment, between the seal and the last piece.
+    /// The shards in cutover: the source has sealed them and the target has not yet applied the last chunk.
     pub sealed: Vec<u32>,
 }
 
 impl Health {
-    /// How many shards are served.
+    /// Returns the number of shards that are being served.
     pub fn serving_count(&self) -> usize {
         self.serving.values().map(Vec::len).sum()
     }
 }
 
-/// The groups that the directory holds and that are not gone.
+/// Returns the groups in the registry that are not torn down.
 pub fn active_groups(view: &ClusterView) -> impl Iterator<Item = &GroupRecord> {
     view.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown)
 }
 
-/// A group's shards as its leader knows them.
+/// Returns the shards that the leader of group `gid` reports; empty if it has no reachable leader.
 pub fn leader_shards(view: &ClusterView, gid: u64) -> &[ShardStatus] {
     let group = view.leader(gid).and_then(|(_, replica)| replica.group.as_ref());
     group.map_or(&[], |group| &group.shards)
 }
 
-/// Judges.
+/// Checks the nodes, the controller, the groups and the shards of `view`.
 pub fn assess(view: &ClusterView) -> Health {
     let mut health = Health::default();
     check_nodes(view, &mut health);
@@ -62,7 +62,7 @@ fn check_nodes(view: &ClusterView, health: &mut Health) {
         {
             Some(empty) if empty.drained => {}
             Some(_) => health.problems.push(format!(
-                "{problem}; it hosts nothing, and if it is gone for good: flotilla ctl drain {node}"
+                "{problem}; it hosts no replicas, so if it is permanently gone, run `flotilla ctl drain {node}`"
             )),
             None => health.problems.push(problem),
         }
@@ -71,7 +71,7 @@ fn check_nodes(view: &ClusterView, health: &mut Health) {
 
 fn check_controller(view: &ClusterView, health: &mut Health) {
     if view.config.is_none() {
-        health.problems.push("no replica of the controller answers, so shards cannot be judged".to_owned());
+        health.problems.push("no controller replica is reachable, so shard health is unknown".to_owned());
     }
 }
 
@@ -83,7 +83,7 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
     if view.leader(group.gid).is_none() {
         let total = group.replicas.len();
         health.problems.push(match unreachable {
-            0 => format!("{name} has no leader (an election?)"),
+            0 => format!("{name} has no leader (an election may be in progress)"),
             _ => format!("{name} has no leader: {unreachable} of its {total} replicas are unreachable"),
         });
     }
@@ -108,7 +108,8 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
     }
 }
 
-/// Why a replica could not stand in for another one just now: whoever restarts nodes one after the other must wait for it.
+/// Describes why `replica` is not caught up with `leader`, if it is not. A rolling restart must wait for such
+/// a replica before it stops the next node.
 fn replica_lag_problem(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Option<String> {
     let behind = leader.committed.saturating_sub(replica.applied);
     if replica.leader_node == 0 {
@@ -120,7 +121,7 @@ fn replica_lag_problem(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Optio
     }
 }
 
-/// `group 3`, or `the controller`.
+/// Returns the name of a group for messages: `group 3`, or `the controller`.
 pub fn group_name(gid: u64) -> String {
     if gid == 0 { "the controller".to_owned() } else { format!("group {gid}") }
 }
@@ -162,7 +163,7 @@ fn not_served_message(view: &ClusterView, owner: u64, shards: &[u32]) -> String 
     let reason = match (owner, view.leader(owner)) {
         (0, _) => "no group has joined yet (flotilla ctl join GID=NODE,NODE,NODE)".to_owned(),
         (_, None) => format!("group {owner} owns them and has no leader"),
-        _ => format!("group {owner} is still taking them over"),
+        _ => format!("group {owner} has not received them yet"),
     };
     format!("{subject}: {reason}")
 }
@@ -184,7 +185,7 @@ mod tests {
         ReplicaStatus { gid, member: gid, role, term: 1, leader_node: 1, group, ..ReplicaStatus::default() }
     }
 
-    /// One node; groups 1 and 2 with a replica each on it.
+    /// Returns a view of one node, which hosts the only replica of groups 1 and 2.
     fn view(owners: Vec<u64>, replicas: Vec<ReplicaStatus>) -> ClusterView {
         let record = |gid| GroupRecord {
             gid,

@@ -1,4 +1,4 @@
-//! Everything that `GetStatus` says, as JSON. Names are those of the `.proto` files.
+//! The output of `flotilla status --json`. Fields of `GetStatus` keep the names that they have in `kv.proto`.
 
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, MoveStatus, ReplicaStatus, ShardStatus,
@@ -10,20 +10,20 @@ use super::moves::ActiveMove;
 use crate::ctl::show;
 use crate::probe::{ClusterView, ProbedNode};
 
-/// The whole view.
-pub fn render(render: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Value {
+/// Returns the whole status as JSON.
+pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Value {
     json!({
-        "cluster": render.cluster,
+        "cluster": view.cluster,
         "healthy": health.problems.is_empty(),
         "problems": health.problems,
-        "obstacles": render.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
-        "config": render.config.as_ref().map(|config| show::config_json(config, &render.registry)),
-        "revision": render.registry.revision,
-        "groups": show::groups_json(&render.registry),
+        "blockers": view.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
+        "config": view.config.as_ref().map(|config| show::config_json(config, &view.registry)),
+        "revision": view.registry.revision,
+        "groups": show::groups_json(&view.registry),
         "serving": health.serving,
-        "moving": moving.iter().map(active_move).collect::<Vec<_>>(),
-        "moved": super::finished_moves(render).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect::<Vec<_>>(),
-        "nodes": render.nodes.iter().map(|probed| node(render, probed)).collect::<Vec<_>>(),
+        "active_moves": moving.iter().map(active_move).collect::<Vec<_>>(),
+        "finished_moves": super::finished_moves(view).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect::<Vec<_>>(),
+        "nodes": view.nodes.iter().map(|probed| node(view, probed)).collect::<Vec<_>>(),
     })
 }
 
@@ -38,7 +38,7 @@ fn active_move(moving: &ActiveMove) -> Value {
         "bytes_per_second": moving.bytes_per_second,
         "percent": moving.percent(),
         "eta_ms": moving.eta_ms,
-        "slowed_ms": moving.slowed_ms,
+        "throttled_ms": moving.throttled_ms,
         "retries": moving.retries,
         "last_error": moving.last_error,
     })
@@ -76,6 +76,7 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "storage_bytes": status.storage_bytes,
         "config": status.config,
         "revision": status.revision,
+        "setting_fallbacks": status.setting_fallbacks,
         "replicas": status.replicas.iter().map(replica).collect::<Vec<_>>(),
     })
 }
@@ -97,7 +98,7 @@ fn replica(status: &ReplicaStatus) -> Value {
         "storage_bytes": status.storage_bytes,
         "members": status.members.iter().map(member).collect::<Vec<_>>(),
         "group": status.group.as_ref().map(group),
-        "problem": status.last_error,
+        "last_error": status.last_error,
         "moves": status.moves.iter().map(move_progress).collect::<Vec<_>>(),
     })
 }
@@ -115,7 +116,7 @@ fn group(status: &GroupStatus) -> Value {
     json!({
         "config": status.config,
         "settled": status.settled,
-        "debts": status.pending_source_gcs,
+        "pending_source_gcs": status.pending_source_gcs,
         "shards": status.shards.iter().map(shard).collect::<Vec<_>>(),
     })
 }
@@ -157,8 +158,8 @@ fn move_progress(status: &MoveProgress) -> Value {
         "step": status.step,
         "eta_ms": status.eta_ms,
         "started_ms": status.started_ms,
-        "took_ms": status.elapsed_ms,
-        "ended": status.finished,
-        "slowed_ms": status.throttled_ms,
+        "elapsed_ms": status.elapsed_ms,
+        "finished": status.finished,
+        "throttled_ms": status.throttled_ms,
     })
 }

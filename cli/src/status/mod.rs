@@ -1,4 +1,4 @@
-//! `flotilla status`: the cluster as it is now, and whether that is well.
+//! `flotilla status`: shows the state and health of a cluster.
 
 mod health;
 mod json;
@@ -17,7 +17,7 @@ pub use health::{Health, active_groups, assess, group_name};
 pub use moves::{ActiveMove, active_moves, finished_moves};
 pub use text::state_name;
 
-/// `flotilla status`.
+/// Runs `flotilla status`. Fails with exit code 1 if the cluster is unhealthy.
 pub async fn run(common: &GlobalArgs) -> Result<()> {
     let view = probe::cluster_view_with_scheduler(&common.endpoints.0, common.timeout).await?;
     let (health, moving) = (assess(&view), active_moves(&view));
@@ -29,7 +29,7 @@ pub async fn run(common: &GlobalArgs) -> Result<()> {
     if health.problems.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
-/// How many keys there are, by the count of whoever leads the groups. A shard that changes hands counts once.
+/// Returns the number of keys that the group leaders report. A moving shard is counted once.
 pub fn key_count(view: &probe::ClusterView) -> u64 {
     let mut keys: BTreeMap<u32, u64> = BTreeMap::new();
     for group in active_groups(view) {
@@ -44,7 +44,7 @@ pub fn key_count(view: &probe::ClusterView) -> u64 {
     keys.values().sum()
 }
 
-/// A phase in a word, as in the `.proto` file.
+/// Returns the name of `phase` as in `kv.proto`.
 pub fn phase_name(phase: ShardPhase) -> &'static str {
     match phase {
         ShardPhase::Absent => "ABSENT",

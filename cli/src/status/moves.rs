@@ -1,39 +1,39 @@
-//! Which shards are on their way, and how far.
+//! Derives the progress of shard moves from the status of the source and target groups.
 
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus, ShardPhase, ShardStatus};
 
 use super::health::{active_groups, leader_shards};
 use crate::probe::ClusterView;
 
-/// A shard on its way, or arrived with work left behind.
+/// A shard that is being copied, or whose source has yet to delete it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ActiveMove {
-    /// Which shard.
+    /// The shard number.
     pub shard: u32,
-    /// The old owner.
+    /// The source group.
     pub from: u64,
-    /// The new owner.
+    /// The target group.
     pub to: u64,
-    /// What is going on, for people.
+    /// A description of the current step.
     pub step: String,
-    /// Bytes that the new owner has.
+    /// The bytes that the target has received.
     pub bytes_done: u64,
-    /// Bytes it still has to get, as the old owner last said.
+    /// The bytes left to copy, as last reported by the source.
     pub bytes_remaining: u64,
-    /// How fast it goes.
+    /// The current copy rate.
     pub bytes_per_second: u64,
-    /// How much longer the copy will take, in milliseconds; 0: not known.
+    /// The estimated remaining time of the copy, or 0 if unknown.
     pub eta_ms: u64,
-    /// How long its writers were slowed down at the old owner, added up, in milliseconds.
-    pub slowed_ms: u64,
-    /// Attempts that failed.
+    /// The total time for which the source has delayed writes to the shard.
+    pub throttled_ms: u64,
+    /// The number of failed attempts.
     pub retries: u32,
-    /// What the last of them failed on; empty: nothing.
+    /// The error of the last failed attempt, or empty.
     pub last_error: String,
 }
 
 impl ActiveMove {
-    /// How far the copy is, 0 to 100; nothing to copy counts as not begun.
+    /// Returns the progress of the copy, from 0 to 100. It is 0 if the size is zero or not yet known.
     pub fn percent(&self) -> u64 {
         let total = u128::from(self.bytes_done) + u128::from(self.bytes_remaining);
         let percent = (u128::from(self.bytes_done) * 100).checked_div(total).unwrap_or(0);
@@ -41,7 +41,8 @@ impl ActiveMove {
     }
 }
 
-/// Every shard on its way, by shard; a move that both sides report stands there once, as the new owner sees it.
+/// Returns the moves in progress, ordered by shard. If both groups report a move, the target's report is
+/// used.
 pub fn active_moves(view: &ClusterView) -> Vec<ActiveMove> {
     let mut moves: Vec<ActiveMove> = Vec::new();
     for group in active_groups(view) {
@@ -53,8 +54,8 @@ pub fn active_moves(view: &ClusterView) -> Vec<ActiveMove> {
         );
     }
     for shard_move in &mut moves {
-        shard_move.slowed_ms = throttled_ms(view, shard_move);
-        // Before the first piece only the old owner knows how much there is.
+        shard_move.throttled_ms = throttled_ms(view, shard_move);
+        // Until the first chunk arrives, only the source knows the size of the shard.
         if (shard_move.bytes_done, shard_move.bytes_remaining) == (0, 0) {
             let at_source =
                 leader_shards(view, shard_move.from).iter().find(|shard| shard.shard == shard_move.shard);
@@ -72,7 +73,7 @@ pub fn active_moves(view: &ClusterView) -> Vec<ActiveMove> {
     moves
 }
 
-// The old owner's leader says how long it made writers wait.
+/// Returns the total write delay that the leader of the source group reports for `moving`.
 fn throttled_ms(view: &ClusterView, moving: &ActiveMove) -> u64 {
     let leader = view.leader(moving.from).map(|(_, replica)| replica);
     let reported = leader.into_iter().flat_map(|leader| &leader.moves);
@@ -83,7 +84,7 @@ fn throttled_ms(view: &ClusterView, moving: &ActiveMove) -> u64 {
         .unwrap_or(0)
 }
 
-/// The last moves that ended, as the nodes remember them, newest last.
+/// Returns the recently finished moves that the nodes remember, each with its target group, oldest first.
 pub fn finished_moves(view: &ClusterView) -> Vec<(u64, MoveProgress)> {
     let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
     let replicas = statuses.flat_map(|status| &status.replicas);
@@ -104,7 +105,7 @@ fn incoming_move(gid: u64, shard: &ShardStatus, leader: &ReplicaStatus) -> Optio
     let step = match shard.phase() {
         ShardPhase::Pulling if state.step.is_empty() => "copying".to_owned(),
         ShardPhase::Pulling => format!("copying {}", state.step),
-        ShardPhase::Gcing => "served by its new owner, the old one deletes".to_owned(),
+        ShardPhase::Gcing => "served by the target; deleting at the source".to_owned(),
         _ => return None,
     };
     let is_this_move = |progress: &&MoveProgress| {
@@ -121,7 +122,7 @@ fn incoming_move(gid: u64, shard: &ShardStatus, leader: &ReplicaStatus) -> Optio
         bytes_remaining: state.bytes_remaining,
         bytes_per_second,
         eta_ms,
-        slowed_ms: 0,
+        throttled_ms: 0,
         retries,
         last_error,
     })
@@ -129,8 +130,8 @@ fn incoming_move(gid: u64, shard: &ShardStatus, leader: &ReplicaStatus) -> Optio
 
 fn outgoing_move(gid: u64, shard: &ShardStatus) -> Option<ActiveMove> {
     let step = match shard.phase() {
-        ShardPhase::BePulling => "waiting for its new owner",
-        ShardPhase::Sealed => "sealed, the last changes are on their way",
+        ShardPhase::BePulling => "waiting for the target to pull",
+        ShardPhase::Sealed => "sealed; copying the last changes",
         _ => return None,
     };
     let state = shard.moving.clone().unwrap_or_default();
@@ -143,7 +144,7 @@ fn outgoing_move(gid: u64, shard: &ShardStatus) -> Option<ActiveMove> {
         bytes_remaining: shard.bytes,
         bytes_per_second: 0,
         eta_ms: 0,
-        slowed_ms: 0,
+        throttled_ms: 0,
         retries: 0,
         last_error: String::new(),
     })
@@ -157,7 +158,7 @@ mod tests {
     fn percent_is_done_over_total_without_overflow() {
         let mut moving =
             outgoing_move(1, &ShardStatus { phase: ShardPhase::BePulling.into(), ..ShardStatus::default() })
-                .expect("it moves away");
+                .expect("the shard is outgoing");
         assert_eq!(moving.percent(), 0);
         (moving.bytes_done, moving.bytes_remaining) = (30, 10);
         assert_eq!(moving.percent(), 75);

@@ -1,4 +1,4 @@
-//! A cluster in tables, and a last line that says how it is.
+//! The text output of `flotilla status`: tables of nodes, groups and moves, followed by the health verdict.
 
 use std::time::Duration;
 
@@ -13,23 +13,23 @@ use crate::duration;
 use crate::probe::{ClusterView, ProbedNode};
 use crate::table::{self, format_bytes, format_ranges, table};
 
-/// So many of the last moves are shown; `--json` shows all that are remembered.
+/// The number of finished moves to show. `--json` shows all that the nodes remember.
 const FINISHED_MOVES_SHOWN: usize = 5;
 
-/// The whole view.
-pub fn render(render: &ClusterView, health: &Health, moving: &[ActiveMove]) -> String {
-    let mut text = format!("cluster {}\n\n{}", render.cluster, node_table(render));
-    if !render.registry.groups.is_empty() {
-        text += &format!("\n{}", group_table(render, health));
+/// Formats the whole status.
+pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> String {
+    let mut text = format!("cluster {}\n\n{}", view.cluster, node_table(view));
+    if !view.registry.groups.is_empty() {
+        text += &format!("\n{}", group_table(view, health));
     }
-    text += &replica_change_lines(render);
-    text += &format!("\n{}", shard_line(render, health, moving));
+    text += &replica_change_lines(view);
+    text += &format!("\n{}", shard_line(view, health, moving));
     if !moving.is_empty() {
         text += &format!("\n{}", active_moves_table(moving));
     }
-    text += &finished_moves_table(&super::finished_moves(render));
+    text += &finished_moves_table(&super::finished_moves(view));
     text.push('\n');
-    text += &render.scheduler.as_ref().map(show::obstacles_text).unwrap_or_default();
+    text += &view.scheduler.as_ref().map(show::blockers_text).unwrap_or_default();
     for problem in &health.problems {
         text += &format!("not healthy: {problem}\n");
     }
@@ -40,7 +40,7 @@ pub fn render(render: &ClusterView, health: &Health, moving: &[ActiveMove]) -> S
 }
 
 fn node_table(view: &ClusterView) -> String {
-    let mut nodes = table(["node", "address", "state", "up for", ">memory", ">disk", "version"]);
+    let mut nodes = table(["node", "address", "state", "uptime", ">memory", ">disk", "version"]);
     let state = |label: &str, node: u64| {
         let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, node));
         match liveness.map(show::health_text).filter(|health| health != "alive") {
@@ -65,7 +65,7 @@ fn node_table(view: &ClusterView) -> String {
     table::render(&nodes)
 }
 
-/// Groups whose replicas change, a line each.
+/// Formats one line for each group with a replica change in progress.
 fn replica_change_lines(view: &ClusterView) -> String {
     let changing = active_groups(view).filter_map(|group| {
         let change = show::change_text(group.change.as_ref()?);
@@ -77,7 +77,7 @@ fn replica_change_lines(view: &ClusterView) -> String {
 }
 
 fn group_table(view: &ClusterView, health: &Health) -> String {
-    let headings = ["group", "state", "leader", ">term", ">config", ">settled", ">serves", "replicas"];
+    let headings = ["group", "state", "leader", ">term", ">config", ">settled", ">shards", "replicas"];
     let mut rows = table(headings);
     for group in active_groups(view) {
         let leader = view.leader(group.gid);
@@ -99,7 +99,7 @@ fn group_table(view: &ClusterView, health: &Health) -> String {
     table::render(&rows)
 }
 
-/// A group's state in a word.
+/// Returns the name of `state` in text and JSON output.
 pub fn state_name(state: GroupState) -> &'static str {
     match state {
         GroupState::Live => "live",
@@ -108,7 +108,7 @@ pub fn state_name(state: GroupState) -> &'static str {
     }
 }
 
-/// Every replica with its node, role and how many entries it is behind: `1 leader, 2 follower -12, 3 unreachable`.
+/// Formats the node, role and apply lag of each replica: `1 leader, 2 follower -12, 3 absent`.
 fn replica_summary(view: &ClusterView, group: &GroupRecord) -> String {
     let newest = view.leader(group.gid).map_or(0, |(_, leader)| leader.applied);
     let describe = |node: u64, member: u64| {
@@ -133,18 +133,18 @@ fn shard_line(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Str
     let keys = super::key_count(view);
     let mut text = format!("shards: {serving} of {total} served, {} moving, {keys} keys", moving.len());
     if !health.sealed.is_empty() {
-        text += &format!(", changing hands right now: {}", format_ranges(&health.sealed));
+        text += &format!(", in cutover: {}", format_ranges(&health.sealed));
     }
     text + &format!("; config {}\n", config.num)
 }
 
-/// The last few moves that ended.
+/// Formats the most recent finished moves as a table.
 fn finished_moves_table(history: &[(u64, MoveProgress)]) -> String {
     if history.is_empty() {
         return String::new();
     }
     let mut rows =
-        table([">shard", ">from", ">to", "ended", ">bytes", ">took", ">rate", ">pause", ">retries"]);
+        table([">shard", ">from", ">to", "result", ">bytes", ">duration", ">rate", ">pause", ">retries"]);
     for (gid, shard_move) in history.iter().rev().take(FINISHED_MOVES_SHOWN).rev() {
         rows.add_row([
             shard_move.shard.to_string(),
@@ -158,21 +158,22 @@ fn finished_moves_table(history: &[(u64, MoveProgress)]) -> String {
             shard_move.retries.to_string(),
         ]);
     }
-    format!("\nlast moves\n{}", table::render(&rows))
+    format!("\nrecent moves\n{}", table::render(&rows))
 }
 
 fn active_moves_table(moving: &[ActiveMove]) -> String {
-    let mut rows =
-        table([">shard", ">from", ">to", "step", ">copied", ">of", ">percent", ">rate", ">left", "trouble"]);
+    let mut rows = table([
+        ">shard", ">from", ">to", "step", ">copied", ">total", ">percent", ">rate", ">eta", "warnings",
+    ]);
     for shard_move in moving {
         let mut problem = match shard_move.retries {
             0 => String::new(),
-            retries if shard_move.last_error.is_empty() => format!("goes on after {retries} retries"),
+            retries if shard_move.last_error.is_empty() => format!("resumed after {retries} retries"),
             retries => format!("{retries} retries: {}", shard_move.last_error),
         };
-        if shard_move.slowed_ms > 0 {
-            let slowed = duration::format(Duration::from_millis(shard_move.slowed_ms));
-            problem = format!("{problem} writers slowed by {slowed} in all").trim_start().to_owned();
+        if shard_move.throttled_ms > 0 {
+            let throttled = duration::format(Duration::from_millis(shard_move.throttled_ms));
+            problem = format!("{problem} writes throttled for {throttled} in total").trim_start().to_owned();
         }
         rows.add_row([
             shard_move.shard.to_string(),

@@ -1,4 +1,5 @@
-//! Which cluster: the one that the directory holds, if the flags do not contradict it, or a new one.
+//! Opens the cluster directory for `flotilla up`, or creates it. For an existing cluster, the flags must
+//! match the recorded parameters.
 
 use std::fmt::Display;
 
@@ -6,16 +7,13 @@ use anyhow::Result;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::{GROUPS_MAX, SHARDS_MAX};
 
-use super::UpArgs;
+use super::{GROUPS_DEFAULT, NODES_DEFAULT, UpArgs};
 use crate::cluster_dir::{self, ClusterDir, ClusterRecord, DirLock};
+use crate::node::SHARDS_DEFAULT;
 use crate::{exit, ports};
 
-/// What a new cluster is like if nobody says.
-const NODES_DEFAULT: u32 = 3;
-const GROUPS_DEFAULT: u32 = 2;
-const SHARDS_DEFAULT: u32 = 64;
-
-/// Opens or creates the cluster's directory. A new cluster that cannot be leaves nothing behind.
+/// Opens or creates the cluster directory and locks it. The flags and ports of a new cluster are checked
+/// before any file is created.
 pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
     if ClusterDir::open(&args.dir)?.is_none() {
         let record = new_record(args);
@@ -58,7 +56,7 @@ fn check_range(flag: &str, value: u32, min: u32, max: u32) -> Result<()> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(exit::usage_error(format!("{flag} {value} is out of range: {min} to {max}")))
+    Err(exit::usage_error(format!("{flag} {value} is out of range: must be from {min} to {max}")))
 }
 
 fn check_flags_match(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
@@ -77,8 +75,8 @@ fn check_flag_matches<T: PartialEq + Display>(
 ) -> Result<()> {
     let Some(requested) = requested.filter(|requested| *requested != recorded) else { return Ok(()) };
     Err(exit::usage_error(format!(
-        "the cluster in {} was created with {flag} {recorded}, not {requested}: leave the flag out, or choose another --dir \
-         for another cluster",
+        "the cluster in {} was created with {flag} {recorded}, not {requested}; omit the flag, or use another \
+         --dir to create a new cluster",
         dir.path().display()
     )))
 }

@@ -1,20 +1,20 @@
-//! The end of a node's log, for the moment it dies.
+//! Reads the end of a node's log, to explain why the node exited.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
-/// How much of the log is looked at, and how many lines are shown.
+/// The number of bytes read from the end of the log.
 const TAIL_BYTES: u64 = 16 * 1024;
 const TAIL_LINES: usize = 10;
 
-/// The last lines, indented; says so if there are none.
+/// Returns the last lines of `log`, indented, or a remark that it is empty.
 pub fn tail(log: &Path) -> String {
     let text = read_end(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     if lines.is_empty() {
-        return format!("  (there is nothing in {})", log.display());
+        return format!("  ({} is empty)", log.display());
     }
     let from = lines.len().saturating_sub(TAIL_LINES);
     let shown: Vec<_> = lines[from..].iter().map(|line| format!("  {line}")).collect();

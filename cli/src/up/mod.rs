@@ -1,13 +1,12 @@
-//! `flotilla up`: a whole cluster on this machine, as real processes.
+//! `flotilla up`: runs a local cluster, with one process per node.
 //!
 //! ```text
-//!   cluster.toml --> spawn the nodes that do not run --> wait: controller, groups, shards --> say what to try
-//!                                                                                              |
-//!                                                   without --detach: watch, until Ctrl-C  <---'
+//!   cluster.toml --> spawn stopped nodes --> wait for controller, groups, shards --> print summary
+//!                                                                                        |
+//!                                     without --detach: supervise until Ctrl-C  <--------'
 //! ```
 //!
-//! Every step looks at what is there and does what is missing, so an interrupted `up` is finished by the next
-//! one.
+//! Every step is idempotent, so the next `up` completes an interrupted one.
 
 mod create;
 mod log_tail;
@@ -22,45 +21,49 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::GlobalArgs;
+use crate::args::with_default;
 use crate::cluster_dir::{ClusterDir, CreationStage};
-use crate::duration;
-use crate::stop;
+use crate::node::SHARDS_DEFAULT;
+use crate::{duration, ports, stop};
 
 use node::LocalNode;
 
-/// What `up` takes. What is left out is as recorded when the cluster was created, or the default for a new
-/// one.
+const NODES_DEFAULT: u32 = 3;
+const GROUPS_DEFAULT: u32 = 2;
+
+/// Arguments of `flotilla up`. An omitted flag takes the recorded value for an existing cluster, and the
+/// default for a new one.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Node i serves gRPC on the base port + i, HTTP on + 100 + i, all on 127.0.0.1. DIR/node-<i>/ holds pid, log and data. \
-On a DIR that has a cluster already, the nodes that are not running are started. Nodes inherit the environment, so \
-FLOTILLA_HEARTBEAT_MS and the like (see `flotilla node --help`) work here too."
+    after_help = "Node i listens on 127.0.0.1, with gRPC on the base port + i and HTTP on the base port + 100 + i. Its \
+        pid file, log and data are in DIR/node-<i>/. If DIR already holds a cluster, its stopped nodes are started with \
+        the parameters that it was created with. Nodes inherit the environment, so variables such as \
+        FLOTILLA_HEARTBEAT_MS apply (see `flotilla node --help`)."
 )]
 pub struct UpArgs {
-    /// The cluster's directory
+    /// Cluster directory
     #[arg(long, default_value = ".flotilla")]
     dir: PathBuf,
-    /// How many nodes: 1 to 99 [default: 3]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help = with_default("Number of nodes, from 1 to 99", NODES_DEFAULT))]
     nodes: Option<u32>,
-    /// How many groups join a new cluster: 1 to 1024 [default: 2]
     #[arg(long, value_name = "N")]
+    #[arg(help = with_default("Number of initial groups, from 1 to 1024", GROUPS_DEFAULT))]
     groups: Option<u32>,
-    /// How many shards a new cluster has, for ever: 1 to 16384 [default: 64]
     #[arg(long, value_name = "N")]
+    #[arg(help = with_default("Number of shards, from 1 to 16384; cannot be changed later", SHARDS_DEFAULT))]
     shards: Option<u32>,
-    /// Where the nodes' ports begin [default: 7100]
     #[arg(long, value_name = "PORT")]
+    #[arg(help = with_default("Base of the nodes' port numbers", ports::BASE_PORT_DEFAULT))]
     base_port: Option<u16>,
-    /// Return when the cluster serves, instead of staying until Ctrl-C
+    /// Return when the cluster is ready instead of running until Ctrl-C
     #[arg(long)]
     detach: bool,
-    /// How long the cluster may take until it serves
+    /// Timeout for the cluster to become ready
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse)]
     ready_timeout: Duration,
 }
 
-/// `flotilla up`.
+/// Runs `flotilla up`.
 pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
     let mut signals = stop::ShutdownSignals::listen()?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
@@ -75,10 +78,13 @@ pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
         Ok(None) => {}
         Ok(Some(signal)) => {
             stop_started_nodes(&dir, &nodes).await?;
-            return Err(crate::exit::failure(format!("{signal}: what was started is stopped again")));
+            return Err(crate::exit::failure(format!(
+                "received {signal}; stopped the nodes that this command started"
+            )));
         }
         Err(error) => {
-            // A cluster that never served is not left half there; one that did keeps the nodes that can run.
+            // Do not leave a half-created cluster running. An existing cluster keeps the nodes that did
+            // start.
             if dir.record.stage != CreationStage::Complete {
                 stop_started_nodes(&dir, &nodes).await?;
             }
@@ -92,11 +98,14 @@ pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
 
 /// Starts the nodes of a cluster that are not running, with the `flotilla` binary at `program`. Does not wait
 /// for them.
+///
+/// # Errors
+/// Fails if a port is in use, a process cannot be spawned, or a node's files cannot be created.
 pub async fn start_missing(dir: &ClusterDir, program: &Path) -> Result<()> {
     node::start_all(dir, program).await.map(drop)
 }
 
-/// Stops what this call started.
+/// Stops the nodes that this `up` spawned, but not those that were already running.
 async fn stop_started_nodes(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
     let started: Vec<_> = nodes.iter().filter(|node| node.is_new()).map(LocalNode::process).collect();
     stop::stop(dir, &started).await.map(drop)

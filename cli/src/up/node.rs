@@ -1,4 +1,4 @@
-//! One node of the cluster that `up` looks after.
+//! Spawns and tracks the node processes of a local cluster.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -11,39 +11,39 @@ use crate::cluster_dir::{ClusterDir, CreationStage};
 use crate::ports::{self, Ports};
 use crate::process::{self, NodeProcess};
 
-/// A node with its process.
+/// A node of a local cluster and its process.
 #[derive(Debug)]
 pub struct LocalNode {
-    /// Its id.
+    /// The node id.
     pub node: u32,
-    /// Where it serves.
+    /// The listen addresses.
     pub ports: Ports,
     process: NodeProcess,
-    /// There if this call started it. Reaped when it ends.
+    /// The handle for reaping the process, if this `up` spawned it.
     child: Option<Child>,
 }
 
 impl LocalNode {
-    /// Whether this call started it.
+    /// Returns whether this `up` spawned the node.
     pub fn is_new(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Its process.
+    /// Returns the node id and the process.
     pub fn process(&self) -> (u32, NodeProcess) {
         (self.node, self.process.clone())
     }
 
-    /// How it ended, in words; none: it runs.
+    /// Describes how the process exited, or returns `None` if it is still running.
     pub fn exit_description(&mut self) -> Option<String> {
         match self.child.as_mut().map(Child::try_wait) {
             Some(Ok(Some(status))) => Some(describe_exit(status)),
             Some(Ok(None)) => None,
-            _ => (!self.process.is_alive()).then(|| "is gone".to_owned()),
+            _ => (!self.process.is_alive()).then(|| "exited".to_owned()),
         }
     }
 
-    /// Somebody else started the node anew.
+    /// Tracks `process`, which another command started for this node.
     pub fn adopt(&mut self, process: NodeProcess) {
         self.process = process;
         self.child = None;
@@ -53,12 +53,12 @@ impl LocalNode {
 fn describe_exit(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
-        (None, None) => "ended".to_owned(),
+        (None, Some(code)) => format!("exited with code {code}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
-/// Starts every node that does not run. All ports are looked at before the first one is started.
+/// Starts every node that is not running. Checks all their ports before it starts the first.
 pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<LocalNode>> {
     let base = dir.record.base_port;
     let running: Vec<_> =
@@ -103,13 +103,13 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
     if record.stage == CreationStage::New && node <= record.controllers() && is_empty(data) {
         command.arg("--bootstrap");
     }
-    // In a process group of its own, the node is reached neither by Ctrl-C nor by the terminal's hangup.
+    // A separate process group shields the node from Ctrl-C and from the terminal's SIGHUP.
     command.process_group(0);
     command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
     Ok(command)
 }
 
-/// Where a node logs.
+/// Returns the path of the log of the node in `node_dir`.
 pub fn log_file(node_dir: &Path) -> PathBuf {
     node_dir.join("log")
 }

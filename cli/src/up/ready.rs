@@ -1,4 +1,4 @@
-//! Waits until the cluster serves, and does what only `up` can do on the way: the first groups join.
+//! Waits until a local cluster serves all shards. For a new cluster, it also joins the initial groups.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,18 +16,18 @@ use crate::progress::Progress;
 use crate::status::{Health, assess};
 use crate::{duration, exit};
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// How long one look may take.
+/// The timeout of one poll of the cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one attempt to let the groups join may take.
+/// The timeout of one attempt to join the initial groups.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a cluster that served before, and serves all shards again, may take until everything else is well too.
+/// The time to wait for an existing cluster to become fully healthy once it serves all shards.
 const DEGRADED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How many replicas a group has, if there are as many nodes.
+/// The number of replicas of each initial group, if there are enough nodes.
 const REPLICATION_FACTOR: u32 = 3;
 
-/// Waits until everything serves that can.
+/// Waits until the cluster is healthy, or serves all shards and is not expected to improve. Fails on timeout
+/// or if a node exits.
 pub async fn wait(dir: &mut ClusterDir, nodes: &mut [LocalNode], timeout: Duration) -> Result<()> {
     let progress = Progress::spinner();
     let started = Instant::now();
@@ -42,7 +42,7 @@ pub async fn wait(dir: &mut ClusterDir, nodes: &mut [LocalNode], timeout: Durati
                 let since = *serving_since.get_or_insert_with(Instant::now);
                 let is_existing_cluster = dir.record.stage == CreationStage::Complete;
                 if !dead.is_empty() || (is_existing_cluster && since.elapsed() >= DEGRADED_WAIT_MAX) {
-                    progress.println(format_args!("all shards serve, but {problem}"));
+                    progress.println(format_args!("all shards are served, but {problem}"));
                     break;
                 }
                 problem
@@ -60,7 +60,7 @@ pub async fn wait(dir: &mut ClusterDir, nodes: &mut [LocalNode], timeout: Durati
 
 fn timeout_error(timeout: Duration, waiting: &str) -> anyhow::Error {
     let timeout = duration::format(timeout);
-    exit::unreachable(format!("the cluster does not serve after {timeout}: {waiting}"))
+    exit::unreachable(format!("the cluster is not ready after {timeout}: {waiting}"))
 }
 
 fn ensure_all_alive(dead: &BTreeSet<u32>) -> Result<()> {
@@ -68,21 +68,22 @@ fn ensure_all_alive(dead: &BTreeSet<u32>) -> Result<()> {
         return Ok(());
     }
     let dead: Vec<_> = dead.iter().map(u32::to_string).collect();
-    Err(exit::failure(format!("node {} died; the others serve all shards", dead.join(", "))))
+    Err(exit::failure(format!("node {} exited; the remaining nodes serve all shards", dead.join(", "))))
 }
 
-/// Whether the cluster serves.
+/// The result of one poll of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Readiness {
-    /// Everything is well.
+    /// The cluster has no problems.
     Healthy,
-    /// All shards serve, but this is not well.
+    /// All shards are served, but the cluster has this problem.
     Degraded(String),
-    /// This is being waited for.
+    /// The cluster is not ready, for this reason.
     Waiting(String),
 }
 
-/// Tells of nodes that died. A new cluster needs all of its nodes, and no cluster does without any.
+/// Reports nodes that have exited and adds them to `dead`. Fails if any node of a new cluster has exited, or
+/// all nodes of an existing one.
 fn report_dead_nodes(
     dir: &ClusterDir,
     nodes: &mut [LocalNode],
@@ -105,7 +106,7 @@ fn report_dead_nodes(
         dead.insert(local.node);
     }
     if dead.len() == nodes.len() {
-        return Err(exit::failure("all nodes died while starting"));
+        return Err(exit::failure("all nodes exited while starting"));
     }
     Ok(())
 }
@@ -113,11 +114,11 @@ fn report_dead_nodes(
 async fn poll(dir: &mut ClusterDir, endpoints: &[String]) -> Result<Readiness> {
     match probe::cluster_view(endpoints, PROBE_TIMEOUT).await {
         Ok(view) => advance(dir, &view, endpoints).await,
-        Err(_) => Ok(Readiness::Waiting("waiting for the nodes to answer".to_owned())),
+        Err(_) => Ok(Readiness::Waiting("waiting for the nodes to respond".to_owned())),
     }
 }
 
-/// Does what can be done next, and says where that leaves the cluster.
+/// Performs the next step of cluster creation, if any, and returns the cluster's readiness.
 async fn advance(dir: &mut ClusterDir, view: &ClusterView, endpoints: &[String]) -> Result<Readiness> {
     if view.config.is_none() || view.leader(0).is_none() {
         return Ok(Readiness::Waiting("waiting for the controller to elect a leader".to_owned()));
@@ -131,8 +132,10 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, endpoints: &[String])
         let missing = missing_groups(view, &dir.record);
         if !missing.is_empty() {
             let joined = Box::pin(join(dir, endpoints, missing)).await;
-            let message =
-                joined.map_or_else(|error| exit::format_chain(&error), |()| "the groups join".to_owned());
+            let message = joined.map_or_else(
+                |error| exit::format_chain(&error),
+                |()| "joining the initial groups".to_owned(),
+            );
             return Ok(Readiness::Waiting(message));
         }
     }
@@ -147,7 +150,8 @@ fn missing_nodes(view: &ClusterView, nodes: u32) -> usize {
     (1..=nodes).filter(|node| view.registry.node(u64::from(*node)).is_none()).count()
 }
 
-/// The first groups that have not joined yet, each on nodes that follow each other.
+/// Returns the initial groups that have not joined yet. Group `g` is placed on consecutive nodes, starting at
+/// node `g` and wrapping around.
 fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
     let node = |group: u32, replica: u32| u64::from((group - 1 + replica) % record.nodes + 1);
     let nodes =
@@ -163,9 +167,10 @@ async fn join(dir: &ClusterDir, endpoints: &[String], groups: Vec<NewGroup>) -> 
         cluster: Some(dir.record.cluster),
         ..ClientOptions::default()
     };
-    let client =
-        Client::connect_with(options, &Environment::real()).await.context("the groups cannot join yet")?;
-    client.admin().join(groups).await.context("the groups cannot join yet")?;
+    let client = Client::connect_with(options, &Environment::real())
+        .await
+        .context("cannot join the initial groups yet")?;
+    client.admin().join(groups).await.context("cannot join the initial groups yet")?;
     Ok(())
 }
 
@@ -173,7 +178,7 @@ fn readiness(health: &Health, shards: u32) -> Readiness {
     let served = health.serving_count();
     if served + health.sealed.len() < shards as usize {
         let reason = health.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
-        return Readiness::Waiting(format!("{served} of {shards} shards serve{reason}"));
+        return Readiness::Waiting(format!("{served} of {shards} shards are served{reason}"));
     }
     health.problems.first().map_or(Readiness::Healthy, |problem| Readiness::Degraded(problem.clone()))
 }

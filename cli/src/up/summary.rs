@@ -1,4 +1,4 @@
-//! What is there now, and what to try.
+//! The summary that `flotilla up` prints when the cluster is ready.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::endpoints::{self, DEFAULT_ENDPOINTS};
 use crate::output;
 use crate::table::{self, table};
 
-/// Prints it.
+/// Prints the nodes of the cluster and some commands to try.
 pub fn print(common: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> Result<()> {
     if common.json {
         return print_json(dir, nodes);
@@ -57,7 +57,7 @@ fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> 
     };
     match detached {
         true => text + &format!("  {program} down{dir_flag}"),
-        false => text + "\nCtrl-C stops the cluster; its data stays.",
+        false => text + "\nCtrl-C stops the cluster; its data is kept.",
     }
 }
 
@@ -65,7 +65,7 @@ fn is_default_dir(path: &Path) -> bool {
     relative_path(path) == ".flotilla"
 }
 
-/// A path as seen from here, if it is below.
+/// Formats `path` relative to the working directory if it is inside it.
 fn relative_path(path: &Path) -> String {
     let cwd = std::env::current_dir().ok().and_then(|cwd| cwd.canonicalize().ok());
     let relative = cwd.and_then(|cwd| path.strip_prefix(cwd).ok());
@@ -73,14 +73,14 @@ fn relative_path(path: &Path) -> String {
 }
 
 fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
-    let node_json = |node_json: &LocalNode| {
+    let node_json = |local: &LocalNode| {
         json!({
-            "node": node_json.node,
-            "pid": node_json.process().1.pid(),
-            "grpc": node_json.ports.grpc.to_string(),
-            "http": node_json.ports.http.to_string(),
-            "dir": dir.node_dir(node_json.node),
-            "started": node_json.is_new(),
+            "node": local.node,
+            "pid": local.process().1.pid(),
+            "grpc": local.ports.grpc.to_string(),
+            "http": local.ports.http.to_string(),
+            "dir": dir.node_dir(local.node),
+            "started": local.is_new(),
         })
     };
     let endpoints: Vec<_> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();

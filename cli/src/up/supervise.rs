@@ -1,4 +1,4 @@
-//! Without `--detach`: says when a node dies or comes back, and stops them all on Ctrl-C.
+//! The foreground mode of `flotilla up`: reports nodes that exit or restart, and stops all nodes on Ctrl-C.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use crate::cluster_dir::ClusterDir;
 use crate::stop::{self, ShutdownSignals};
 use crate::{exit, output, process};
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Watches until a signal, or until no node is left.
+/// Watches the nodes until a signal arrives or all of them have exited.
 pub async fn run(dir: &ClusterDir, mut nodes: Vec<LocalNode>, mut signals: ShutdownSignals) -> Result<()> {
     let mut dead = BTreeSet::new();
     loop {
@@ -36,7 +35,7 @@ fn poll_node(dir: &ClusterDir, local: &mut LocalNode, dead: &mut BTreeSet<u32>) 
     let node_dir = dir.node_dir(node);
     let Some(exit_description) = local.exit_description() else { return };
     if let Some(process) = process::find_running(&node_dir) {
-        output::stderr_line(format_args!("node {node} is back (pid {})", process.pid()));
+        output::stderr_line(format_args!("node {node} is running again (pid {})", process.pid()));
         local.adopt(process);
         dead.remove(&node);
     } else if dead.insert(node) {
@@ -46,32 +45,32 @@ fn poll_node(dir: &ClusterDir, local: &mut LocalNode, dead: &mut BTreeSet<u32>) 
             let restart_command = format!("flotilla up --dir {} --detach", dir.path().display());
             let tail = tail(&log_file(&node_dir));
             output::stderr_line(format_args!(
-                "node {node} {exit_description}; `{restart_command}` starts it again\n{tail}"
+                "node {node} {exit_description}; restart it with `{restart_command}`\n{tail}"
             ));
         }
     }
 }
 
-/// No node is left: on purpose, or not.
+/// Returns the result of `up` after all nodes have exited: success only if all were stopped deliberately.
 fn all_exited_result(dir: &ClusterDir) -> Result<()> {
     if dir.nodes().all(|node| process::has_no_pid_file(&dir.node_dir(node))) {
         output::stderr_line("the cluster was stopped");
         return Ok(());
     }
-    Err(exit::failure("no node is running any more"))
+    Err(exit::failure("all nodes have exited"))
 }
 
 async fn stop_all(dir: &ClusterDir, mut signals: ShutdownSignals) -> Result<()> {
     let running: Vec<_> =
         dir.nodes().filter_map(|node| Some((node, process::find_running(&dir.node_dir(node))?))).collect();
     output::stderr_line(format_args!(
-        "stopping {} nodes; again Ctrl-C leaves them to themselves",
+        "stopping {} nodes; press Ctrl-C again to exit without waiting",
         running.len()
     ));
     tokio::select! {
         stopped = stop::stop(dir, &running) => stopped.map(drop)?,
-        _ = signals.next() => return Err(exit::failure("left before all nodes had stopped")),
+        _ = signals.next() => return Err(exit::failure("interrupted before all nodes had stopped")),
     }
-    output::stderr_line(format_args!("stopped; the data stays in {}", dir.path().display()));
+    output::stderr_line(format_args!("stopped; the data remains in {}", dir.path().display()));
     Ok(())
 }

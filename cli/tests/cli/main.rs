@@ -1,4 +1,9 @@
-//! The real binary where no cluster is needed: what it says of itself, how it refuses, and with which exit code.
+//! Tests of the `flotilla` binary that need no cluster: help texts, argument validation, error messages and
+//! exit codes.
+
+mod help;
+mod reference;
+mod units;
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -6,7 +11,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// A port on which nobody listens: port 1 needs privileges that nobody uses.
+/// An address that refuses connections: port 1 is privileged and unused.
 const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
 const EXIT_SUCCESS: i32 = 0;
 const EXIT_FAILURE: i32 = 1;
@@ -29,9 +34,9 @@ fn flotilla() -> Command {
 }
 
 fn decode_output(output: Output) -> CommandOutput {
-    let text = |bytes| String::from_utf8(bytes).expect("what flotilla says is UTF-8");
+    let text = |bytes| String::from_utf8(bytes).expect("the output is UTF-8");
     let result = CommandOutput {
-        code: output.status.code().expect("it was not killed"),
+        code: output.status.code().expect("the process was not killed by a signal"),
         out: text(output.stdout),
         err: text(output.stderr),
     };
@@ -43,12 +48,12 @@ fn run(arguments: &[&str]) -> CommandOutput {
     decode_output(flotilla().args(arguments).output().expect("the binary runs"))
 }
 
-/// Runs it and checks the exit code and that stderr holds each of these.
+/// Runs `flotilla` and asserts that it exits with `code` and that stderr contains every `expected` fragment.
 fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
     let result = run(arguments);
     assert_eq!(result.code, code, "{arguments:?}: {}", result.err);
     for fragment in expected {
-        assert!(result.err.contains(fragment), "{arguments:?} does not say {fragment:?} but: {}", result.err);
+        assert!(result.err.contains(fragment), "{arguments:?} did not print {fragment:?}: {}", result.err);
     }
 }
 
@@ -67,6 +72,8 @@ fn every_command_has_help() {
         "import",
         "export",
         "ctl",
+        "backup",
+        "restore",
         "status",
         "check",
         "ctl query",
@@ -124,7 +131,7 @@ fn usage_error_exits_with_2() {
     for arguments in invalid {
         assert_eq!(run(arguments).code, EXIT_USAGE, "{arguments:?}");
     }
-    assert_fails(&["ctl", "join", "3=1,x"], EXIT_USAGE, &["GID=NODE,NODE", "\"x\" is no number"]);
+    assert_fails(&["ctl", "join", "3=1,x"], EXIT_USAGE, &["GID=NODE,NODE", "\"x\" is not a number"]);
     assert!(!Path::new("/nonexistent").exists());
 }
 
@@ -150,13 +157,13 @@ fn unreachable_cluster_exits_with_3_within_timeout() {
 #[test]
 fn reports_endpoint_that_is_not_a_flotilla_node() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("it is bound").to_string();
+    let address = listener.local_addr().expect("the listener is bound").to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
                 let _ = stream.read(&mut [0; 64]);
                 let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n");
-                // Closed with something unread, the system would reset the connection, and the answer might not arrive.
+                // Closing a socket with unread data resets the connection, which could discard the response.
                 let _ = std::io::copy(&mut stream, &mut std::io::sink());
             });
         }
@@ -174,7 +181,7 @@ fn reports_endpoint_that_is_not_a_flotilla_node() {
 fn values_and_keys_may_begin_with_a_hyphen() {
     for value in ["-5", "--", "-v", "--nonsense"] {
         let command = ["put", "-key", value, "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"];
-        // After `--` everything is an argument, so that one value is one too many or too few.
+        // Clap takes `--` as the end of the flags, so the number of positional arguments is wrong.
         let expected = if value == "--" { EXIT_USAGE } else { EXIT_UNREACHABLE };
         assert_eq!(run(&command).code, expected, "{value}");
     }
@@ -209,7 +216,11 @@ fn node_reports_missing_or_invalid_flags() {
         &["the port is missing"],
     );
     let zero_heartbeat = ["--cluster", cluster, "--controllers", "1=a:1", "--heartbeat-ms", "0"];
-    assert_fails(&with(&zero_heartbeat), EXIT_USAGE, &["heartbeat_ms = 0", "5 to 10000"]);
+    assert_fails(
+        &with(&zero_heartbeat),
+        EXIT_USAGE,
+        &["heartbeat_ms = 0", "from 5ms to 10s", "--heartbeat-ms 100ms"],
+    );
 }
 
 #[test]
@@ -242,7 +253,7 @@ fn every_file_setting_has_a_flag() {
     let path = dir.path().join("node.toml");
     std::fs::write(&path, "[settings]\nnonsense = 5").expect("written");
     let result = run(&["node", "--settings", path.to_str().expect("UTF-8")]).err;
-    let (_, names) = result.split_once("expected one of ").expect("it names the settings that there are");
+    let (_, names) = result.split_once("expected one of ").expect("the error lists the valid settings");
     let names: Vec<&str> = names.lines().next().expect("a line").split('`').skip(1).step_by(2).collect();
     assert!(names.len() > 10, "{names:?}");
     let help = run(&["node", "--help"]).out;
@@ -281,7 +292,7 @@ fn down_without_cluster_succeeds() {
         "{}",
         result.err
     );
-    assert!(!path.exists(), "down made a directory");
+    assert!(!path.exists(), "down created a directory");
 }
 
 #[test]
@@ -294,15 +305,11 @@ fn up_rejects_foreign_or_mismatched_directory() {
     std::fs::write(&record, "format = 99\n").expect("written");
     assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["newer flotilla", "format 99"]);
     std::fs::write(&record, "nonsense").expect("written");
-    assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["cluster.toml", "not what flotilla up wrote"]);
+    assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["cluster.toml", "invalid cluster file"]);
     let valid = "format = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\nnodes = 3\ngroups = 2\nshards = 64\n\
                  base_port = 7100\nstage = \"complete\"\n";
     std::fs::write(&record, valid).expect("written");
-    assert_fails(
-        &["up", "--dir", path, "--nodes", "5"],
-        EXIT_USAGE,
-        &["--nodes 3, not 5", "leave the flag out"],
-    );
+    assert_fails(&["up", "--dir", path, "--nodes", "5"], EXIT_USAGE, &["--nodes 3, not 5", "omit the flag"]);
     assert_fails(&["up", "--dir", path, "--shards", "8"], EXIT_USAGE, &["--shards 64, not 8"]);
 }
 
@@ -311,7 +318,7 @@ fn up_reports_port_in_use_and_starts_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster");
     let (base, taken) = port_range_with_one_taken();
-    let port = taken.local_addr().expect("it is bound").port();
+    let port = taken.local_addr().expect("the listener is bound").port();
     let base = base.to_string();
     let arguments = ["up", "--detach", "--dir", path.to_str().expect("UTF-8"), "--base-port", &base];
     assert_fails(
@@ -322,8 +329,8 @@ fn up_reports_port_in_use_and_starts_nothing() {
     assert!(!path.join("node-1").exists(), "a node was started");
 }
 
-/// A base whose ports are free but for the third, which is held. Below those that the system gives to whoever asks for any: the other
-/// tests of this binary do.
+/// Returns a base port, and a listener on node 2's gRPC port. The other ports of the range are free. The
+/// range is below the ephemeral ports, which other tests of this binary bind.
 fn port_range_with_one_taken() -> (u16, TcpListener) {
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
     let first = 15_000 + u16::try_from(std::process::id() % 800).expect("below 800") * 20;
@@ -339,12 +346,12 @@ fn port_range_with_one_taken() -> (u16, TcpListener) {
 fn closed_stdout_is_not_an_error() {
     let mut child = flotilla().arg("--help").stdout(Stdio::piped()).spawn().expect("the binary runs");
     drop(child.stdout.take());
-    assert!(child.wait().expect("it ends").code().is_some_and(|code| code <= EXIT_SUCCESS));
+    assert!(child.wait().expect("the process exits").code().is_some_and(|code| code <= EXIT_SUCCESS));
     let dir = tempfile::tempdir().expect("a directory");
     let mut down = flotilla();
     let path = dir.path().join("none");
     let mut child =
         down.arg("down").arg("--dir").arg(&path).stdout(Stdio::piped()).spawn().expect("the binary runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("it ends").code(), Some(EXIT_SUCCESS));
+    assert_eq!(child.wait().expect("the process exits").code(), Some(EXIT_SUCCESS));
 }

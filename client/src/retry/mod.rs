@@ -1,7 +1,16 @@
-//! One call's way through the cluster: whom to ask next, when, and when to give up.
+//! The retry state of one call: which node to try next, how long to wait, and which error to return.
 //!
-//! A call goes in *rounds*. Within a round nobody is asked twice; hints are followed at once. When there is nobody left
-//! to ask, the round ends with a pause. So two nodes that name each other cost one pause per lap, not a busy loop.
+//! A call proceeds in *rounds*. Within a round, each replica is tried at most once and redirects are followed
+//! without delay. When no untried replica remains, the round ends with a jittered exponential backoff. Two
+//! nodes that redirect to each other therefore cause one backoff per cycle, not a busy loop. The attempt
+//! timeout doubles with each round.
+//!
+//! During a shard move, the config already names the target group while the source group still serves the
+//! shard. The target normally redirects to the source. If the target is down or has no leader, the call looks
+//! up the shard's previous owner in older configs.
+//!
+//! Once an attempt of a write gets no definite reply, the call can end only in success or in
+//! [`ClientError::Unknown`], because that attempt may be applied at any time.
 
 mod replies;
 mod select;
@@ -20,44 +29,46 @@ use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use flotilla_env::Backoff;
 
-/// What a call is about.
+/// The destination of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Route {
     Shard(ShardId),
     Controller,
 }
 
-/// How a call is to be carried out.
+/// The routing and timeout options of one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallOptions {
     pub route: Route,
-    /// A lost answer leaves the outcome unknown.
+    /// Whether the request changes state, so that a lost reply makes its outcome unknown.
     pub is_write: bool,
-    /// Any replica will do, not only the leader.
+    /// Whether a follower may serve the request.
     pub any_replica: bool,
-    /// How long the first attempt may take; later rounds give more.
+    /// The timeout of each attempt in the first round. It doubles in each later round.
     pub attempt_timeout: Duration,
     pub deadline: Instant,
 }
 
-/// How long the first attempt of an ordinary call may take.
+/// The default attempt timeout in the first round.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whom to ask, and until when to wait for the answer.
+/// The destination and deadline of one attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub gid: u64,
     pub address: Arc<str>,
     pub deadline: Instant,
-    /// An earlier attempt of this call was lost on its way: it may still arrive, and after this one.
+    /// Whether an earlier attempt of this call got no definite reply. That attempt may still arrive, even
+    /// after this one.
     pub maybe_duplicate: bool,
 }
 
-/// Somebody who was asked in this round and did not end the call.
+/// An unsuccessful attempt in the current round.
 struct Attempt {
     gid: u64,
     address: Arc<str>,
-    /// It said something about the shard, not only about leaders.
+    /// Whether the reply was about the shard's state, as opposed to a leader redirect, a timeout or a failed
+    /// RPC.
     knows_shard: bool,
     error: Option<EndpointErrorKind>,
 }
@@ -69,19 +80,19 @@ pub(crate) struct RetryState<'a> {
     backoff: Backoff,
     rounds: u32,
     delay: Duration,
-    /// A pause ends early when the view changes.
+    /// Whether a topology update ends the next delay early.
     wake_on_topology_change: bool,
-    /// Where hints led; none: the owner by configuration and belief.
+    /// The group that redirects have led to. `None` means the owner in the topology cache.
     gid: Option<u64>,
     preferred: Option<Arc<str>>,
-    /// With whom of a group to begin; drawn when it is first needed.
+    /// The index of the first replica to try. It is chosen at random on first use and advances each round.
     rotation: Option<usize>,
     attempts: Vec<Attempt>,
-    /// Groups that said in this round that they do not serve the shard.
+    /// The groups that replied in this round that they do not serve the shard.
     denied_gids: Vec<u64>,
-    /// The configuration below which the next earlier owner is looked for.
+    /// The config number from which the next search for a previous owner goes backwards.
     owner_search_config: Option<u64>,
-    /// An attempt was lost on its way: the write may have been done.
+    /// Whether an attempt of a write got no definite reply, so the write may have been applied.
     outcome_unknown: bool,
     got_response: bool,
     last_error: String,
@@ -90,7 +101,7 @@ pub(crate) struct RetryState<'a> {
 
 impl<'a> RetryState<'a> {
     pub fn new(context: &'a ClientContext, options: CallOptions) -> Self {
-        // Endpoints are asked in the order they were given, replicas in any.
+        // Controller candidates are tried in list order. Shard replicas start at a random index.
         let rotation = (options.route == Route::Controller).then_some(0);
         Self {
             context,
@@ -113,7 +124,7 @@ impl<'a> RetryState<'a> {
         }
     }
 
-    /// Whom to ask next, after whatever pause is due; none: give up.
+    /// Waits for any pending backoff and returns the next target, or `None` if the call must fail.
     pub async fn next_target(&mut self) -> Option<Target> {
         loop {
             let now = self.wait().await?;
@@ -140,7 +151,8 @@ impl<'a> RetryState<'a> {
         }
     }
 
-    /// Takes an attempt's verdict; some: the call is over.
+    /// Records the outcome of an attempt. Returns the call's result if the call is finished, or `None` to
+    /// retry.
     pub fn on_decision<T>(
         &mut self,
         target: &Target,
@@ -180,7 +192,7 @@ impl<'a> RetryState<'a> {
         None
     }
 
-    /// The error to end with.
+    /// Returns the error for a call for which `next_target` returned `None`.
     pub fn into_error(self, operation: String) -> ClientError {
         let after = self.started.elapsed();
         if self.outcome_unknown {

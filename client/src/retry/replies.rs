@@ -1,4 +1,4 @@
-//! Taking in answers.
+//! Updates the retry state and the topology cache from the outcome of an attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,8 @@ impl RetryState<'_> {
         }
     }
 
-    /// A refusal is definite only if no earlier attempt was lost: that one may still be carried out.
+    /// Returns `refused`, or [`ClientError::Unknown`] if an earlier attempt may have been applied or may
+    /// still be.
     pub(super) fn refusal_error(&self, refused: ClientError, operation: String) -> ClientError {
         if !self.outcome_unknown {
             return refused;
@@ -63,7 +64,8 @@ impl RetryState<'_> {
                 self.preferred = self.hint_address(hint);
                 self.gid = Some(gid);
             }
-            // They name each other, or nobody: something is on its way.
+            // The groups redirect to each other, or no owner is known. A move or config change is probably in
+            // progress, so back off.
             None => {
                 self.end_round(Duration::ZERO);
                 self.wake_on_topology_change = hint.gid == 0;
@@ -78,7 +80,7 @@ impl RetryState<'_> {
         self.endpoint_errors.insert(target.address.clone(), failure);
         let topology = &self.context.topology;
         topology.clear_leader(target.gid, &target.address);
-        // It may live elsewhere by now.
+        // The node's address or the group's replicas may have changed.
         topology.refresh_needed.notify_one();
     }
 

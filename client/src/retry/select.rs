@@ -1,4 +1,4 @@
-//! Choosing whom to ask.
+//! Selects the group, replica and deadline of the next attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,20 +10,23 @@ use crate::controller;
 use crate::endpoint_error::EndpointErrorKind;
 use crate::error::ClientError;
 
-/// How long any attempt may take.
+/// The cap on the attempt timeout, which doubles with each round.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
-/// How long finding out about a shard's earlier owner may take.
+/// The timeout of one search for a shard's previous owner.
 const OWNER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// A write is not tried again with less time left than this, or than a tenth of all it had.
+/// The minimum time that must remain after a backoff for a write to be retried, capped at a tenth of the
+/// call's timeout.
 const WRITE_RETRY_TIME_MIN: Duration = Duration::from_millis(50);
 
-/// A write's pause when so much is `remaining` of its `total` time. An attempt that the deadline cuts off would make "not done" an "unknown".
+/// Returns `delay`, or all the `remaining` time if too little would be left for another attempt. An attempt
+/// cut short by the deadline would turn a definite failure into an unknown outcome.
 fn write_retry_delay(delay: Duration, remaining: Duration, total: Duration) -> Duration {
     if delay + WRITE_RETRY_TIME_MIN.min(total / 10) < remaining { delay } else { remaining }
 }
 
 impl RetryState<'_> {
-    /// Sleeps as long as the last verdict asked for, and says what time it is; none: out of time.
+    /// Sleeps for the pending backoff and returns the current time. Returns `None` if the deadline has passed
+    /// or the client was stopped.
     pub(super) async fn wait(&mut self) -> Option<Instant> {
         let delay = std::mem::take(&mut self.delay);
         let stopping = self.context.env.spawner.token();
@@ -37,13 +40,13 @@ impl RetryState<'_> {
             };
             if std::mem::take(&mut self.wake_on_topology_change) {
                 let mut views = self.context.topology.subscribe();
-                // Over at the pause's end, or when there is something new to go by.
+                // Wake up after the delay or on a topology update, whichever comes first.
                 let _ = timeout(delay, views.changed()).await;
             } else {
                 tokio::time::sleep(delay).await;
             }
         }
-        // The first time is right after the trip's beginning.
+        // The first attempt directly follows `RetryState::new`, so it can skip reading the clock.
         let is_first_attempt = self.attempts.is_empty() && self.rounds == 0;
         let now = if is_first_attempt { self.started } else { Instant::now() };
         (now < self.options.deadline && !stopping.is_cancelled()).then_some(now)
@@ -56,7 +59,8 @@ impl RetryState<'_> {
         }
     }
 
-    /// Nobody owns the shard, as far as is known: before the first Join.
+    /// Backs off because the cached config assigns the shard to no group, as is the case before the first
+    /// `Join`.
     pub(super) fn on_unassigned_shard(&mut self) {
         self.got_response = true;
         self.last_error = match self.options.route {
@@ -68,7 +72,8 @@ impl RetryState<'_> {
         self.wake_on_topology_change = true;
     }
 
-    /// Somebody of the group who was not asked in this round.
+    /// Returns a replica of `gid` that has not been tried in this round. Prefers the hinted replica, then the
+    /// cached leader.
     pub(super) fn pick_replica(&mut self, gid: u64) -> Option<Arc<str>> {
         let is_untried =
             |address: &Arc<str>| !self.attempts.iter().any(|it| it.gid == gid && it.address == *address);
@@ -83,7 +88,7 @@ impl RetryState<'_> {
         }
         let mut candidates = topology.candidates(gid);
         if candidates.is_empty() {
-            self.last_error = format!("group {gid} is not in the directory yet, or has left");
+            self.last_error = format!("group {gid} is not in the registry yet, or has left");
             topology.refresh_needed.notify_one();
             return None;
         }
@@ -108,8 +113,8 @@ impl RetryState<'_> {
         self.denied_gids.clear();
     }
 
-    /// Nobody of `gid` had anything to say about the shard. If the configuration gives it to another group, then that one
-    /// is asked from now on: `gid` may have left for good.
+    /// Clears the shard's owner override if no replica of `gid` replied about the shard in this round. The
+    /// group may have left the cluster, so routing falls back to the owner in the config.
     pub(super) fn clear_stale_override(&self, gid: u64) {
         let knows_shard = self.attempts.iter().any(|attempt| attempt.gid == gid && attempt.knows_shard);
         if let Route::Shard(shard) = self.options.route
@@ -119,8 +124,10 @@ impl RetryState<'_> {
         }
     }
 
-    /// Who owned the shard before `gid` did, if `gid` has nothing to say: unless that owner has sealed the shard, it serves
-    /// on. Tried only after a pause or two, so that an ordinary election does not set everybody walking.
+    /// Returns the shard's previous owner if no replica of `gid` replied about the shard. The previous owner
+    /// keeps serving the shard until it seals it. The search starts only after one round if `gid` is
+    /// unreachable, or three if it responds, so that an ordinary election does not make every client query
+    /// old configs.
     pub(super) async fn find_previous_owner(&mut self, gid: u64) -> Option<u64> {
         let Route::Shard(shard) = self.options.route else { return None };
         let of_gid = || self.attempts.iter().filter(|attempt| attempt.gid == gid);
@@ -134,15 +141,16 @@ impl RetryState<'_> {
         let is_tried = |gid: u64| {
             self.attempts.iter().any(|attempt| attempt.gid == gid) || self.denied_gids.contains(&gid)
         };
-        // Boxed: asking the controller is a call like this one.
+        // Boxed because it is recursive: the query to the controller runs this same retry loop.
         let search = controller::find_previous_owner(self.context, shard, below, deadline);
         let found = Box::pin(search).await;
         self.owner_search_config = found.map(|(num, _)| num);
         found.map(|(_, owner)| owner).filter(|owner| !is_tried(*owner))
     }
 
-    /// Everybody asked is of another cluster or no node at all: time will not help. Asked once more to be sure; replicas
-    /// a few times, since a newer directory may know where they are.
+    /// Returns whether every endpoint tried in this round belongs to another cluster or is not a Flotilla
+    /// node, so that retrying is pointless. This must hold after one retry round for the controller, and
+    /// after five for a shard group, whose addresses a newer registry may correct.
     pub(super) fn is_permanent_failure(&self) -> bool {
         let rounds_min = if self.options.route == Route::Controller { 1 } else { 5 };
         let is_permanent =

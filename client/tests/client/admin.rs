@@ -1,4 +1,4 @@
-//! The controller: leaders, exactly once, refusals, locks; and the status of all nodes.
+//! Tests of admin calls (redirects, request ids, refusals, locks) and of cluster status.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn admin_retries_reach_leader_with_one_request_id() {
         let leader = LeaderHint { node: 2, address: address.clone(), controllers: Vec::new() };
         Ok(AdminResponse { leader: Some(leader), response: None })
     });
-    leader.on_admin(|nth, _| if nth < 2 { Err(Status::unavailable("cut")) } else { Ok(done(3)) });
+    leader.on_admin(|nth, _| if nth < 2 { Err(Status::unavailable("connection lost")) } else { Ok(done(3)) });
     let client = connect(&[&follower]).await;
     let joined = client.admin().join(vec![NewGroup { gid: 1, nodes: vec![1, 2] }]).await.unwrap();
     assert_eq!(joined.config, 3);
@@ -34,7 +34,7 @@ async fn admin_retries_reach_leader_with_one_request_id() {
     assert_eq!(ids.len(), 3);
     assert!(ids.iter().all(|id| *id == ids[0] && *id != 0));
     client.admin().leave([GroupId(1)]).await.unwrap();
-    assert_ne!(leader.state.request_ids.lock()[3], ids[0], "another change, another id");
+    assert_ne!(leader.state.request_ids.lock()[3], ids[0], "each change has its own request id");
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn admin_refusal_carries_code_and_message() {
 #[tokio::test]
 async fn lost_admin_request_is_indeterminate() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Err(Status::unavailable("cut")));
+    node.on_admin(|_, _| Err(Status::unavailable("connection lost")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
     assert!(admin.leave([GroupId(1)]).await.unwrap_err().is_indeterminate());
 }
@@ -58,7 +58,7 @@ async fn lost_admin_request_is_indeterminate() {
 #[tokio::test]
 async fn request_rejected_by_node_is_a_definite_failure() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Err(Status::resource_exhausted("too much is waiting")));
+    node.on_admin(|_, _| Err(Status::resource_exhausted("too many pending requests")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
     let busy = admin.leave([GroupId(1)]).await.unwrap_err();
     assert!(!busy.is_indeterminate() && busy.is_retryable(), "{busy}");
@@ -101,7 +101,7 @@ async fn lock_waits_until_released_or_timeout() {
 async fn lock_keeps_waiting_after_lost_attempt() {
     let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|nth, _| match nth {
-        0 => Err(Status::unavailable("cut")),
+        0 => Err(Status::unavailable("connection lost")),
         1 => Ok(refused(Code::Refused, "held by b")),
         _ => Ok(done(1)),
     });
@@ -112,12 +112,12 @@ async fn lock_keeps_waiting_after_lost_attempt() {
 #[tokio::test]
 async fn lock_retry_is_marked_as_possible_duplicate() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("cut")) } else { Ok(done(1)) });
+    node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("connection lost")) } else { Ok(done(1)) });
     let admin = connect(&[&node]).await.admin();
     for _ in 0..2 {
         admin.lock("l", "a", Duration::from_secs(1), Duration::ZERO).await.unwrap();
     }
-    assert_eq!(*node.state.lock_duplicate_flags.lock(), [false, true, false], "the third is another request");
+    assert_eq!(*node.state.lock_duplicate_flags.lock(), [false, true, false], "only the retry is marked");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Nothing grows without bound, and much travels together.
+//! Tests of concurrency limits, batching and cancellation.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -58,12 +58,12 @@ async fn unresponsive_group_does_not_block_other_groups() {
         client.get(key(2)).await.unwrap();
     };
     tokio::select! {
-        _ = stuck => panic!("nobody answers them"),
+        _ = stuck => panic!("writes to the hung group must not complete"),
         () = others => {}
     }
     let lane = alive.received()[0].id.unwrap().lane;
     let others = dead.received().iter().all(|write| write.id.unwrap().lane != lane);
-    assert!(others, "a shard may come from one group to the other");
+    assert!(others, "groups must not share lane ids, because shards move between them");
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn slow_call_does_not_block_others() {
     for _ in 0..50 {
         fast.get("fast").await.unwrap();
     }
-    slow.await.unwrap().expect("the second attempt is answered");
+    slow.await.unwrap().expect("the second attempt succeeds");
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn cancelled_call_releases_its_permits() {
     }
     node.on_command(|_, command| Behavior::Reply(ok(command)));
     client.put("k", "v").await.unwrap();
-    assert_eq!(node.received().last().unwrap().id.unwrap().seq, 6, "each write has its own number");
+    assert_eq!(node.received().last().unwrap().id.unwrap().seq, 6, "each write has its own sequence number");
 }
 
 #[tokio::test]
@@ -137,11 +137,11 @@ async fn wait_for_watchers(node: &crate::fake::FakeNode, count: usize) {
         if node.state.watchers.load(Ordering::SeqCst) == count {
             return;
         }
-        // A server notices a closed stream when it next writes.
+        // The server notices a closed stream only when it next writes to it.
         node.state.cluster.topology.send_modify(|_| {});
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never {count} watchers");
+    panic!("timed out waiting for {count} open watch streams");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Endpoints that are not what they should be.
+//! Tests of endpoints that are unreachable, are not Flotilla nodes, or belong to another cluster.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use flotilla_client::{ClientError, ClientOptions, ErrorKind};
 use flotilla_types::ClusterId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Listens, and answers whatever comes with these bytes.
+/// Starts a TCP server that replies to any input with `response`, and returns its address.
 async fn canned_server(response: &'static [u8]) -> String {
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -30,8 +30,8 @@ async fn connect_error(endpoint: &str) -> ClientError {
     let options = ClientOptions::new([endpoint]).timeout(Duration::from_millis(1500));
     let started = Instant::now();
     let error = try_connect(options).await.unwrap_err();
-    assert!(started.elapsed() < Duration::from_secs(3), "the deadline holds: {:?}", started.elapsed());
-    assert!(error.to_string().contains(endpoint), "names the endpoint: {error}");
+    assert!(started.elapsed() < Duration::from_secs(3), "the timeout was exceeded: {:?}", started.elapsed());
+    assert!(error.to_string().contains(endpoint), "the error must name the endpoint: {error}");
     assert!(!error.is_indeterminate());
     error
 }
@@ -105,12 +105,12 @@ async fn connect_to_other_cluster_is_rejected() {
 async fn address_reused_by_other_cluster_is_rejected() {
     let (cluster, node) = FakeCluster::single().await;
     let other = FakeCluster::with_id(ClusterId(0xbad)).start_node(9).await;
-    // Its port went to somebody else.
+    // A node of another cluster now listens on the node's address.
     cluster.topology.send_modify(|(_, registry)| registry.nodes[0].address = other.address.clone());
     let client = try_connect(options(&[&node])).await.unwrap();
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WrongCluster, "{error}");
-    assert!(other.received().is_empty(), "nothing was done there");
+    assert!(other.received().is_empty(), "the other cluster must not execute the write");
 }
 
 #[tokio::test]

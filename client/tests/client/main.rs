@@ -1,4 +1,4 @@
-//! The client against fake nodes that serve gRPC over loopback TCP and answer as each test tells them to.
+//! Tests of the client against fake nodes that serve gRPC over loopback TCP and return scripted replies.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,4 +1,4 @@
-//! Finding the group and replica that answers: hints, beliefs, dead nodes, new configurations.
+//! Tests of request routing: redirects, the leader cache, failover and config changes.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ async fn leader_hint_is_followed_and_cached() {
     for _ in 0..20 {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
     }
-    assert!(follower.received().len() <= 1, "asked once at most");
+    assert!(follower.received().len() <= 1, "the follower is tried at most once");
     assert_eq!(leader.received().len(), 20);
 }
 
@@ -51,7 +51,7 @@ async fn group_hint_is_followed_and_cached() {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 1, "the old owner serves while the shard moves");
     }
     assert_eq!((new_owner.received().len(), old_owner.received().len()), (1, 10));
-    // The move is over: the old owner says so, the new one serves.
+    // After the move, the old owner redirects and the new owner serves.
     new_owner.on_command(|_, command| Behavior::Reply(ok(command)));
     let hint = Hint { gid: 2, ..Hint::default() };
     old_owner.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, hint.clone())));
@@ -72,7 +72,7 @@ async fn redirect_cycle_backs_off() {
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(!error.is_indeterminate() && error.is_retryable(), "refusals write nothing: {error}");
     let requests = one.received().len() + two.received().len();
-    assert!((4..200).contains(&requests), "asked {requests} times");
+    assert!((4..200).contains(&requests), "sent {requests} requests");
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn call_waits_for_first_join() {
     assert_eq!(waiting.await.unwrap().unwrap().gid, 5);
 }
 
-/// A group whose leader is the first of two nodes, and a client that knows it.
+/// Returns the leader and the follower of a two-node group, and a client that has cached the leader.
 async fn group_with_known_leader() -> (FakeNode, FakeNode, Client) {
     let cluster = FakeCluster::new();
     let (old, new) = (cluster.start_node(1).await, cluster.start_node(2).await);
@@ -132,7 +132,7 @@ async fn group_with_known_leader() -> (FakeNode, FakeNode, Client) {
 async fn fails_over_from_dead_leader() {
     let (old, new, client) = group_with_known_leader().await;
     old.on_command(|_, _| Behavior::BreakStream);
-    // For a moment the survivor still believes in the dead one.
+    // The surviving replica refuses a few requests before it becomes the leader.
     new.on_command(|nth, command| {
         if nth < 3 { Behavior::Reply(refuse(Code::WrongLeader, 1)) } else { Behavior::Reply(ok(command)) }
     });
@@ -158,7 +158,7 @@ async fn fails_over_from_hung_leader() {
     for _ in 0..3 {
         client.put("k", "v").await.unwrap();
     }
-    assert!(old.received().len() <= 1, "it hangs for one attempt at most");
+    assert!(old.received().len() <= 1, "the hung node is tried at most once");
 }
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn hung_stream_is_reopened() {
     node.state.hanging_streams.store(1, Ordering::SeqCst);
     let client = connect(&[&node]).await.with_timeout(Duration::from_secs(10));
     client.put("k", "v").await.unwrap();
-    assert_eq!(node.state.hanging_streams.load(Ordering::SeqCst), 0, "the fault fired");
+    assert_eq!(node.state.hanging_streams.load(Ordering::SeqCst), 0, "the hanging stream was used");
 }
 
 #[tokio::test]
@@ -177,10 +177,10 @@ async fn hung_stream_is_reopened_after_its_callers_cancel() {
     let client = connect(&[&node]).await.with_timeout(Duration::from_secs(10));
     let large = vec![0; 512 * 1024];
     let puts = futures::future::join_all((0..16).map(|n| client.put(format!("{n}"), large.clone())));
-    let left = tokio::time::timeout(Duration::from_millis(300), puts).await;
-    assert!(left.is_err(), "nobody answers");
+    let pending = tokio::time::timeout(Duration::from_millis(300), puts).await;
+    assert!(pending.is_err(), "the puts must hang");
     client.put("k", "v").await.unwrap();
-    assert_eq!(node.state.hanging_streams.load(Ordering::SeqCst), 0, "the fault fired");
+    assert_eq!(node.state.hanging_streams.load(Ordering::SeqCst), 0, "the hanging stream was used");
 }
 
 #[tokio::test]
@@ -202,10 +202,11 @@ async fn unreachable_new_owner_falls_back_to_previous_owner() {
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
     let started = Instant::now();
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
-    assert!(started.elapsed() < Duration::from_secs(2), "remembered");
+    assert!(started.elapsed() < Duration::from_secs(2), "the previous owner is cached");
 }
 
-/// A group that once gave the shard away names whom it gave it to, until it has all of it again.
+/// A group that once moved a shard away redirects to that move's target until it has received the shard
+/// again, even if that target has since been torn down.
 #[tokio::test]
 async fn hint_to_torn_down_group_is_ignored() {
     let (cluster, new_owner, old_owner) = FakeCluster::pair().await;
@@ -226,7 +227,7 @@ async fn previous_owner_search_returns_to_current_owner() {
     [4, 1, 3, 2].into_iter().for_each(|gid| cluster.assign_all_shards(gid));
     earlier
         .on_command(|_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
-    // It is without a leader for so long that the client looks back.
+    // The owner has no leader for long enough that the client searches for previous owners.
     let leaderless = || hinted(Code::WrongLeader, 2, Hint::default());
     owner.on_command(move |nth, command| Behavior::Reply(if nth < 6 { leaderless() } else { ok(command) }));
     assert_eq!(connect(&[&owner]).await.put("k", "v").await.unwrap().gid, 2);
@@ -258,7 +259,7 @@ async fn stale_reads_use_any_replica() {
     for _ in 0..60 {
         client.get_stale("k").await.unwrap();
     }
-    assert!(!one.received().is_empty() && !two.received().is_empty(), "both are used");
+    assert!(!one.received().is_empty() && !two.received().is_empty(), "both replicas serve reads");
 }
 
 #[tokio::test]
@@ -266,16 +267,20 @@ async fn fails_over_from_stalled_leader_once_new_leader_exists() {
     let (old, new, client) = group_with_known_leader().await;
     old.on_command(|_, _| Behavior::Hang);
     let refused = new.received().len();
-    // Less than an attempt may take: without asking around, the call would end here.
+    // This is less than the attempt timeout, so the call can succeed only through a leader probe.
     let client = client.with_timeout(Duration::from_millis(1500));
     let waiting = tokio::spawn(async move { client.put("k", "w").await });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!((old.received().len(), new.received().len()), (2, refused), "nobody else leads yet");
+    assert_eq!(
+        (old.received().len(), new.received().len()),
+        (2, refused),
+        "no failover without a new leader"
+    );
     new.on_command(|_, command| Behavior::Reply(ok(command)));
     new.state.led_gids.lock().push(1);
     waiting.await.unwrap().unwrap();
     let (first, second) = (old.received()[1].id, new.received().last().unwrap().id);
-    assert!(first.is_some() && first == second, "the same write");
+    assert!(first.is_some() && first == second, "the retry has the same write id");
 }
 
 #[tokio::test]
@@ -283,9 +288,9 @@ async fn write_pending_before_leader_stalls_fails_over() {
     let (old, new, client) = group_with_known_leader().await;
     old.on_command(|nth, command| if nth == 1 { Behavior::Hang } else { Behavior::Reply(ok(command)) });
     let client = client.with_timeout(Duration::from_millis(1500));
-    let left = tokio::spawn({
+    let pending = tokio::spawn({
         let client = client.clone();
-        async move { client.put("k", "left").await }
+        async move { client.put("k", "pending").await }
     });
     while old.received().len() < 2 {
         tokio::task::yield_now().await;
@@ -293,7 +298,7 @@ async fn write_pending_before_leader_stalls_fails_over() {
     client.put("k", "answered").await.unwrap();
     new.on_command(|_, command| Behavior::Reply(ok(command)));
     new.state.led_gids.lock().push(1);
-    left.await.unwrap().unwrap();
+    pending.await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -305,9 +310,9 @@ async fn write_to_slow_leader_is_not_resent() {
     assert_eq!((old.received().len(), new.received().len()), (2, refused));
     let requests = || new.state.list_leaders_calls.load(Ordering::SeqCst);
     let while_silent = requests();
-    assert!((1..20).contains(&while_silent), "asked {while_silent} times whether it leads");
+    assert!((1..20).contains(&while_silent), "sent {while_silent} leader probes");
     tokio::time::sleep(Duration::from_millis(600)).await;
-    assert_eq!(requests(), while_silent, "nothing is waited for any more");
+    assert_eq!(requests(), while_silent, "probing stops after the reply");
 }
 
 #[tokio::test]

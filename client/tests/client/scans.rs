@@ -1,4 +1,4 @@
-//! Keys in order over all shards.
+//! Tests of ordered scans across shards.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +15,7 @@ async fn keys(client: &Client, range: ScanRange, options: ScanOptions) -> Vec<By
         assert!(!page.is_empty() && page.len() <= options.page, "a page of {}", page.len());
         keys.extend(page.into_iter().map(|(key, _)| key));
     }
-    assert!(scan.next_page().await.unwrap().is_none(), "the end stays the end");
+    assert!(scan.next_page().await.unwrap().is_none(), "a finished scan keeps returning None");
     keys
 }
 
@@ -110,7 +110,7 @@ async fn failed_or_cancelled_page_loses_no_rows() {
                 Err(_) => cancelled += 1,
             }
         }
-        assert!(failed + cancelled > 0, "a fault that did not fire proves nothing");
+        assert!(failed + cancelled > 0, "no call failed or was cancelled");
         assert_eq!(cancelled > 0, timeout_ms < 200);
         assert_eq!(got, all);
     }

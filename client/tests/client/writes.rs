@@ -1,4 +1,5 @@
-//! What a write promises: one id for all its attempts, and an honest word on its outcome.
+//! Tests of writes: all attempts share one write id, and errors distinguish definite failures from unknown
+//! outcomes.
 
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ async fn write_lost_until_deadline_is_indeterminate() {
     assert!(error.is_indeterminate() && !error.is_retryable(), "{error}");
     let read = client.get("k").await.unwrap_err();
     assert!(!read.is_indeterminate(), "a read changes nothing: {read}");
-    // The lane goes on above the lost write.
+    // The lane's next write has a higher sequence number than the lost one.
     node.on_command(|_, command| Behavior::Reply(ok(command)));
     client.put("k", "w").await.unwrap();
     assert_eq!(node.received().last().unwrap().id.unwrap().seq, 2);
@@ -98,7 +99,7 @@ async fn refusal_after_lost_attempt_is_indeterminate() {
         });
         let error = client.put("k", "v").await.unwrap_err();
         assert!(error.is_indeterminate(), "{code:?} after a lost attempt: {error}");
-        assert!(error.to_string().contains("the test says"), "the reason is told: {error}");
+        assert!(error.to_string().contains("injected refusal"), "the error includes the refusal: {error}");
     }
 }
 
@@ -139,7 +140,7 @@ async fn session_expired_corrects_large_clock_offset() {
     client.put("k", "v").await.unwrap();
     client.put("k", "v").await.unwrap();
     let seqs: Vec<u64> = ids(&node.received()).iter().map(|id| id.seq).collect();
-    assert_eq!(seqs, [1, 2, 3], "refused, anew under another id, and then right at once");
+    assert_eq!(seqs, [1, 2, 3], "one refused write, its reissue, and one write with the corrected clock");
 }
 
 #[tokio::test]
@@ -163,7 +164,7 @@ async fn persistent_session_expired_is_returned() {
     let client = connect(&[&node]).await;
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused(Code::SessionExpired));
-    assert_eq!(node.received().len(), 3, "issued anew twice");
+    assert_eq!(node.received().len(), 3, "the write is reissued twice");
 }
 
 #[tokio::test]
@@ -174,12 +175,16 @@ async fn reply_codes_map_to_distinct_results() {
     assert_eq!(client.get("k").await.unwrap(), None);
     assert_eq!(client.delete("k").await.unwrap(), None);
     let read = client.read("k").await.unwrap();
-    assert_eq!((read.value, read.version, read.gid), (None, 9, 1), "the shard's counter");
+    assert_eq!(
+        (read.value, read.version, read.gid),
+        (None, 9, 1),
+        "the version is the shard's write counter"
+    );
     node.on_command(|_, _| Behavior::Reply(Reply { version: 5, ..Reply::refused(Code::CompareFailed, "") }));
     let cas = client.compare_and_set("k", Expected::Absent, Some("v".into())).await.unwrap();
     assert_eq!(cas, CasResult::Failed { version: 5 });
     node.on_command(|_, command| Behavior::Reply(Reply { value: Some(Bytes::new()), ..ok(command) }));
-    assert_eq!(client.get("k").await.unwrap().unwrap().value, "", "empty is not absent");
+    assert_eq!(client.get("k").await.unwrap().unwrap().value, "", "an empty value is not a missing key");
     assert_eq!(client.put("k", "v").await.unwrap().version, 7);
 }
 

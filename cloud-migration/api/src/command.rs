@@ -1,20 +1,21 @@
-//! What goes through the controller's log: each a compare-and-set, decided when it is applied.
+//! The commands that change a job. They go through the controller's Raft log, and their preconditions are
+//! checked when they are applied, so each acts as a compare-and-set.
 
 use crate::file::{FileMeta, UploadedPart};
 use crate::job::{FreezeAck, JobFailure};
 use crate::options::{JobOptions, JobTarget};
 use crate::state::JobState;
 
-/// A command to the migrations.
+/// A command for a cloud migration job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
-    /// The migration; 0 where the command makes a new one, and for "all" in a cancellation.
+    /// The job id. It is 0 for `Create` and `Restore`, and for a `Cancel` of all jobs.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Who speaks: the owner with its epoch, or a node with the number of its assignment; neither for people.
+    /// The sender's fencing token: the owner's epoch, or a worker's assignment number. 0 for an operator.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// What; none is refused.
+    /// The command. A missing kind is refused as invalid.
     #[prost(
         oneof = "Kind",
         tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
@@ -22,245 +23,248 @@ pub struct Command {
     pub kind: Option<Kind>,
 }
 
-/// The kinds of [`Command`]. Of people: create, cancel, retry, forget. Of the owner: those with its epoch. Of nodes: the
-/// ones about files, with their assignment's number as the epoch.
+/// The kinds of [`Command`].
+///
+/// Operators send `Create`, `Cancel`, `Retry` and `Forget`. Workers send the commands about files and
+/// `GroupFailed`, fenced by their assignment number. `Claim`, `CompensationDone` and `Restore` ignore the
+/// epoch. The owner sends the rest, fenced by its epoch.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
-    /// A new migration; refused while another is not over.
+    /// Creates a job. Refused while another job is active.
     #[prost(message, tag = "3")]
     Create(Create),
-    /// Call it off; with id 0 all that are not over. Answers how many: again gives 0.
+    /// Cancels the job, or all active jobs if the id is 0. Returns the number of jobs cancelled.
     #[prost(message, tag = "4")]
     Cancel(Empty),
-    /// Try one that failed or was cancelled again, as a new migration.
+    /// Creates a new job with the target and options of a failed or cancelled one.
     #[prost(message, tag = "5")]
     Retry(Empty),
-    /// Remove a record that is over and tidied up.
+    /// Deletes a job that has ended and has been cleaned up.
     #[prost(message, tag = "6")]
     Forget(Forget),
-    /// A node becomes the owner, if no lease stands. Answers the epoch.
+    /// Makes a node the owner, unless another owner holds the lease. Returns the new epoch.
     #[prost(message, tag = "7")]
     Claim(NodeRef),
-    /// The owner is alive.
+    /// Renews the owner's lease.
     #[prost(message, tag = "8")]
     Renew(Empty),
-    /// The owner of this epoch gives its lease back, or has been silent for too long.
+    /// Ends the lease of this epoch, because the owner released it or stopped renewing it.
     #[prost(message, tag = "9")]
     Release(Empty),
-    /// On to this state or progress.
+    /// Advances the job's state or progress.
     #[prost(message, tag = "10")]
     SetProgress(SetProgress),
-    /// The configuration is pinned: every group has settled it. Answers the freeze's id.
+    /// Pins the latest config, which every group must have settled. Returns the freeze id.
     #[prost(message, tag = "11")]
     PinConfig(Empty),
-    /// A group is read-only.
+    /// Records a group's acknowledgement of the freeze.
     #[prost(message, tag = "12")]
     GroupFrozen(GroupFrozen),
-    /// A group was read-only without a break since it acknowledged.
+    /// Records that a group stayed read-only from its own acknowledgement until after the last group's.
     #[prost(message, tag = "13")]
     FreezeVerified(GroupRef),
-    /// It cannot go on.
+    /// Ends the job with an error.
     #[prost(message, tag = "14")]
     Fail(JobFailure),
-    /// A node dumps this group and sends its files from now on.
+    /// Assigns a node to dump a group and upload its files. Returns the assignment number.
     #[prost(message, tag = "15")]
     Assign(Assign),
-    /// Files of a group are cut.
+    /// Records the planned files of a group.
     #[prost(message, tag = "16")]
     FilesPlanned(FilesPlanned),
-    /// A file is made.
+    /// Records that a file has been written to the worker's disk.
     #[prost(message, tag = "17")]
     FileDumped(FileDumped),
-    /// A multipart upload was begun, or begun anew.
+    /// Records that a multipart upload was started or restarted.
     #[prost(message, tag = "18")]
     UploadCreated(UploadCreated),
-    /// Parts were sent.
+    /// Records uploaded parts.
     #[prost(message, tag = "19")]
     PartsDone(PartsDone),
-    /// A file's object is in the store.
+    /// Records that a file is completely uploaded.
     #[prost(message, tag = "20")]
     FileDone(FileDone),
-    /// Something was undone.
+    /// Records that a cleanup step is done.
     #[prost(message, tag = "21")]
     CompensationDone(CompensationDone),
-    /// The migration store gave it this name.
+    /// Records the id that the migration store assigned to the job.
     #[prost(message, tag = "22")]
     SetExternalId(SetExternalId),
-    /// A line for the timeline.
+    /// Adds an event to the timeline.
     #[prost(message, tag = "23")]
     AddEvent(AddEvent),
-    /// The node that is assigned to a group cannot go on.
+    /// Records that a group's worker has failed.
     #[prost(message, tag = "24")]
     GroupFailed(GroupFailed),
-    /// Of the way back: opens, publishes or abandons a restore.
+    /// Opens, publishes or abandons a restore.
     #[prost(message, tag = "25")]
     Restore(RestoreAction),
 }
 
-/// Nothing to add.
+/// The payload of a command that has no arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Empty {}
 
-/// Remove a record.
+/// Deletes a job that has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Forget {
-    /// Also if something is still to be tidied up: what that is stays behind.
+    /// Whether to delete the job even if cleanup is pending. The pending steps are then dropped.
     #[prost(bool, tag = "1")]
     pub force: bool,
 }
 
-/// A new migration.
+/// Creates a job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Create {
-    /// Where to.
+    /// The destination of the dump. Required.
     #[prost(message, optional, tag = "1")]
     pub target: Option<JobTarget>,
-    /// How.
+    /// The job's options. If absent, all defaults apply.
     #[prost(message, optional, tag = "2")]
     pub options: Option<JobOptions>,
 }
 
-/// A node.
+/// The payload of a command that names a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct NodeRef {
-    /// Its id.
+    /// The node id.
     #[prost(uint64, tag = "1")]
     pub node: u64,
 }
 
-/// A group.
+/// The payload of a command that names a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct GroupRef {
-    /// Its gid.
+    /// The group id.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
 }
 
-/// On to this state or progress.
+/// Advances a job's state or progress.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SetProgress {
-    /// The next state, or the present one. Error and cancelled have commands of their own.
+    /// The current state or the next one. Use `Fail` and `Cancel` to enter the error and cancelled states.
     #[prost(enumeration = "JobState", tag = "1")]
     pub state: i32,
-    /// Within the state's range; 0: whatever the record's sums say.
+    /// A percentage within the state's range, or 0 to derive it from the job's totals.
     #[prost(uint32, tag = "2")]
     pub progress: u32,
-    /// For people; empty: as it was.
+    /// A human-readable status. If empty, the current one is kept.
     #[prost(string, tag = "3")]
     pub detail: String,
 }
 
-/// A group is read-only.
+/// Records a group's acknowledgement of the freeze. Only the first acknowledgement counts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct GroupFrozen {
-    /// The group.
+    /// The frozen group.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// The freeze that it acknowledged.
+    /// The freeze id, which must be that of the job.
     #[prost(uint64, tag = "2")]
     pub freeze: u64,
-    /// Where.
+    /// The group's position when it acknowledged. Required.
     #[prost(message, optional, tag = "3")]
     pub ack: Option<FreezeAck>,
 }
 
-/// A node dumps a group.
+/// Assigns a worker to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Assign {
-    /// The group.
+    /// The group to dump.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// The node.
+    /// The worker. It must host a replica of the group and must not have lost its checkpoint.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The assignment that this one follows.
+    /// The group's current assignment number. The command is refused as fenced if it differs.
     #[prost(uint32, tag = "3")]
     pub previous_assignment: u32,
 }
 
-/// One file of a plan.
+/// A planned file: a range of one shard's rows.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FilePlan {
-    /// The shard.
+    /// The shard that the rows belong to.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Its number within the shard, from 0.
+    /// The file's number within the shard, from 0.
     #[prost(uint32, tag = "2")]
     pub file_number: u32,
-    /// The first position; empty: from the start.
+    /// The inclusive start position. Empty means the start of the shard.
     #[prost(bytes = "bytes", tag = "3")]
     pub begin: bytes::Bytes,
-    /// The first position after it; empty: to the end.
+    /// The exclusive end position. Empty means the end of the shard.
     #[prost(bytes = "bytes", tag = "4")]
     pub end: bytes::Bytes,
-    /// About how many bytes of rows.
+    /// The estimated uncompressed size of the rows.
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
 }
 
-/// Files of a group are cut. Epoch: the group's assignment.
+/// Records planned files of a group. With no files, it only records that the worker holds a checkpoint.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FilesPlanned {
-    /// The group.
+    /// The group that the files are read from.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// How many of the group's files were planned before these: a repeated command changes nothing.
+    /// The number of the group's files that were planned before these. It makes the command idempotent.
     #[prost(uint32, tag = "2")]
     pub offset: u32,
-    /// The files, in the order of shards and pieces.
+    /// The files, ordered by shard and file number.
     #[prost(message, repeated, tag = "3")]
     pub files: Vec<FilePlan>,
-    /// These are the group's last.
+    /// Whether the group's plan is complete with these files.
     #[prost(bool, tag = "4")]
     pub last: bool,
 }
 
-/// A file is made. Epoch: the group's assignment.
+/// Records that a file has been written to the worker's disk.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FileDumped {
-    /// The file's index.
+    /// The file's index in the job.
     #[prost(uint32, tag = "1")]
     pub file: u32,
-    /// What it holds.
+    /// The file's size and checksums. If the file was dumped before, they must match the recorded ones.
     #[prost(message, optional, tag = "2")]
     pub meta: Option<FileMeta>,
 }
 
-/// A multipart upload was begun. Epoch: the group's assignment.
+/// Records that a multipart upload was started.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct UploadCreated {
-    /// The file's index.
+    /// The file's index in the job.
     #[prost(uint32, tag = "1")]
     pub file: u32,
-    /// The upload that this one replaces; empty: none.
+    /// The id of the upload that this one replaces. Empty for the file's first upload.
     #[prost(string, tag = "2")]
     pub replaces: String,
-    /// What the store calls it.
+    /// The upload id that the object store assigned.
     #[prost(string, tag = "3")]
     pub upload: String,
-    /// The length of every part but the last.
+    /// The size of every part except the last.
     #[prost(uint64, tag = "4")]
     pub part_bytes: u64,
 }
 
-/// Parts were sent. Epoch: the group's assignment.
+/// Records uploaded parts of a file.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct PartsDone {
-    /// The file's index.
+    /// The file's index in the job.
     #[prost(uint32, tag = "1")]
     pub file: u32,
-    /// Of this upload.
+    /// The id of the multipart upload that the parts belong to.
     #[prost(string, tag = "2")]
     pub upload: String,
-    /// Which.
+    /// The uploaded parts.
     #[prost(message, repeated, tag = "3")]
     pub parts: Vec<UploadedPart>,
 }
 
-/// A file's object is in the store. Epoch: the group's assignment.
+/// Records that a file is completely uploaded.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FileDone {
-    /// The file's index.
+    /// The file's index in the job.
     #[prost(uint32, tag = "1")]
     pub file: u32,
     /// The object's ETag, verbatim.
@@ -268,44 +272,45 @@ pub struct FileDone {
     pub etag: String,
 }
 
-/// Something was undone. No epoch: undoing twice does no harm, so whoever did it may say so.
+/// Records that a cleanup step is done. It is not fenced: the steps are idempotent, so any node may report
+/// one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct CompensationDone {
-    /// What.
+    /// The kind of step.
     #[prost(enumeration = "crate::job::CompensationKind", tag = "1")]
     pub undo: i32,
-    /// Of which.
+    /// The gid or node id that the step applies to, or 0.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Of a thaw: the group did not answer, and is left to its own lease.
+    /// For a thaw: the group did not respond, and will thaw itself when the freeze's lease expires.
     #[prost(bool, tag = "3")]
     pub thaw_unconfirmed: bool,
 }
 
-/// The migration store gave it a name.
+/// Records the id that the migration store assigned to the job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SetExternalId {
-    /// The name.
+    /// The migration store's id for the job.
     #[prost(string, tag = "1")]
     pub external_id: String,
 }
 
-/// A line for the timeline.
+/// Adds an event to the job's timeline.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct AddEvent {
-    /// For people.
+    /// A human-readable description.
     #[prost(string, tag = "1")]
     pub description: String,
 }
 
-/// The node that is assigned to a group cannot go on. Epoch: the group's assignment.
+/// Records that a group's worker has failed.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct GroupFailed {
-    /// The group.
+    /// The group that the worker was assigned to.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Why. `pin_lost`, and `freeze_broken` once the freeze has been proven, send the group to another node; everything else
-    /// ends the migration.
+    /// The failure. `pin_lost`, and `freeze_broken` after the freeze was verified, release the group for
+    /// another node that can still read it. Any other failure ends the job.
     #[prost(message, optional, tag = "2")]
     pub failure: Option<JobFailure>,
 }
@@ -313,22 +318,23 @@ pub struct GroupFailed {
 /// One step of a restore into this cluster.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RestoreAction {
-    /// Which; 0 in an abandonment: whichever is open.
+    /// The restore id. With `Abandon`, 0 selects the open restore.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
-    /// What.
+    /// The step to take.
     #[prost(enumeration = "RestoreStep", tag = "2")]
     pub step: i32,
-    /// To open: where the dump is.
+    /// For `Open`, the URL of the dump.
     #[prost(string, tag = "3")]
     pub url: String,
-    /// To open: the cluster that was dumped.
+    /// For `Open`, the id of the cluster that was dumped.
     #[prost(string, tag = "4")]
     pub source: String,
-    /// To abandon: why, for people.
+    /// For `Abandon`, a human-readable reason.
     #[prost(string, tag = "5")]
     pub reason: String,
-    /// To publish or abandon: the configuration that opening it answered. All tries of a dump have one id.
+    /// For `Publish` and `Abandon`, the config that `Open` returned. It identifies the attempt, because all
+    /// attempts to restore one dump have the same restore id.
     #[prost(uint64, tag = "6")]
     pub config: u64,
 }
@@ -337,10 +343,10 @@ pub struct RestoreAction {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum RestoreStep {
-    /// The cluster takes a dump, and serves nothing. Answers the configuration.
+    /// Starts the restore. Returns the config at which the groups restore.
     Open = 0,
-    /// Everything is there and was counted: serve it.
+    /// Makes the groups serve the imported rows, which have all been verified.
     Publish = 1,
-    /// It comes to nothing: begin anew, empty.
+    /// Makes the groups discard the imported rows.
     Abandon = 2,
 }

@@ -1,4 +1,15 @@
-//! The replicated record of a cloud migration and the commands that change it.
+//! The replicated state of a cloud migration and the commands that change it.
+//!
+//! A cloud migration is a *job* that writes a consistent *dump* of the cluster to object storage. The
+//! controller stores the job, and one node, the *owner*, coordinates it under a lease:
+//!
+//! 1. The owner pauses shard moves, pins the config and freezes every group.
+//! 2. It assigns each group to a *worker*, a node with a replica of the group. The worker takes a checkpoint,
+//!    dumps it to local files and uploads them.
+//! 3. The owner thaws the groups at the point that [`FreezeUntil`] selects, and finally writes the manifest.
+//!
+//! Progress is recorded in the controller's log, so another node can resume the work of a failed owner or
+//! worker. The owner's *epoch* and the worker's *assignment* number are fencing tokens.
 //!
 //! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling
 //! the job's state machine (`flotilla-cloud-migration`).

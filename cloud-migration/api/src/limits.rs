@@ -1,24 +1,24 @@
-//! The bounds of what a migration keeps.
+//! The limits on the state that the controller stores for cloud migrations.
 
-/// Migrations that are remembered; the oldest that are over and tidied up go first.
+/// The maximum number of jobs. A new job evicts the oldest one that has ended and has been cleaned up.
 pub const JOBS_MAX: usize = 64;
-/// Files of one migration: at 128 MiB each, 32 TiB of rows. Where there would be more, they are larger.
+/// The maximum number of files in a job: 32 TiB at 128 MiB each. Larger clusters get larger files.
 pub const FILES_MAX: u32 = 262_144;
-/// Files that one command plans.
+/// The maximum number of files that one command plans.
 pub const FILES_PER_COMMAND_MAX: usize = 256;
-/// Parts of one file.
+/// The maximum number of parts in a multipart upload, as in S3.
 pub const PARTS_MAX: u32 = 10_000;
-/// Parts that one command records.
+/// The maximum number of parts that one command records.
 pub const PARTS_PER_COMMAND_MAX: usize = 1000;
-/// The longest URL or path.
+/// The maximum length of a URL or path.
 pub const URL_BYTES_MAX: usize = 1024;
-/// The longest ETag, upload id or object key.
+/// The maximum length of an ETag, upload id or object key.
 pub const IDENTIFIER_BYTES_MAX: usize = 1024;
-/// The longest position in a plan: a key, and what stands before it.
+/// The maximum length of a file's start or end position, which is a key with a short prefix.
 pub const POSITION_BYTES_MAX: usize = 8192;
-/// The longest message of a failure; longer ones are cut.
+/// The maximum length of a failure message. Longer ones are truncated.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
-/// The longest detail; longer ones are cut.
+/// The maximum length of a job's detail or an event's description. Longer ones are truncated.
 pub const DETAIL_BYTES_MAX: usize = 256;
-/// Events of a timeline; the ones in the middle go first.
+/// The maximum number of events in a timeline. Events are dropped from the middle.
 pub const EVENTS_MAX: usize = 64;

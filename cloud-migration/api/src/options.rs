@@ -1,80 +1,84 @@
-//! Where a migration goes and how, with the limits of each field.
+//! The target and options of a job, with their defaults and validation.
 
 use crate::limits;
 use crate::refusal::{Refusal, ensure};
 
-/// Where a migration goes. Credentials are never part of it: nodes take them from their environment or a file.
+/// The destination of a dump. It never contains credentials.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct JobTarget {
-    /// `s3://bucket/prefix`, or `http(s)://host[:port][/path]` of a migration store.
+    /// `s3://bucket/prefix`, or the HTTP or HTTPS URL of a migration store, which is a service that issues
+    /// presigned upload URLs. At most 1024 bytes, with no user info, query or fragment.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// A file on every node that holds the credentials; empty: from the node's environment.
+    /// The path of a credentials file that exists on every node. If empty, each node uses its environment.
     #[prost(string, tag = "2")]
     pub credentials_file: String,
 }
 
-/// When the freeze ends.
+/// The point at which a job thaws the groups.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum FreezeUntil {
-    /// When every file is dumped.
+    /// Thaws when every file has been dumped to local disk. This is the default.
     Dumped = 0,
-    /// When every group is pinned where it is dumped: the plan and the dump read from what was pinned.
+    /// Thaws as soon as every group's worker holds a checkpoint. This gives the shortest write outage.
     Pinned = 1,
-    /// When every file is in the store.
+    /// Thaws when every file has been uploaded.
     Uploaded = 2,
-    /// When the manifest is written.
+    /// Thaws when the manifest has been written.
     Done = 3,
 }
 
-/// How a migration goes. 0 means the default everywhere; [`JobOptions::with_defaults`] puts it in.
+/// The options of a job. A value of 0 selects the default.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct JobOptions {
-    /// When the freeze ends.
+    /// When to thaw the groups.
     #[prost(enumeration = "FreezeUntil", tag = "1")]
     pub freeze_until: i32,
-    /// How long moves that are under way may take to end, in milliseconds.
+    /// How long to wait for shard moves in progress to finish, in milliseconds. Default: 5 minutes.
     #[prost(uint64, tag = "2")]
     pub drain_timeout_ms: u64,
-    /// How long the groups may take to become read-only, in milliseconds.
+    /// How long to wait for all groups to freeze, in milliseconds. Default: 30 seconds.
     #[prost(uint64, tag = "3")]
     pub freeze_timeout_ms: u64,
-    /// How long an assigned node may be silent before its files go to another one, in milliseconds.
+    /// How long a worker may be unresponsive before its groups are reassigned, in milliseconds. Default: 10
+    /// seconds.
     #[prost(uint64, tag = "4")]
     pub node_timeout_ms: u64,
-    /// About how many bytes of rows a file has; grown so that no shard needs more files than its part of [`limits::FILES_MAX`].
+    /// The target size of a file before compression. It is raised if the job would exceed 262,144 files.
+    /// Default: 128 MiB.
     #[prost(uint64, tag = "5")]
     pub file_bytes: u64,
-    /// Files larger than this go in parts.
+    /// The file size above which multipart upload is used. Default: 100 MB.
     #[prost(uint64, tag = "6")]
     pub multipart_bytes: u64,
-    /// The length of a part; grown so that no file needs more than 10 000.
+    /// The part size, at least 5 MiB. It is raised if a file would exceed 10,000 parts. Default: 16 MiB.
     #[prost(uint64, tag = "7")]
     pub part_bytes: u64,
-    /// Parts in flight for each node.
+    /// The maximum number of parts that each node uploads concurrently. Default: 4.
     #[prost(uint32, tag = "8")]
     pub parallel_parts: u32,
-    /// How many bytes a second each node dumps; 0: no limit.
+    /// The rate limit for dumping, per node. Default: unlimited.
     #[prost(uint64, tag = "9")]
     pub dump_bytes_per_second: u64,
-    /// How many bytes a second each node sends; 0: no limit.
+    /// The rate limit for uploading, per node. Default: unlimited.
     #[prost(uint64, tag = "10")]
     pub upload_bytes_per_second: u64,
-    /// Write blocks uncompressed, for debugging.
+    /// Whether to write uncompressed files, for debugging.
     #[prost(bool, tag = "11")]
     pub uncompressed: bool,
-    /// Leave finished objects in the store when the migration is cancelled or fails.
+    /// Whether to leave uploaded objects in the store if the job fails or is cancelled.
     #[prost(bool, tag = "12")]
     pub keep_objects: bool,
-    /// If it fails once everything is dumped, and writes were to go on by then, the nodes keep the files: a retry sends them,
-    /// instead of freezing the cluster again.
+    /// Whether the nodes keep the dumped files if the job fails after the dump is complete. A retry then
+    /// uploads them without freezing the cluster again. It applies only if `freeze_until` is `Pinned` or
+    /// `Dumped`.
     #[prost(bool, tag = "13")]
     pub keep_files: bool,
 }
 
 impl JobOptions {
-    /// These options with the defaults put in.
+    /// Returns these options with each 0 replaced by its default.
     pub fn with_defaults(&self) -> Self {
         let or = |value: u64, default: u64| if value == 0 { default } else { value };
         Self {
@@ -89,10 +93,10 @@ impl JobOptions {
         }
     }
 
-    /// Refuses what cannot be; to be asked of filled options.
-    pub fn validate(&self) -> Result<(), Refusal> {
+    /// Returns the name, value, minimum and maximum of each bounded option. Both limits are inclusive.
+    pub fn bounds(&self) -> [(&'static str, u64, u64, u64); 7] {
         let hour = 3_600_000;
-        let bounds = [
+        [
             ("drain_timeout_ms", self.drain_timeout_ms, 1, 24 * hour),
             ("freeze_timeout_ms", self.freeze_timeout_ms, 1, hour),
             ("node_timeout_ms", self.node_timeout_ms, 500, hour),
@@ -100,10 +104,17 @@ impl JobOptions {
             ("multipart_bytes", self.multipart_bytes, 1, 5 << 30),
             ("part_bytes", self.part_bytes, 5 << 20, 5 << 30),
             ("parallel_parts", self.parallel_parts.into(), 1, 256),
-        ];
-        for (field, value, min, max) in bounds {
+        ]
+    }
+
+    /// Checks the options. Call [`JobOptions::with_defaults`] first.
+    ///
+    /// # Errors
+    /// Returns an invalid-field [`Refusal`] for the first option that is out of range.
+    pub fn validate(&self) -> Result<(), Refusal> {
+        for (field, value, min, max) in self.bounds() {
             ensure((min..=max).contains(&value), || {
-                format!("options.{field}: {value} is not in {min} to {max}; choose a value in that range")
+                format!("options.{field}: {value} is out of range; choose a value from {min} to {max}")
             })?;
         }
         ensure(FreezeUntil::try_from(self.freeze_until).is_ok(), || {
@@ -116,40 +127,43 @@ impl JobOptions {
 }
 
 impl JobTarget {
-    /// Whether it is a migration store, which hands out presigned URLs, and not a bucket.
+    /// Returns whether the target is a migration store, which issues presigned URLs, rather than an S3
+    /// bucket.
     pub fn is_migration_store(&self) -> bool {
         !self.url.starts_with("s3://")
     }
 
-    /// Refuses what cannot be a target, or what carries a secret.
+    /// Checks the syntax of the target.
+    ///
+    /// # Errors
+    /// Returns an invalid-field [`Refusal`] if the URL is malformed, too long or may contain credentials, or
+    /// if the path of the credentials file is too long or contains a NUL byte.
     pub fn validate(&self) -> Result<(), Refusal> {
         let (url, max) = (&self.url, limits::URL_BYTES_MAX);
         ensure(!url.is_empty(), || {
-            "target.url: empty; name s3://bucket/prefix or the http address of a migration store".to_owned()
+            "target.url: is empty; use s3://bucket/prefix or the HTTP URL of a migration store".to_owned()
         })?;
         ensure(url.len() <= max, || format!("target.url: {} bytes, the limit is {max}", url.len()))?;
         let rest = ["s3://", "http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme));
-        let rest = rest.ok_or_else(|| {
-            Refusal::invalid(
-                "target.url: must start with s3://, http:// or https://; nothing else can be written to",
-            )
-        })?;
+        let rest =
+            rest.ok_or_else(|| Refusal::invalid("target.url: must start with s3://, http:// or https://"))?;
         let clean = |c: char| c.is_ascii_graphic() && !matches!(c, '@' | '?' | '#' | '"' | '\\' | '<' | '>');
-        // The URL itself is not repeated: what is refused here may hold a secret.
+        // The message omits the URL, because a URL that fails this check may contain a secret.
         ensure(rest.chars().all(clean), || {
-            "target.url: must hold no spaces, @, ? or #; credentials and parameters come from the node's environment".to_owned()
+            "target.url: must not contain spaces, @, ? or #; set credentials in the node's environment"
+                .to_owned()
         })?;
         let host = rest.split('/').next().unwrap_or_default();
-        ensure(!host.is_empty(), || "target.url: names no bucket or host after the scheme".to_owned())?;
+        ensure(!host.is_empty(), || "target.url: has no bucket or host after the scheme".to_owned())?;
         let file = &self.credentials_file;
         ensure(file.len() <= max && !file.contains('\0'), || {
-            format!("target.credentials_file: {} bytes, the limit is {max}, and no NUL", file.len())
+            format!("target.credentials_file: must be at most {max} bytes (got {}), without NUL", file.len())
         })
     }
 }
 
 impl FreezeUntil {
-    /// The word that people use.
+    /// Returns the name used on the command line and in JSON.
     pub const fn name(self) -> &'static str {
         match self {
             FreezeUntil::Pinned => "pinned",
@@ -159,7 +173,7 @@ impl FreezeUntil {
         }
     }
 
-    /// Reads the word back.
+    /// Parses a name returned by [`FreezeUntil::name`].
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [FreezeUntil::Pinned, FreezeUntil::Dumped, FreezeUntil::Uploaded, FreezeUntil::Done];
         all.into_iter().find(|until| until.name() == name)

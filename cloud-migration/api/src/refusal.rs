@@ -1,15 +1,15 @@
-//! A command that is not carried out: why, in words for people.
+//! The reasons why a job command is rejected.
 
 use flotilla_types::EngineError;
 
 use crate::state::JobState;
 
-/// Why nothing was done.
+/// The rejection of a command. The command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// For programs.
+    /// The machine-readable reason.
     pub kind: RefusalKind,
-    /// For people: names the field, the limit and the next step.
+    /// A human-readable explanation that names the field, the limit and the next step.
     pub message: String,
 }
 
@@ -18,41 +18,41 @@ pub struct Refusal {
 pub enum RefusalKind {
     /// A field is malformed or out of range.
     Invalid,
-    /// There is no such migration, group or file.
+    /// The job, group or file does not exist.
     NotFound,
-    /// This migration is not over yet, and there is one at a time.
+    /// The job with this id is still active, and only one may be. The id is 0 if a restore is the conflict.
     Conflict(u64),
-    /// It is over: nothing leaves a terminal state.
+    /// The job is in this terminal state and cannot change.
     Terminal(JobState),
-    /// Somebody else has claimed it, or been assigned, since.
+    /// The sender's epoch or assignment has been superseded.
     Fenced,
-    /// Not in this state, or not yet.
+    /// The job's current state does not allow the command.
     Refused,
-    /// Over a limit.
+    /// The command would exceed a limit.
     TooMany,
 }
 
-/// Why a command ended early.
+/// The reason why a command was not applied.
 #[derive(Debug)]
 pub enum CommandError {
-    /// It was refused.
+    /// The command was refused, which becomes its response.
     Refused(Refusal),
-    /// The storage below failed.
+    /// The storage engine failed, which stops the replica.
     Engine(EngineError),
 }
 
 impl Refusal {
-    /// A refusal.
+    /// Returns a refusal of the given kind.
     pub fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 
-    /// A malformed field.
+    /// Returns a [`RefusalKind::Invalid`] refusal.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(RefusalKind::Invalid, message)
     }
 
-    /// Not in this state.
+    /// Returns a [`RefusalKind::Refused`] refusal.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::new(RefusalKind::Refused, message)
     }
@@ -70,7 +70,10 @@ impl From<EngineError> for CommandError {
     }
 }
 
-/// Refuses as invalid unless `condition`.
+/// Checks a condition on a field of a command.
+///
+/// # Errors
+/// Returns a [`RefusalKind::Invalid`] refusal with `message` if `condition` is false.
 pub fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(Refusal::invalid(message())) }
 }

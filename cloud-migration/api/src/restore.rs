@@ -1,61 +1,63 @@
-//! The way back, as the controller knows it: one row, for the latest restore into this cluster.
+//! The controller's record of the latest restore into this cluster.
 //!
 //! ```text
-//!   (none) --open--> Open --publish--> Published    for good: a cluster is restored once
-//!      ^               |
-//!      |               `----abandon--> Abandoned    groups begin anew, empty; another may be opened
+//!   (none) --open--> Open --publish--> Published    final: a cluster is restored only once
+//!                     ^ |
+//!                open | | abandon
+//!                     | v
+//!                  Abandoned                        the groups are empty again
 //! ```
 //!
-//! While it is open no configuration follows, and every group refuses reads and writes. One command publishes or
-//! abandons the lot; the groups find out by themselves what became of it, so it does not matter who asked, or
-//! whether whoever asked is still there.
+//! While a restore is open, no new config is created and every group refuses reads and writes. One controller
+//! command publishes or abandons it for all groups. Each group polls the controller for that decision, so the
+//! decision takes effect even if the node that ran the restore has died.
 
 /// The latest restore into this cluster.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RestoreRecord {
-    /// Which: from the dump's manifest, so that whoever restores the same dump means the same restore.
+    /// The restore id. It is derived from the dump's manifest, so all attempts to restore one dump share it.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// How far it is.
+    /// The state of the restore.
     #[prost(enumeration = "RestoreOutcome", tag = "2")]
     pub outcome: i32,
-    /// The configuration at which every group restores: another one for each try.
+    /// The config at which the groups restore. It differs for each attempt.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// Of an abandoned one: the configuration from which groups count as never used.
+    /// For an abandoned restore, the new config under which the groups start again, empty.
     #[prost(uint64, tag = "4")]
     pub fresh_config: u64,
-    /// Where the dump is.
+    /// The URL of the dump.
     #[prost(string, tag = "5")]
     pub url: String,
-    /// The cluster that was dumped.
+    /// The id of the cluster that was dumped.
     #[prost(string, tag = "6")]
     pub source: String,
-    /// Of an abandoned one: why, for people.
+    /// For an abandoned restore, a human-readable reason.
     #[prost(string, tag = "7")]
     pub reason: String,
-    /// When it was opened, in milliseconds since 1970 UTC.
+    /// When the restore was opened, as Unix milliseconds.
     #[prost(uint64, tag = "8")]
     pub opened_ms: u64,
-    /// When it was published or abandoned; 0 before.
+    /// When the restore was published or abandoned, as Unix milliseconds. 0 while it is open.
     #[prost(uint64, tag = "9")]
     pub ended_ms: u64,
 }
 
-/// How far a [`RestoreRecord`] is.
+/// The state of a restore.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum RestoreOutcome {
-    /// Rows come in, nothing is served.
+    /// The groups are importing rows and serve no requests.
     Open = 0,
-    /// All is there and was counted: groups serve it.
+    /// All rows were imported and verified, and the groups serve them.
     Published = 1,
-    /// It came to nothing: groups begin anew, empty.
+    /// The restore was aborted, and the groups discard the imported rows.
     Abandoned = 2,
 }
 
 impl RestoreRecord {
-    /// Whether it holds the configuration still, and every group silent.
+    /// Returns whether the restore is in progress, which blocks config changes and client requests.
     pub fn is_open(&self) -> bool {
         self.outcome() == RestoreOutcome::Open
     }

@@ -1,9 +1,9 @@
-//! How far a migration is. One match says which state may follow which.
+//! The states of a job and the legal transitions between them.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How far a migration is.
+/// The state of a job.
 ///
 /// ```text
 /// init --> setup --> dump --> upload --> done
@@ -13,37 +13,37 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum JobState {
-    /// The record exists; nobody has begun.
+    /// The job has been created, and no owner has started it.
     Init = 0,
-    /// Moves are drained, the configuration is pinned, the groups are being frozen.
+    /// The owner waits for shard moves to finish, pins the config and freezes the groups.
     Setup = 1,
-    /// The groups write their shards, as of the freeze, into files.
+    /// The workers write the frozen state of each group to local files.
     Dump = 2,
-    /// The nodes send their files to the object store.
+    /// The workers upload their files to the object store.
     Upload = 3,
     /// The manifest is written and the target has acknowledged it. Terminal.
     Done = 4,
-    /// It cannot go on, and the record says why. Terminal.
+    /// The job failed, and its `error` field says why. Terminal.
     Error = 5,
-    /// Somebody called it off. Terminal.
+    /// An operator cancelled the job. Terminal.
     Cancelled = 6,
 }
 
-/// What may become of a migration that is asked to go from one state to another.
+/// The classification of a requested state change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
-    /// The next state.
+    /// Legal: the job advances by one state, fails or is cancelled.
     Forward,
-    /// The same state again: progress within it, or a retried command. Nothing to change.
+    /// Legal: the state stays the same, as in a progress update or a retried command.
     Repeat,
-    /// States only go forward, and one at a time.
+    /// Illegal: the change goes back or skips a state.
     Backward,
-    /// Nothing leaves a terminal state, not even towards itself.
+    /// Illegal: the job is in a terminal state, which cannot even be repeated.
     Terminal,
 }
 
 impl JobState {
-    /// Every state, in the order of a migration that goes well, then the two ways it can end badly.
+    /// All states: those of a successful job in order, then `Error` and `Cancelled`.
     pub const ALL: [JobState; 7] = [
         JobState::Init,
         JobState::Setup,
@@ -54,12 +54,12 @@ impl JobState {
         JobState::Cancelled,
     ];
 
-    /// Whether nothing can follow.
+    /// Returns whether the job has ended.
     pub const fn is_terminal(self) -> bool {
         matches!(self, JobState::Done | JobState::Error | JobState::Cancelled)
     }
 
-    /// What going from `self` to `next` means: the whole table of legal transitions.
+    /// Classifies the change from `self` to `next`. This is the only definition of the legal transitions.
     pub const fn transition_to(self, next: JobState) -> Transition {
         use JobState::{Cancelled, Done, Dump, Error, Init, Setup, Upload};
         match (self, next) {
@@ -71,7 +71,7 @@ impl JobState {
         }
     }
 
-    /// The name that people, the wire and the metrics use.
+    /// Returns the name used in CLI output, JSON and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             JobState::Init => "init",
@@ -91,7 +91,7 @@ impl fmt::Display for JobState {
     }
 }
 
-/// A word that names no state.
+/// The error for a string that is not the name of a [`JobState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownStateError(String);
 

@@ -1,12 +1,13 @@
-//! A record as people see it: one shape for JSON everywhere. What it leaves out is bulk; there are no secrets to leave out.
+//! The JSON representation of a job, shared by the CLI and the HTTP API. It omits internal details; a job has
+//! no secrets to omit.
 
 use serde::Serialize;
 
 use crate::job::{CompensationKind, Job, JobFailure};
 
-/// A record for people.
+/// The JSON representation of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[allow(missing_docs)] // The fields are named as in the record, which documents them.
+#[allow(missing_docs)] // `Job` documents the corresponding fields.
 pub struct JobView {
     pub id: u64,
     pub external_id: String,
@@ -38,7 +39,7 @@ pub struct JobView {
     pub timeline: Vec<EventView>,
 }
 
-/// Who drives it.
+/// The job's owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct OwnerView {
@@ -47,19 +48,19 @@ pub struct OwnerView {
     pub leased: bool,
 }
 
-/// The freeze, with the window in which writes were refused.
+/// The job's freeze, with the duration of the write outage.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct FreezeView {
     pub id: u64,
     pub config: u64,
-    /// From the pin to the last acknowledgement; none: not all have acknowledged.
+    /// The time from pinning the config to the last group's acknowledgement, or `None` until then.
     pub barrier_ms: Option<u64>,
-    /// From the pin to the last thaw; none: some group may still be read-only.
+    /// The time from pinning the config to the last thaw, or `None` while a group may still be read-only.
     pub read_only_ms: Option<u64>,
 }
 
-/// A group.
+/// The progress of one group.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct GroupView {
@@ -74,7 +75,7 @@ pub struct GroupView {
     pub files_done: u32,
 }
 
-/// Why it ended in error.
+/// The reason why the job failed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct FailureView {
@@ -84,7 +85,7 @@ pub struct FailureView {
     pub retryable: bool,
 }
 
-/// Something that happened.
+/// An entry in the job's timeline.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct EventView {
@@ -93,7 +94,7 @@ pub struct EventView {
 }
 
 impl JobView {
-    /// The view of a record.
+    /// Returns the view of `job`.
     pub fn from_job(job: &Job) -> Self {
         let totals = job.totals();
         let options = job.options.clone().unwrap_or_default();
@@ -146,36 +147,36 @@ fn freeze_view(job: &Job) -> Option<FreezeView> {
     Some(FreezeView { id: freeze.id, config: freeze.config, barrier_ms, read_only_ms })
 }
 
-fn group_view(group_view: &crate::job::JobGroup) -> GroupView {
-    let ack = group_view.ack.unwrap_or_default();
+fn group_view(group: &crate::job::JobGroup) -> GroupView {
+    let ack = group.ack.unwrap_or_default();
     GroupView {
-        gid: group_view.gid,
-        node: group_view.node,
-        frozen: group_view.is_frozen(),
+        gid: group.gid,
+        node: group.node,
+        frozen: group.is_frozen(),
         frozen_index: ack.index,
         frozen_term: ack.term,
-        freeze_verified: group_view.freeze_verified,
-        files: group_view.files_planned,
-        files_dumped: group_view.files_dumped,
-        files_done: group_view.files_done,
+        freeze_verified: group.freeze_verified,
+        files: group.files_planned,
+        files_dumped: group.files_dumped,
+        files_done: group.files_done,
     }
 }
 
-fn failure_view(failure_view: &JobFailure) -> FailureView {
+fn failure_view(failure: &JobFailure) -> FailureView {
     FailureView {
-        code: failure_view.code.clone(),
-        phase: failure_view.phase().name(),
-        message: failure_view.message.clone(),
-        retryable: failure_view.retryable,
+        code: failure.code.clone(),
+        phase: failure.phase().name(),
+        message: failure.message.clone(),
+        retryable: failure.retryable,
     }
 }
 
-/// What is still to be undone, in words.
+/// Returns a human-readable description of each pending cleanup step.
 pub fn describe_pending_cleanup(job: &Job) -> Vec<String> {
     let describe = |compensation: &crate::job::Compensation| match compensation.undo() {
         CompensationKind::Thaw => format!("thaw group {}", compensation.id),
-        CompensationKind::CleanNode => format!("node {} removes its local files", compensation.id),
-        CompensationKind::CleanStore => "tidy up at the object store".to_owned(),
+        CompensationKind::CleanNode => format!("delete local files on node {}", compensation.id),
+        CompensationKind::CleanStore => "clean up the object store".to_owned(),
     };
     job.compensations.iter().map(describe).collect()
 }

@@ -1,5 +1,6 @@
-//! A block of rows: `tag(1) codec(1) raw_len(4) stored_len(4) rows(4) crc32c(4) stored`, numbers little endian. The
-//! checksum covers everything else of the block, so rot is found before anything is decompressed.
+//! The encoding of a block of rows: `tag(1) codec(1) raw_len(4) stored_len(4) rows(4) crc32c(4) stored`, with
+//! little-endian integers. The checksum covers all other bytes of the block, so corruption is detected before
+//! decompression.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,36 +8,37 @@ use serde::{Deserialize, Serialize};
 use super::row::ROW_BYTES_MAX;
 use super::section::{Tag, checksum};
 
-/// How blocks are compressed.
+/// The compression of a file's blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Codec {
-    /// Not at all: rows can be seen with a hex viewer.
+    /// No compression, so rows are readable in a hex viewer.
     None,
-    /// zstd, level 1: higher levels cost time and gain little here.
+    /// zstd at level 1. Higher levels cost CPU for little gain.
     #[default]
     Zstd,
 }
 
-/// The bytes before a block's rows.
+/// The size of a block header.
 pub const BLOCK_HEADER_BYTES: usize = 18;
-/// A block ends after the row that fills it.
+/// The maximum uncompressed size of a block. A block is closed after it reaches its target size, so it can
+/// exceed the target by one row.
 pub const BLOCK_BYTES_MAX: usize = ROW_BYTES_MAX + (16 << 20);
-/// The greatest size that a header may name.
+/// The largest allowed value of `FileHeader::block_bytes`.
 pub const BLOCK_TARGET_BYTES_MAX: u32 = 16 << 20;
 
 const ZSTD_LEVEL: i32 = 1;
 const STORED_UNCOMPRESSED: u8 = 0;
 const STORED_ZSTD: u8 = 1;
 
-/// Compresses blocks, keeping its memory between them.
+/// Compresses blocks, reusing its zstd context and output buffer.
 pub struct BlockCompressor {
     zstd: Option<zstd::bulk::Compressor<'static>>,
     stored: Vec<u8>,
 }
 
 impl BlockCompressor {
-    /// For one file.
+    /// Creates a compressor for the blocks of one file.
     pub fn new(codec: Codec) -> std::io::Result<Self> {
         let zstd = match codec {
             Codec::None => None,
@@ -45,7 +47,8 @@ impl BlockCompressor {
         Ok(Self { zstd, stored: Vec::new() })
     }
 
-    /// Gives a block's head and its stored bytes. What does not shrink is stored as it is.
+    /// Returns the header and the stored bytes of a block. A block that does not shrink is stored
+    /// uncompressed.
     pub fn compress<'a>(
         &'a mut self,
         raw: &'a [u8],
@@ -78,19 +81,19 @@ fn encode_header(codec: u8, raw_bytes: usize, rows: u32, stored: &[u8]) -> [u8; 
     out
 }
 
-/// A block's head, as read.
+/// A block header read from a file. Its checksum is not verified until `decompress`.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockHeader {
     bytes: [u8; BLOCK_HEADER_BYTES],
 }
 
 impl BlockHeader {
-    /// Takes the bytes after checking that their lengths are possible.
+    /// Wraps `bytes` after checking that the lengths in them are within bounds.
     pub fn new(bytes: [u8; BLOCK_HEADER_BYTES]) -> Result<Self, String> {
         let header = Self { bytes };
         let (raw, stored) = (header.raw_bytes(), header.stored_bytes());
         if raw > BLOCK_BYTES_MAX || stored > raw {
-            return Err(format!("impossible lengths {raw} and {stored}"));
+            return Err(format!("invalid block lengths: {raw} bytes raw, {stored} bytes stored"));
         }
         Ok(header)
     }
@@ -104,29 +107,29 @@ impl BlockHeader {
         ])
     }
 
-    /// Bytes of its rows.
+    /// Returns the uncompressed size of the rows.
     pub fn raw_bytes(&self) -> usize {
         self.u32_at(2) as usize
     }
 
-    /// Bytes that follow the head.
+    /// Returns the number of bytes that follow the header in the file.
     pub fn stored_bytes(&self) -> usize {
         self.u32_at(6) as usize
     }
 
-    /// How many rows it has.
+    /// Returns the number of rows in the block.
     pub fn rows(&self) -> u32 {
         self.u32_at(10)
     }
 
-    /// Checks and unpacks the stored bytes.
+    /// Verifies the checksum and returns the uncompressed rows.
     pub fn decompress(
         &self,
         zstd: &mut zstd::bulk::Decompressor<'static>,
         stored: Vec<u8>,
     ) -> Result<Bytes, String> {
         if checksum(&self.bytes[..14], &stored) != self.u32_at(14) {
-            return Err("the checksum is wrong".to_owned());
+            return Err("checksum mismatch".to_owned());
         }
         let raw = match self.bytes[1] {
             STORED_UNCOMPRESSED => stored,
@@ -136,7 +139,11 @@ impl BlockHeader {
             other => return Err(format!("unknown codec {other}")),
         };
         if raw.len() != self.raw_bytes() {
-            return Err(format!("{} bytes instead of {}", raw.len(), self.raw_bytes()));
+            return Err(format!(
+                "the block has {} uncompressed bytes, expected {}",
+                raw.len(),
+                self.raw_bytes()
+            ));
         }
         Ok(raw.into())
     }

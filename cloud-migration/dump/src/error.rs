@@ -1,18 +1,18 @@
-//! What can be wrong with a dump file, and where.
+//! Errors of reading and writing dump files.
 
 use std::fmt;
 use std::io;
 
-/// A part of a file.
+/// The section of a dump file in which an error was found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileSection {
-    /// The first bytes: magic and header.
+    /// The magic bytes and the file header.
     Header,
-    /// A block of rows, from 0.
+    /// The block of rows with this zero-based number.
     Block(u64),
-    /// The list of blocks.
+    /// The block index.
     Index,
-    /// Counts, digest and tail.
+    /// The footer and the tail.
     Footer,
 }
 
@@ -27,67 +27,64 @@ impl fmt::Display for FileSection {
     }
 }
 
-/// Why a dump file cannot be written or read.
+/// An error from [`DumpReader`](crate::DumpReader) or [`DumpWriter`](crate::DumpWriter).
 #[derive(thiserror::Error, Debug)]
 pub enum DumpError {
-    /// The bytes are not those that were written.
-    #[error(
-        "dump file {file}, {section}, at byte {offset}: {reason}; the file is damaged, take it from another copy"
-    )]
+    /// A checksum or a structural check failed.
+    #[error("dump file {file}, {section}, at byte {offset}: {reason}; the file is corrupt, use another copy")]
     Corrupt {
         /// The file's name.
         file: String,
-        /// The part.
+        /// The corrupt section.
         section: FileSection,
-        /// Where the part begins.
+        /// The byte offset of the start of the section.
         offset: u64,
-        /// What is wrong.
+        /// The check that failed.
         reason: String,
     },
-    /// The file ends where more must come.
-    #[error(
-        "dump file {file}, {section}, at byte {offset}: the file ends here; it is cut short, take it from another copy"
-    )]
+    /// The file ends prematurely.
+    #[error("dump file {file}, {section}, at byte {offset}: the file is truncated, use another copy")]
     Truncated {
         /// The file's name.
         file: String,
-        /// The part that is cut.
+        /// The incomplete section.
         section: FileSection,
-        /// Where the part begins.
+        /// The byte offset of the start of the section.
         offset: u64,
     },
-    /// A newer program wrote it.
+    /// The file has a newer format version than this build supports.
     #[error(
-        "dump file {file}: format {found} is newer than {supported}, the newest that this program reads; use a newer one"
+        "dump file {file}: format {found} is newer than the supported format {supported}; upgrade flotilla"
     )]
     UnsupportedFormat {
         /// The file's name.
         file: String,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest known here.
+        /// The latest format version that this build reads.
         supported: u32,
     },
-    /// What was given to the writer breaks the format's rules.
+    /// The header or a row passed to the writer violates the format's rules.
     #[error("dump file {file}: {reason}")]
     InvalidInput {
         /// The file's name.
         file: String,
-        /// What is wrong.
+        /// The violated rule.
         reason: String,
     },
-    /// Reading or writing failed.
+    /// The underlying reader or writer failed.
     #[error("dump file {file}: {source}")]
     Io {
         /// The file's name.
         file: String,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
 impl DumpError {
-    /// Whether the file's bytes are at fault, rather than the way to them.
+    /// Returns whether the file's content is corrupt or truncated, as opposed to an I/O, version or usage
+    /// error.
     pub fn is_corruption(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::Truncated { .. })
     }

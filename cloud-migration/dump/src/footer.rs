@@ -1,4 +1,4 @@
-//! The last section of a file: what must have been read by now.
+//! The footer and the fixed-size tail that end a dump file.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,31 +6,31 @@ use super::hex::Digest;
 use super::position::Position;
 use super::sums::Sums;
 
-/// Counts and digest. JSON in the file.
+/// A summary of the file, stored as JSON. The reader compares it with what it has actually read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Footer {
-    /// How many blocks.
+    /// The number of blocks.
     pub blocks: u64,
-    /// Where the index begins.
+    /// The byte offset of the index section.
     pub index_offset: u64,
-    /// Bytes of all blocks before compression.
+    /// The total uncompressed size of all blocks.
     pub raw_bytes: u64,
     /// Counts and checksums over the rows.
     pub sums: Sums,
-    /// The first row; none: there are no rows.
+    /// The position of the first row, or `None` if the file has no rows.
     pub smallest: Option<Position>,
-    /// The last row.
+    /// The position of the last row, or `None` if the file has no rows.
     pub largest: Option<Position>,
-    /// blake3 of everything before the footer.
+    /// The BLAKE3 digest of all bytes before the footer.
     pub blake3: Digest,
 }
 
-/// What a file ends with, after the offset of the footer (8 bytes, little endian).
+/// The last four bytes of a file.
 pub const TAIL_MAGIC: [u8; 4] = *b"KVD.";
-/// The bytes of the tail.
+/// The size of the tail: the footer's offset (8 bytes, little-endian) followed by [`TAIL_MAGIC`].
 pub const TAIL_BYTES: usize = 12;
 
-/// The tail's bytes.
+/// Encodes the tail.
 pub fn encode_tail(footer_offset: u64) -> [u8; TAIL_BYTES] {
     let mut out = [0; TAIL_BYTES];
     out[..8].copy_from_slice(&footer_offset.to_le_bytes());

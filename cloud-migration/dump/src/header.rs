@@ -1,57 +1,58 @@
-//! The first section of a file: whose rows follow, and how they are written.
+//! The header of a dump file, which identifies the source of its rows and their encoding.
 
 use serde::{Deserialize, Serialize};
 
 use super::block::Codec;
 use super::position::Position;
 
-/// The format of files, plans and manifests that this program writes, and the newest that it reads.
+/// The format version of the files, plans and manifests that this build writes, and the latest that it reads.
 pub const FORMAT: u32 = 1;
 
-/// What a file begins with. Bytes that no text editor and no transfer as text leaves alone.
+/// The first bytes of a file. As in PNG, they include a non-ASCII byte and line endings, so that a text-mode
+/// transfer is detected.
 pub(super) const MAGIC: [u8; 8] = *b"\x8dKVD\r\n\x1a\n";
 
-/// What the file says of itself. JSON in the file, so that `head -c 600` tells a person what it is.
+/// The header of a dump file. It is stored as JSON, so that `head -c 600` shows what a file contains.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileHeader {
-    /// The format's version.
+    /// The format version; see [`FORMAT`].
     pub format: u32,
-    /// The cluster that the rows come from.
+    /// The id of the source cluster.
     pub cluster: String,
-    /// The migration that dumped them: its number in that cluster.
+    /// The id of the job that wrote the file.
     pub migration: u64,
     /// The group that owned the shard.
     pub gid: u64,
-    /// The shard.
+    /// The shard that the rows come from.
     pub shard: u32,
-    /// How many shards the cluster had.
+    /// The number of shards in the source cluster.
     pub shards: u32,
-    /// The pinned configuration's number.
+    /// The number of the config that the job pinned.
     pub config: u64,
-    /// The first position that belongs to this file.
+    /// The inclusive start of the file's range.
     pub start: Position,
-    /// The first position that does not; none: all to the end of the shard.
+    /// The exclusive end of the file's range. `None` means the end of the shard.
     pub end: Option<Position>,
-    /// How blocks are compressed.
+    /// The compression of the blocks.
     pub codec: Codec,
-    /// A block is closed when it has this many bytes, before compression.
+    /// The uncompressed size at which a block is closed, from 1 byte to 16 MiB.
     pub block_bytes: u32,
-    /// The shard's own numbers at the freeze.
+    /// The shard's metadata at the time of the freeze.
     pub facts: ShardFacts,
 }
 
 impl FileHeader {
-    /// The usual size of a block.
+    /// The default value of `block_bytes`.
     pub const BLOCK_BYTES: u32 = 1 << 20;
 }
 
-/// What a shard counts besides its rows, at the freeze. The same in each file of the shard.
+/// A shard's metadata at the time of the freeze. It is the same in every file of the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardFacts {
-    /// The write counter: no version in the shard is greater.
+    /// The shard's write counter. No key in the shard has a greater version.
     pub counter: u64,
-    /// The replicated time.
+    /// The shard's replicated time, in Unix milliseconds. TTLs are measured against it.
     pub time_ms: u64,
-    /// The session floor: writes issued at or before it are not remembered.
+    /// The session floor. Writes issued at or before this time are no longer deduplicated.
     pub floor_ms: u64,
 }

@@ -1,11 +1,11 @@
-//! Bytes as people and JSON write them, and the digest of a file.
+//! Hexadecimal encoding, and the BLAKE3 digest of a file.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// Lower-case hexadecimal digits.
+/// Encodes `bytes` as lower-case hex digits.
 pub fn encode(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(digit).collect()
 }
@@ -14,7 +14,7 @@ fn digit(nibble: u8) -> char {
     char::from(b"0123456789abcdef"[usize::from(nibble)])
 }
 
-/// Reads hexadecimal digits. None: an odd number of them, or something else among them.
+/// Decodes hex digits. Returns `None` if the length is odd or a character is not a hex digit.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     let (pairs, rest) = text.as_bytes().as_chunks::<2>();
     if !rest.is_empty() {
@@ -24,12 +24,12 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     pairs.iter().map(|[high, low]| Some(nibble(*high)? << 4 | nibble(*low)?)).collect()
 }
 
-/// A blake3 digest; hexadecimal in text and JSON.
+/// A BLAKE3 digest. It is displayed and serialized as 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
-    /// The digest of some bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self(*blake3::hash(bytes).as_bytes())
     }
@@ -52,7 +52,9 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bytes = decode(text).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is no digest: 64 hexadecimal digits are expected"))
+        bytes
+            .map(Self)
+            .ok_or_else(|| format!("{text:?} is not a valid digest: expected 64 hexadecimal digits"))
     }
 }
 
@@ -68,17 +70,17 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Takes the digest of a file chunk by chunk.
+/// Computes the [`Digest`] of a file incrementally.
 #[derive(Clone, Default)]
 pub struct FileHasher(blake3::Hasher);
 
 impl FileHasher {
-    /// Adds the next bytes.
+    /// Hashes the next bytes of the file.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The digest of all bytes so far.
+    /// Returns the digest of all bytes hashed so far.
     pub fn digest(&self) -> Digest {
         Digest(*self.0.finalize().as_bytes())
     }

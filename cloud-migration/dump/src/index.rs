@@ -1,22 +1,22 @@
-//! The list of a file's blocks: lets a reader fetch one block of a file that lies far away.
+//! The block index. It allows a single block of a remote file to be fetched with a ranged read.
 
 use super::position::Position;
 use super::varint;
 
-/// One block.
+/// The index entry of one block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IndexEntry {
-    /// Where it begins in the file.
+    /// The byte offset of the block in the file.
     pub offset: u64,
-    /// Bytes of its rows.
+    /// The uncompressed size of the block's rows.
     pub raw_bytes: u64,
-    /// How many rows.
+    /// The number of rows in the block.
     pub rows: u64,
-    /// The position of its first row.
+    /// The position of the block's first row.
     pub first: Position,
 }
 
-/// The index's bytes: `count { offset raw_bytes rows first_len first }*`, numbers as varints.
+/// Encodes the index as `count { offset raw_bytes rows first_len first }*`, with varint integers.
 pub fn encode(entries: &[IndexEntry]) -> Vec<u8> {
     let mut out = Vec::new();
     varint::put(&mut out, entries.len() as u64);
@@ -27,7 +27,7 @@ pub fn encode(entries: &[IndexEntry]) -> Vec<u8> {
     out
 }
 
-/// Reads the index's bytes. None: not of this layout.
+/// Decodes an index. Returns `None` if `input` is malformed or has trailing bytes.
 pub fn decode(mut input: &[u8]) -> Option<Vec<IndexEntry>> {
     let count = varint::take(&mut input)?;
     let mut entries = Vec::new();

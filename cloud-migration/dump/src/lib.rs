@@ -1,10 +1,11 @@
 //! The format of a dump: the objects that a cloud migration writes to its target.
 //!
 //! ```text
-//!   PREFIX/m7-a1/plan.json            the files to be written and their key ranges    written first
-//!   PREFIX/m7-a1/g3/s00017-0000.kvd   the rows of one key range of one shard          in any order
+//!   PREFIX/DIR/plan.json              the files to be written and their key ranges    written first
+//!   PREFIX/DIR/g3/s00017-0000.kvd     the rows of one key range of one shard          in any order
 //!   PREFIX/MANIFEST.json              each file's length, digest and counts           last, create-only
 //!
+//!   DIR:    m<job id>-a<attempt>-<first 8 digits of the cluster id>
 //!   .kvd:   magic | header | block ... block | index | footer | tail
 //! ```
 //!

@@ -1,4 +1,5 @@
-//! `MANIFEST.json`: the last object of a dump, and what makes it one.
+//! `MANIFEST.json`, the commit record of a dump. It is written last, so a dump is complete only if it has a
+//! manifest.
 
 use std::collections::BTreeMap;
 
@@ -12,80 +13,80 @@ use super::sums::Sums;
 use flotilla_cloud_migration_api::DumpFile;
 use flotilla_cloud_migration_api::Job;
 
-/// The manifest's name below the prefix.
+/// The manifest's object key, relative to the target prefix.
 pub const MANIFEST_NAME: &str = "MANIFEST.json";
 
-/// Every file of a whole dump.
+/// The list of all files of a complete dump, with their digests and totals.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The format's version.
+    /// The format version.
     pub format: u32,
-    /// The cluster that was dumped.
+    /// The id of the source cluster.
     pub cluster: String,
-    /// The migration's number in it.
+    /// The id of the job that wrote the manifest.
     pub migration: u64,
-    /// The attempt.
+    /// The job's attempt number, starting at 1.
     pub attempt: u32,
-    /// How many shards it had.
+    /// The number of shards in the source cluster.
     pub shards: u32,
-    /// The pinned configuration.
+    /// The number of the config that the job pinned.
     pub config: u64,
-    /// When it was pinned, in milliseconds since 1970 UTC: time to live stood still from there on.
+    /// The start of the freeze, in Unix milliseconds. Keys do not expire during a freeze.
     pub frozen_at_ms: u64,
-    /// Bytes of all files.
+    /// The total size of all files.
     pub bytes: u64,
-    /// Bytes of all rows, before compression.
+    /// The total uncompressed size of all rows.
     pub raw_bytes: u64,
-    /// The sum over all files' rows.
+    /// Counts and checksums over the rows of all files.
     pub sums: Sums,
-    /// The files, by shard and range.
+    /// The files, ordered by shard and start position.
     pub files: Vec<ManifestFile>,
 }
 
-/// One file of a dump.
+/// The manifest entry of one dump file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ManifestFile {
-    /// Its key below the prefix.
+    /// The object key, relative to the target prefix.
     pub key: String,
-    /// The group that had the rows.
+    /// The group that owned the shard.
     pub gid: u64,
-    /// The shard.
+    /// The shard that the rows come from.
     pub shard: u32,
-    /// The first position of its range.
+    /// The inclusive start of the file's range.
     pub start: Position,
-    /// The first position after it; none: to the end of the shard.
+    /// The exclusive end of the file's range. `None` means the end of the shard.
     pub end: Option<Position>,
-    /// Its length in bytes.
+    /// The file size in bytes.
     pub length: u64,
-    /// blake3 of the whole file.
+    /// The BLAKE3 digest of the whole file.
     pub blake3: Digest,
-    /// The object's ETag, as the store said it.
+    /// The ETag that the object store returned.
     pub etag: String,
-    /// Bytes of its rows, before compression.
+    /// The uncompressed size of the file's rows.
     pub raw_bytes: u64,
-    /// Counts and checksums over its rows.
+    /// Counts and checksums over the file's rows.
     pub sums: Sums,
 }
 
-/// Why a manifest cannot be made or taken.
+/// An error from building or parsing a manifest.
 #[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
 pub enum ManifestError {
-    /// The record says too little of a file.
-    #[error("file {0} has no length, digest and sums yet: it was not dumped")]
+    /// The job has no valid metadata for the file with this key.
+    #[error("file {0} has not been dumped: its length, digest and checksums are missing")]
     NotDumped(String),
-    /// It does not parse.
-    #[error("{MANIFEST_NAME} does not parse: {0}; it is damaged or none of ours")]
+    /// The manifest is not valid JSON or lacks required fields.
+    #[error("cannot parse {MANIFEST_NAME}: {0}; it is corrupt or was not written by flotilla")]
     Malformed(String),
-    /// A newer program wrote it.
+    /// The manifest has a newer format version than this build supports.
     #[error(
-        "{MANIFEST_NAME} has format {found}, newer than {FORMAT}, the newest that this program reads; use a newer one"
+        "{MANIFEST_NAME} has format {found}, newer than the latest supported format {FORMAT}; upgrade flotilla"
     )]
     UnsupportedFormat {
-        /// Its format.
+        /// The manifest's format version.
         found: u32,
     },
-    /// What it says does not fit together.
-    #[error("{MANIFEST_NAME} is wrong: {0}; it is damaged or was changed by hand")]
+    /// The manifest parses, but its totals, keys or ranges are invalid.
+    #[error("{MANIFEST_NAME} is inconsistent: {0}; it is corrupt or was edited")]
     Inconsistent(String),
 }
 
@@ -95,7 +96,12 @@ struct FormatProbe {
 }
 
 impl Manifest {
-    /// The manifest as the record has it. Whoever builds it gets the same.
+    /// Builds the manifest from a job and its files. The result is deterministic, so every owner of the job
+    /// builds the same manifest.
+    ///
+    /// # Errors
+    /// [`ManifestError::NotDumped`] if a file has no metadata, and [`ManifestError::Inconsistent`] if a key
+    /// is invalid or duplicated or the files do not cover every shard exactly.
     pub fn from_job(job: &Job, files: &[DumpFile]) -> Result<Self, ManifestError> {
         let mut files = files.iter().map(ManifestFile::from_file).collect::<Result<Vec<_>, _>>()?;
         files.sort_by(|a, b| (a.shard, &a.start).cmp(&(b.shard, &b.start)));
@@ -118,15 +124,19 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Its bytes: JSON, one line for each file, the same from everybody.
+    /// Serializes the manifest as compact JSON, deterministically.
     pub fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a manifest is plain data")
+        serde_json::to_vec(self).expect("a manifest always serializes")
     }
 
-    /// Reads its bytes, and takes nothing that does not fit together.
+    /// Parses and validates a manifest.
+    ///
+    /// # Errors
+    /// [`ManifestError::Malformed`] if `bytes` does not parse, [`ManifestError::UnsupportedFormat`] if the
+    /// format is too new, and [`ManifestError::Inconsistent`] if the totals, keys or ranges are invalid.
     pub fn from_json(bytes: &[u8]) -> Result<Self, ManifestError> {
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
-        // The version first: what else a newer manifest says is not ours to judge.
+        // Check the version first, because a newer format may have different fields.
         let FormatProbe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT {
             return Err(ManifestError::UnsupportedFormat { found: format });
@@ -136,7 +146,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Sums are right, keys differ and stay below the prefix, and the ranges of each shard cover it without a gap.
+    /// Checks that the totals match the files, that the keys are unique and stay under the prefix, and that
+    /// the ranges cover every shard without gaps or overlaps.
     fn validate(&self) -> Result<(), ManifestError> {
         let inconsistent = |reason: String| Err(ManifestError::Inconsistent(reason));
         let mut sums = Sums::default();
@@ -147,13 +158,13 @@ impl Manifest {
             sums.add(&file.sums);
             if !keys.insert(&file.key) || !is_safe_key(&file.key) {
                 return inconsistent(format!(
-                    "the key {:?} is there twice, or leads out of the prefix",
+                    "the key {:?} is duplicated or is not a plain path under the prefix",
                     file.key
                 ));
             }
         }
         if sums != self.sums || bytes != self.bytes {
-            return inconsistent("the files' sums are not those of the whole".to_owned());
+            return inconsistent("the totals do not match the sum over the files".to_owned());
         }
         let ends = self.shard_ends()?;
         match (0..self.shards).find(|shard| !ends.contains_key(shard)) {
@@ -165,7 +176,8 @@ impl Manifest {
         }
     }
 
-    /// Where each shard's last file ends.
+    /// Checks that each shard's files are contiguous and reach the shard's end. Returns the end of each
+    /// shard's last file.
     fn shard_ends(&self) -> Result<BTreeMap<u32, &Option<Position>>, ManifestError> {
         let mut ends: BTreeMap<u32, &Option<Position>> = BTreeMap::new();
         for file in &self.files {
@@ -174,38 +186,45 @@ impl Manifest {
                 Some(end) => end.as_ref(),
             };
             if start != Some(&file.start) {
-                let reason = format!("{} does not begin where the file before it ends", file.key);
+                let reason = format!("{} does not start where the previous file ends", file.key);
                 return Err(ManifestError::Inconsistent(reason));
             }
             ends.insert(file.shard, &file.end);
         }
         match ends.iter().find(|(_, end)| end.is_some()) {
             Some((shard, _)) => {
-                Err(ManifestError::Inconsistent(format!("the end of shard {shard} has no file")))
+                Err(ManifestError::Inconsistent(format!("no file covers the end of shard {shard}")))
             }
             None => Ok(ends),
         }
     }
 }
 
-/// Whether a key is a plain path below the prefix.
+/// Returns whether `key` is a relative path of printable ASCII that cannot escape the prefix.
 fn is_safe_key(key: &str) -> bool {
     key.split('/').all(|part| !part.is_empty() && part != "." && part != "..")
         && key.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 impl ManifestFile {
-    /// Its bytes, as they stand in a manifest.
+    /// Serializes the entry as JSON, exactly as it appears in a manifest.
     pub fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a manifest is plain data")
+        serde_json::to_vec(self).expect("a manifest always serializes")
     }
 
-    /// Reads them, as those of a dump of so many shards.
+    /// Parses and validates a single entry of a dump that has `shards` shards.
+    ///
+    /// # Errors
+    /// [`ManifestError::Malformed`] if `bytes` does not parse, and [`ManifestError::Inconsistent`] if the key
+    /// could escape the prefix or the shard is out of range.
     pub fn from_json(bytes: &[u8], shards: u32) -> Result<Self, ManifestError> {
         let file: Self =
             serde_json::from_slice(bytes).map_err(|error| ManifestError::Malformed(error.to_string()))?;
         if !is_safe_key(&file.key) || file.shard >= shards {
-            let reason = format!("{:?} leads out of the prefix, or is of none of {shards} shards", file.key);
+            let reason = format!(
+                "{:?} is not a plain path under the prefix, or its shard is not below {shards}",
+                file.key
+            );
             return Err(ManifestError::Inconsistent(reason));
         }
         Ok(file)

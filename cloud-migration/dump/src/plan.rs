@@ -1,4 +1,5 @@
-//! `plan.json`: the first object of a dump. It tells whoever finds the objects of a dump that never ended what they were.
+//! `plan.json`, the first object of a dump. It lists the expected files, so that the objects of an unfinished
+//! dump can be identified.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,49 +8,49 @@ use super::position::Position;
 use flotilla_cloud_migration_api::DumpFile;
 use flotilla_cloud_migration_api::Job;
 
-/// The plan's name in the folder of its migration.
+/// The plan's file name in the job's directory.
 pub const PLAN_NAME: &str = "plan.json";
 
-/// What is to be dumped.
+/// The list of files that a job is going to upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DumpPlan {
-    /// The format's version.
+    /// The format version.
     pub format: u32,
-    /// The cluster.
+    /// The id of the source cluster.
     pub cluster: String,
-    /// The migration's number in it.
+    /// The job id.
     pub migration: u64,
-    /// The attempt.
+    /// The job's attempt number, starting at 1.
     pub attempt: u32,
-    /// How many shards the cluster has.
+    /// The number of shards in the source cluster.
     pub shards: u32,
-    /// The pinned configuration.
+    /// The number of the config that the job pinned.
     pub config: u64,
-    /// When it was pinned, in milliseconds since 1970 UTC.
+    /// The start of the freeze, in Unix milliseconds.
     pub frozen_at_ms: u64,
-    /// Every file, in order of planning.
+    /// The files, in the order in which they were planned.
     pub files: Vec<PlannedFile>,
 }
 
-/// One file that is to be dumped.
+/// The plan entry of one dump file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlannedFile {
-    /// Its key below the prefix.
+    /// The object key, relative to the target prefix.
     pub key: String,
-    /// The group that has the rows.
+    /// The group that owns the shard.
     pub gid: u64,
-    /// The shard.
+    /// The shard that the rows come from.
     pub shard: u32,
-    /// The first position of its range.
+    /// The inclusive start of the file's range.
     pub start: Position,
-    /// The first position after it; none: to the end of the shard.
+    /// The exclusive end of the file's range. `None` means the end of the shard.
     pub end: Option<Position>,
-    /// About how many bytes of rows.
+    /// The estimated uncompressed size of the rows.
     pub bytes: u64,
 }
 
 impl DumpPlan {
-    /// The plan as the record has it. Whoever builds it gets the same.
+    /// Builds the plan from a job and its files. The result is deterministic.
     pub fn from_job(job: &Job, files: &[DumpFile]) -> Self {
         Self {
             format: FORMAT,
@@ -63,9 +64,9 @@ impl DumpPlan {
         }
     }
 
-    /// Its bytes: JSON, the same from everybody.
+    /// Serializes the plan as compact JSON, deterministically.
     pub fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a plan is plain data")
+        serde_json::to_vec(self).expect("a plan always serializes")
     }
 }
 
@@ -83,7 +84,7 @@ impl PlannedFile {
     }
 }
 
-/// A file's range; in the record an empty end means that there is none.
+/// Returns the start and end of the file's range. An empty `DumpFile::end` means the end of the shard.
 pub(super) fn position_range(file: &DumpFile) -> (Position, Option<Position>) {
     let end = (!file.end.is_empty()).then(|| Position(file.end.to_vec()));
     (Position(file.begin.to_vec()), end)

@@ -1,4 +1,4 @@
-//! Where a row stands in its shard's order.
+//! The sort key of rows within a shard.
 
 use std::fmt;
 
@@ -7,21 +7,23 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::hex;
 use super::row::RowKind;
 
-/// A place in the order of a shard's rows: the kind's byte, then the key. Empty: before all rows. Data rows come before
-/// session rows. Hexadecimal in text and JSON.
+/// A position in the order of a shard's rows: the [`RowKind`] byte followed by the key.
+///
+/// Data rows therefore sort before session rows, and the empty position sorts before all rows. It is
+/// displayed and serialized in hex.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position(pub Vec<u8>);
 
 impl Position {
-    /// Before all rows.
+    /// The position before all rows.
     pub const START: Self = Self(Vec::new());
 
-    /// Where a row stands.
+    /// Returns the position of the row with this kind and key.
     pub fn of(kind: RowKind, key: &[u8]) -> Self {
         Self([&[kind as u8][..], key].concat())
     }
 
-    /// Whether a row stands before it.
+    /// Returns whether this position is strictly greater than that of the row with this kind and key.
     pub fn is_after(&self, kind: RowKind, key: &[u8]) -> bool {
         match self.0.split_first() {
             None => false,
@@ -52,7 +54,7 @@ impl<'de> Deserialize<'de> for Position {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = hex::decode(&text).ok_or_else(|| {
-            de::Error::custom(format!("{text:?} is no position: hexadecimal digits are expected"))
+            de::Error::custom(format!("{text:?} is not a valid position: expected hexadecimal digits"))
         })?;
         Ok(Self(bytes))
     }

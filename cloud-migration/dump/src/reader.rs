@@ -1,4 +1,4 @@
-//! Reads a dump file from front to end, block by block, believing nothing unchecked.
+//! The streaming reader of a dump file. It treats the file as untrusted input.
 
 use std::io::{self, Read};
 
@@ -17,19 +17,20 @@ use super::section::{FRAME_BYTES, SECTION_BYTES_MAX, Tag, checksum};
 use super::sums::Sums;
 use super::writer::{FileSummary, is_before, set_position};
 
-/// One block, checked.
+/// A block whose checksum and row order have been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Block {
-    /// Its number, from 0.
+    /// The zero-based number of the block in its file.
     pub number: u64,
-    /// Its rows.
+    /// The rows, in ascending order. Never empty.
     pub rows: Vec<Row>,
 }
 
-/// Reads one file.
+/// Reads and verifies one dump file sequentially.
 ///
-/// Blocks are checked one by one, the file only at its end: rows may be used at once where they can be taken back, and the
-/// file is whole when [`next_block`](Self::next_block) has answered none.
+/// Each block is verified before it is returned, but a missing block or a truncation is detected only later.
+/// The file is known to be intact only when [`next_block`](Self::next_block) returns `None`, so the caller
+/// must be able to discard rows that it used before then.
 pub struct DumpReader<R> {
     input: HashingReader<R>,
     header: FileHeader,
@@ -43,7 +44,11 @@ pub struct DumpReader<R> {
 }
 
 impl<R: Read> DumpReader<R> {
-    /// Reads the header; `name` is for errors.
+    /// Reads the file header from `input`. `name` identifies the file in errors.
+    ///
+    /// # Errors
+    /// [`DumpError::Corrupt`] or [`DumpError::Truncated`] if `input` does not start with a valid header,
+    /// [`DumpError::UnsupportedFormat`] if the format is too new, and [`DumpError::Io`] if reading fails.
     pub fn new(input: R, name: impl Into<String>) -> Result<Self, DumpError> {
         let mut input = HashingReader::new(input, name.into());
         let header = read_header(&mut input)?;
@@ -62,12 +67,16 @@ impl<R: Read> DumpReader<R> {
         })
     }
 
-    /// What the file says of itself.
+    /// Returns the file header.
     pub fn header(&self) -> &FileHeader {
         &self.header
     }
 
-    /// The next block; none: the end, and the file is whole.
+    /// Returns the next block. After the last block, verifies the index and the footer and returns `None`.
+    ///
+    /// # Errors
+    /// [`DumpError::Corrupt`] if a check fails, [`DumpError::Truncated`] if the file ends prematurely, and
+    /// [`DumpError::Io`] if reading fails. The reader must not be used after an error.
     pub fn next_block(&mut self) -> Result<Option<Block>, DumpError> {
         if self.summary.is_some() {
             return Ok(None);
@@ -79,7 +88,7 @@ impl<R: Read> DumpReader<R> {
             return self.read_block(number).map(Some);
         }
         if tag != Tag::Index as u8 {
-            return Err(self.input.corrupt("no block and no index begins here"));
+            return Err(self.input.corrupt("expected a block or the index"));
         }
         self.input.section = FileSection::Index;
         self.check_index(tag)?;
@@ -87,15 +96,18 @@ impl<R: Read> DumpReader<R> {
         Ok(None)
     }
 
-    /// What is known of the file, once all of it has been read.
+    /// Returns the file's summary, or `None` if the file has not been read to its end.
     pub fn summary(&self) -> Option<&FileSummary> {
         self.summary.as_ref()
     }
 
-    /// Reads all that is left, and says what is known of the file.
+    /// Reads and verifies the rest of the file, discarding the rows, and returns its summary.
+    ///
+    /// # Errors
+    /// The same as [`next_block`](Self::next_block).
     pub fn verify(mut self) -> Result<FileSummary, DumpError> {
         while self.next_block()?.is_some() {}
-        Ok(self.summary.expect("next_block answers none only after setting it"))
+        Ok(self.summary.expect("next_block sets the summary before it returns None"))
     }
 
     fn read_block(&mut self, number: u64) -> Result<Block, DumpError> {
@@ -108,7 +120,7 @@ impl<R: Read> DumpReader<R> {
         let raw =
             block_header.decompress(&mut self.zstd, stored).map_err(|reason| self.input.corrupt(reason))?;
         let rows = self.decode_rows(&raw, block_header.rows())?;
-        let Some(first) = rows.first() else { return Err(self.input.corrupt("it has no rows")) };
+        let Some(first) = rows.first() else { return Err(self.input.corrupt("the block has no rows")) };
         let first = Position::of(first.kind, &first.key);
         if self.smallest.is_none() {
             self.smallest = Some(first.clone());
@@ -120,12 +132,12 @@ impl<R: Read> DumpReader<R> {
     }
 
     fn decode_rows(&mut self, raw: &Bytes, count: u32) -> Result<Vec<Row>, DumpError> {
-        // A row takes at least five bytes, so a count that lies cannot make this large.
+        // A row takes at least five bytes, which bounds the allocation if `count` is forged.
         let mut rows = Vec::with_capacity((count as usize).min(raw.len() / 5));
         let mut offset = 0;
         while offset < raw.len() {
             let Some((row, next)) = row::decode(raw, offset) else {
-                return Err(self.input.corrupt(format!("row {} does not decode", rows.len())));
+                return Err(self.input.corrupt(format!("cannot decode row {}", rows.len())));
             };
             if let Some(reason) = self.order_violation(&row) {
                 return Err(self.input.corrupt(format!("row {} {reason}", rows.len())));
@@ -136,7 +148,7 @@ impl<R: Read> DumpReader<R> {
             offset = next;
         }
         if rows.len() != count as usize {
-            return Err(self.input.corrupt(format!("{} rows instead of {count}", rows.len())));
+            return Err(self.input.corrupt(format!("found {} rows, expected {count}", rows.len())));
         }
         Ok(rows)
     }
@@ -144,7 +156,7 @@ impl<R: Read> DumpReader<R> {
     fn order_violation(&self, row: &Row) -> Option<&'static str> {
         let FileHeader { start, end, .. } = &self.header;
         if self.last.as_ref().is_some_and(|last| !is_before(last, row.as_ref())) {
-            return Some("does not come after the one before it");
+            return Some("is out of order");
         }
         let outside = start.is_after(row.kind, &row.key)
             || end.as_ref().is_some_and(|end| !end.is_after(row.kind, &row.key));
@@ -154,7 +166,7 @@ impl<R: Read> DumpReader<R> {
     fn check_index(&mut self, tag: u8) -> Result<(), DumpError> {
         let payload = self.input.read_section_payload(tag)?;
         if index::decode(&payload).is_none_or(|entries| entries != self.index) {
-            return Err(self.input.corrupt("it does not list the blocks that were read"));
+            return Err(self.input.corrupt("the index does not match the blocks"));
         }
         Ok(())
     }
@@ -165,7 +177,7 @@ impl<R: Read> DumpReader<R> {
         self.input.begin_section(FileSection::Footer);
         let [tag] = self.input.read_array()?;
         if tag != Tag::Footer as u8 {
-            return Err(self.input.corrupt("no footer begins here"));
+            return Err(self.input.corrupt("expected the footer"));
         }
         let found: Footer = self.input.read_json(tag)?;
         let expected = Footer {
@@ -178,11 +190,11 @@ impl<R: Read> DumpReader<R> {
             blake3,
         };
         if found != expected {
-            return Err(self.input.corrupt("it does not describe what was read"));
+            return Err(self.input.corrupt("the footer does not match the file's content"));
         }
         let footer_offset = self.input.section_offset;
         if self.input.read_array::<TAIL_BYTES>()? != encode_tail(footer_offset) {
-            return Err(self.input.corrupt("the tail is wrong"));
+            return Err(self.input.corrupt("invalid footer offset or trailing magic bytes"));
         }
         self.input.expect_eof()?;
         Ok(FileSummary {
@@ -197,14 +209,14 @@ impl<R: Read> DumpReader<R> {
 
 fn read_header<R: Read>(input: &mut HashingReader<R>) -> Result<FileHeader, DumpError> {
     if input.read_array::<8>()? != MAGIC {
-        return Err(input.corrupt("this is no dump file"));
+        return Err(input.corrupt("wrong magic bytes for a dump file"));
     }
     let [tag] = input.read_array()?;
     if tag != Tag::Header as u8 {
-        return Err(input.corrupt("no header begins here"));
+        return Err(input.corrupt("expected the header"));
     }
     let payload = input.read_section_payload(tag)?;
-    // The version first: what else a newer header says is not ours to judge.
+    // Check the version first, because a newer format may have different fields.
     let FormatProbe { format } = input.decode(&payload)?;
     if format > FORMAT {
         return Err(DumpError::UnsupportedFormat {
@@ -221,14 +233,14 @@ struct FormatProbe {
     format: u32,
 }
 
-/// The file's bytes, with where we are in it.
+/// Wraps the input to hash all bytes read and to track the location for error messages.
 struct HashingReader<R> {
     input: R,
     name: String,
     section: FileSection,
-    /// Where the present section begins.
+    /// The byte offset of the start of the current section.
     section_offset: u64,
-    /// Where the next byte is.
+    /// The byte offset of the next byte to read.
     offset: u64,
     hasher: FileHasher,
 }
@@ -287,7 +299,7 @@ impl<R: Read> HashingReader<R> {
         Ok(bytes)
     }
 
-    // Grows with what really comes, so a damaged length takes no memory.
+    // The buffer grows as data arrives, so a corrupt length cannot cause a huge allocation.
     fn read_vec(&mut self, length: usize) -> Result<Vec<u8>, DumpError> {
         let mut bytes = Vec::with_capacity(length.min(2 << 20));
         let read = self.input.by_ref().take(length as u64).read_to_end(&mut bytes);
@@ -303,17 +315,19 @@ impl<R: Read> HashingReader<R> {
         let [a, b, c, d, crc @ ..] = frame;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         if length > SECTION_BYTES_MAX {
-            return Err(self.corrupt(format!("an impossible length of {length} bytes")));
+            return Err(
+                self.corrupt(format!("section length {length} exceeds the limit of {SECTION_BYTES_MAX}"))
+            );
         }
         let payload = self.read_vec(length)?;
         if checksum(&[tag, a, b, c, d], &payload) != u32::from_le_bytes(crc) {
-            return Err(self.corrupt("the checksum is wrong"));
+            return Err(self.corrupt("checksum mismatch"));
         }
         Ok(payload)
     }
 
     fn decode<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DumpError> {
-        serde_json::from_slice(payload).map_err(|error| self.corrupt(format!("it does not parse: {error}")))
+        serde_json::from_slice(payload).map_err(|error| self.corrupt(format!("invalid JSON: {error}")))
     }
 
     fn read_json<T: DeserializeOwned>(&mut self, tag: u8) -> Result<T, DumpError> {
@@ -324,7 +338,7 @@ impl<R: Read> HashingReader<R> {
     fn expect_eof(&mut self) -> Result<(), DumpError> {
         let more = self.input.read(&mut [0]).map_err(|source| self.io_error(source))?;
         if more > 0 {
-            return Err(self.corrupt("bytes follow the end"));
+            return Err(self.corrupt("unexpected bytes after the tail"));
         }
         Ok(())
     }

@@ -1,19 +1,21 @@
-//! One logical row, and its bytes inside a block.
+//! Logical rows and their encoding within a block.
 
 use bytes::Bytes;
 
 use super::varint;
 
-/// The most bytes that a row may take: a value of 8 MiB has room many times over, a damaged length has not.
+/// The maximum encoded size of a row. It is far above the 8 MiB value limit, but small enough to reject
+/// corrupt lengths.
 pub const ROW_BYTES_MAX: usize = 64 << 20;
 
-/// What kind of row it is. The numbers are in files and never change; rows stand in their order.
+/// The type of a row. The discriminants are stored in files, determine the sort order, and must never change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum RowKind {
-    /// A client's key with its value.
+    /// A user's key and value.
     Data = 0,
-    /// What a shard remembers of one client's writes. Key and value are the shard's own encodings.
+    /// A client session record, used to deduplicate retried writes. `flotilla-shardkv` defines the encoding
+    /// of its key and value.
     Session = 1,
 }
 
@@ -27,38 +29,38 @@ impl RowKind {
     }
 }
 
-/// A row that lies somewhere else.
+/// A row that borrows its key and value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RowRef<'a> {
-    /// Its kind.
+    /// Whether this is a data row or a session row.
     pub kind: RowKind,
-    /// Its key.
+    /// The user's key, or the encoded session id.
     pub key: &'a [u8],
-    /// The shard's write counter at the last write; 0 for a session.
+    /// The key's version (the shard's write counter at its last write). 0 for a session row.
     pub version: u64,
-    /// When it expires, in the shard's time; 0 never, and for a session.
+    /// The expiry time on the shard's replicated clock. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
-    /// Its value.
+    /// The user's value, or the encoded session record.
     pub value: &'a [u8],
 }
 
-/// A row read from a block; key and value share the block's memory.
+/// A row read from a block. Its key and value share the block's buffer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Row {
-    /// Its kind.
+    /// Whether this is a data row or a session row.
     pub kind: RowKind,
-    /// Its key.
+    /// The user's key, or the encoded session id.
     pub key: Bytes,
-    /// The shard's write counter at the last write; 0 for a session.
+    /// The key's version (the shard's write counter at its last write). 0 for a session row.
     pub version: u64,
-    /// When it expires, in the shard's time; 0 never, and for a session.
+    /// The expiry time on the shard's replicated clock. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
-    /// Its value.
+    /// The user's value, or the encoded session record.
     pub value: Bytes,
 }
 
 impl Row {
-    /// The same row, borrowed.
+    /// Borrows the row.
     pub fn as_ref(&self) -> RowRef<'_> {
         let Self { kind, key, version, expires_at_ms, value } = self;
         RowRef { kind: *kind, key, version: *version, expires_at_ms: *expires_at_ms, value }
@@ -66,7 +68,8 @@ impl Row {
 }
 
 impl RowRef<'_> {
-    /// Appends the row's bytes: `kind(1) key_len key version expires_at value_len value`, numbers as varints.
+    /// Appends the row to `out` as `kind(1) key_len key version expires_at value_len value`, with varint
+    /// integers.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind as u8);
         varint::put(out, self.key.len() as u64);
@@ -77,13 +80,14 @@ impl RowRef<'_> {
         out.extend_from_slice(self.value);
     }
 
-    /// The bytes that the user sees: key and value.
+    /// Returns the size of the key and the value, without encoding overhead.
     pub(super) fn logical_bytes(&self) -> u64 {
         (self.key.len() + self.value.len()) as u64
     }
 }
 
-/// Takes the row that begins at byte `offset` of a block. Answers where the next one begins. None: no row begins there.
+/// Decodes the row at `offset` in `block`. Returns it with the offset of the next row, or `None` if it is
+/// malformed.
 pub(super) fn decode(block: &Bytes, offset: usize) -> Option<(Row, usize)> {
     let mut input = block.get(offset..)?;
     let kind = RowKind::from_byte(*input.split_off_first()?)?;
@@ -93,7 +97,8 @@ pub(super) fn decode(block: &Bytes, offset: usize) -> Option<(Row, usize)> {
     Some((Row { kind, key, version, expires_at_ms, value }, block.len() - input.len()))
 }
 
-/// Takes a length and as many bytes, without copying them. `input` is the end of `block`.
+/// Consumes a length-prefixed byte string from `input` without copying it. `input` must be a suffix of
+/// `block`.
 fn take_bytes(block: &Bytes, input: &mut &[u8]) -> Option<Bytes> {
     let length = usize::try_from(varint::take(input)?).ok()?;
     input.split_off(..length)?;

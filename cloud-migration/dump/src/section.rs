@@ -1,28 +1,28 @@
-//! The frame around each section but blocks: `tag(1) length(4) crc32c(4) payload`, numbers little endian. The checksum
-//! covers tag, length and payload.
+//! The framing of the header, index and footer sections: `tag(1) length(4) crc32c(4) payload`, with
+//! little-endian integers. The checksum covers the tag, the length and the payload.
 
 use crc32c::crc32c_append;
 
-/// Which section follows. The numbers are in files and never change.
+/// The first byte of a section. The values are stored in files and must never change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Tag {
-    /// The header.
+    /// The file header.
     Header = b'H',
-    /// A block of rows; framed by itself.
+    /// A block of rows, which has its own framing.
     Block = b'B',
-    /// The list of blocks.
+    /// The block index.
     Index = b'I',
-    /// Counts and digest.
+    /// The footer.
     Footer = b'F',
 }
 
-/// The bytes before a section's payload.
+/// The size of the frame that precedes a section's payload.
 pub const FRAME_BYTES: usize = 9;
-/// No section but blocks is longer: an index of a file with a million blocks fits.
+/// The maximum payload size of a section. It is enough for the index of a million blocks with short keys.
 pub const SECTION_BYTES_MAX: usize = 64 << 20;
 
-/// A section with its frame.
+/// Returns `payload` with its frame prepended.
 pub fn frame(tag: Tag, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a section is shorter than SECTION_BYTES_MAX");
     let mut out = Vec::with_capacity(FRAME_BYTES + payload.len());
@@ -33,7 +33,7 @@ pub fn frame(tag: Tag, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The checksum of a frame's first five bytes and its payload.
+/// Returns the CRC32C of `head` followed by `payload`.
 pub fn checksum(head: &[u8], payload: &[u8]) -> u32 {
     crc32c_append(crc32c_append(0, head), payload)
 }

@@ -1,4 +1,5 @@
-//! Counts and checksums over rows that do not depend on their order, nor on how they are cut into files and shards.
+//! Counts and checksums over sets of rows. They depend neither on the order of the rows nor on how the rows
+//! are split into files and shards.
 
 use std::fmt;
 
@@ -7,20 +8,22 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::row::{RowKind, RowRef};
 
-/// Over all rows of one kind: how many, how much, and the sum (modulo 2^128) of each row's XXH3 hash.
+/// The count, size and checksum of a set of rows of one kind.
 ///
-/// A sum, not an exclusive or: a row that is there twice does not cancel itself out.
+/// The checksum is the sum, modulo 2^128, of the XXH3 hash of each encoded row. Unlike with XOR, a duplicated
+/// row does not cancel out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RowSum {
-    /// How many rows.
+    /// The number of rows.
     pub rows: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values.
     pub bytes: u64,
-    /// The sum of their hashes.
+    /// The sum of the rows' hashes.
     pub checksum: Checksum,
 }
 
-/// The sum of hashes; 32 hexadecimal digits in JSON, which has no numbers of this size.
+/// A sum of row hashes. It is serialized as 32 hex digits, because JSON numbers cannot portably hold 128
+/// bits.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checksum(pub u128);
 
@@ -32,7 +35,8 @@ impl RowSum {
         Self { rows: number(0), bytes: number(8), checksum }
     }
 
-    /// The sum over two sets of rows. Numbers may come from a forged manifest: they end at the greatest, which no rows have.
+    /// Adds the rows of `other`. The counts saturate, because they may come from a forged manifest; no real
+    /// set of rows matches a saturated count.
     pub fn add(&mut self, other: &Self) {
         self.rows = self.rows.saturating_add(other.rows);
         self.bytes = self.bytes.saturating_add(other.bytes);
@@ -40,12 +44,12 @@ impl RowSum {
     }
 }
 
-/// Both kinds of rows.
+/// A [`RowSum`] for each kind of row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Sums {
-    /// Keys of clients.
+    /// The sum over data rows.
     pub data: RowSum,
-    /// What shards remember of clients.
+    /// The sum over session rows.
     pub sessions: RowSum,
 }
 
@@ -57,7 +61,7 @@ impl Sums {
         self.add_encoded(row, &bytes);
     }
 
-    /// Adds one row whose bytes are at hand.
+    /// Like `add_row`, for a row that is already encoded.
     pub(super) fn add_encoded(&mut self, row: RowRef<'_>, encoded: &[u8]) {
         let checksum = Checksum(xxh3_128(encoded));
         let sum = match row.kind {
@@ -67,13 +71,14 @@ impl Sums {
         sum.add(&RowSum { rows: 1, bytes: row.logical_bytes(), checksum });
     }
 
-    /// The sum over two sets of rows.
+    /// Adds the rows of `other`.
     pub fn add(&mut self, other: &Self) {
         self.data.add(&other.data);
         self.sessions.add(&other.sessions);
     }
 
-    /// Fixed bytes, for records: of data and of sessions, rows, bytes (8 each) and checksum (16), big endian.
+    /// Encodes the sums for storage in a job: `rows(8) bytes(8) checksum(16)`, big-endian, first for data
+    /// rows and then for session rows.
     pub fn to_bytes(&self) -> [u8; 64] {
         let mut out = [0; 64];
         for (half, sum) in out.chunks_exact_mut(32).zip([self.data, self.sessions]) {
@@ -84,14 +89,14 @@ impl Sums {
         out
     }
 
-    /// Reads the fixed bytes back. None: not 64 of them.
+    /// Decodes the output of [`Sums::to_bytes`]. Returns `None` if `bytes` is not 64 bytes long.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (data, sessions) = bytes.split_first_chunk::<32>()?;
         let sessions: &[u8; 32] = sessions.try_into().ok()?;
         Some(Self { data: RowSum::from_bytes(data), sessions: RowSum::from_bytes(sessions) })
     }
 
-    /// Rows of both kinds.
+    /// Returns the number of data and session rows together.
     pub fn rows(&self) -> u64 {
         self.data.rows.saturating_add(self.sessions.rows)
     }
@@ -119,7 +124,7 @@ impl<'de> Deserialize<'de> for Checksum {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let invalid =
-            || de::Error::custom(format!("{text:?} is no checksum: 32 hexadecimal digits are expected"));
+            || de::Error::custom(format!("{text:?} is not a valid checksum: expected 32 hexadecimal digits"));
         if text.len() != 32 {
             return Err(invalid());
         }

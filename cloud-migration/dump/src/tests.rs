@@ -1,4 +1,4 @@
-//! The format, whole: what is written comes back, and what is damaged is refused by name.
+//! Tests of the file format: rows round-trip, and corruption is detected and located.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -65,7 +65,7 @@ fn any_rows() -> impl Strategy<Value = Rows> {
     prop::collection::btree_map((kind, bytes(20)), (any::<u64>(), any::<u64>(), bytes(200)), 0..60)
 }
 
-/// Gives one byte at a time, as a slow connection may.
+/// Returns one byte per read, as a slow connection may.
 struct OneByteReader<'a>(&'a [u8]);
 
 impl Read for OneByteReader<'_> {
@@ -89,7 +89,8 @@ proptest! {
         prop_assert_eq!(Sums::from_bytes(&read.sums.to_bytes()), Some(read.sums));
     }
 
-    // However the rows are cut into files, the sums over all files are the same; and the same file twice has the same bytes.
+    // The total sums do not depend on where the rows are split, and writing a file twice gives the same
+    // bytes.
     #[test]
     fn sums_do_not_depend_on_file_boundaries(rows in any_rows(), cut in prop::collection::vec(any::<u8>(), 0..3)) {
         let (whole, all) = write(header(Codec::Zstd, 500), &rows);
@@ -118,21 +119,21 @@ fn every_flipped_byte_is_detected_and_located() {
     for at in 0..bytes.len() {
         let mut corrupted = bytes.clone();
         corrupted[at] ^= 0x10;
-        let error = read(&corrupted[..]).expect_err(&format!("byte {at} was flipped and nobody noticed"));
+        let error = read(&corrupted[..]).expect_err(&format!("flipping byte {at} was not detected"));
         assert!(error.to_string().contains("f.kvd"), "{error}");
         if let DumpError::Corrupt { section: FileSection::Block(number), offset, .. } = error {
             assert!(offset <= at as u64, "block {number} at {offset} begins after byte {at}");
             blocks.insert(number);
         }
     }
-    assert!((0..summary.blocks).all(|block| blocks.contains(&block)), "only {blocks:?} were named");
+    assert!((0..summary.blocks).all(|block| blocks.contains(&block)), "errors named only blocks {blocks:?}");
 }
 
 #[test]
 fn every_truncation_is_detected() {
     let (bytes, _) = write(header(Codec::Zstd, 2_000), &sample_rows(100));
     for length in 0..bytes.len() {
-        let error = read(&bytes[..length]).expect_err(&format!("{length} bytes are not the whole file"));
+        let error = read(&bytes[..length]).expect_err(&format!("truncation at {length} was not detected"));
         assert!(
             matches!(error, DumpError::Truncated { .. }) && error.is_corruption(),
             "at {length}: {error}"
@@ -160,7 +161,7 @@ fn swapped_or_missing_blocks_are_detected() {
     assert!(matches!(error, DumpError::Corrupt { section: FileSection::Index, .. }), "{error}");
 }
 
-/// Where the first blocks begin, from their heads.
+/// Returns the offset of each block, followed by the offset of the index.
 fn block_starts(bytes: &[u8], blocks: usize) -> Vec<usize> {
     let header_bytes = u32::from_le_bytes(bytes[9..13].try_into().unwrap()) as usize;
     let mut starts = vec![8 + section::FRAME_BYTES + header_bytes];
@@ -213,13 +214,13 @@ fn writer_rejects_unordered_and_out_of_range_rows() {
     let mut writer = DumpWriter::new(Vec::new(), "f.kvd", ranged).unwrap();
     assert!(writer.push(row(b"a")).is_err(), "before the range");
     writer.push(row(b"b")).unwrap();
-    assert!(writer.push(row(b"b")).is_err(), "twice");
+    assert!(writer.push(row(b"b")).is_err(), "duplicate key");
     writer.push(row(b"c")).unwrap();
-    assert!(writer.push(row(b"bb")).is_err(), "backwards");
+    assert!(writer.push(row(b"bb")).is_err(), "out of order");
     assert!(writer.push(row(b"d")).is_err(), "after the range");
     let (bytes, _) = writer.finish().unwrap();
     assert_eq!(read(&bytes[..]).unwrap().0.len(), 2);
-    assert!(DumpWriter::new(Vec::new(), "f.kvd", header(Codec::None, 0)).is_err(), "no block size");
+    assert!(DumpWriter::new(Vec::new(), "f.kvd", header(Codec::None, 0)).is_err(), "block size 0");
 }
 
 #[test]
@@ -231,7 +232,7 @@ fn large_row_gets_its_own_block() {
     assert_eq!(read(&bytes[..]).unwrap().0, rows);
 }
 
-/// The bytes are a promise: a change of any of them needs a new format number.
+/// Pins the on-disk format. Any change to these bytes requires a new format version.
 #[test]
 fn format_v1_bytes_are_stable() {
     let (bytes, summary) = write(header(Codec::None, 500), &sample_rows(3));

@@ -1,9 +1,9 @@
-//! Numbers in as few bytes as they need (LEB128), in exactly one way each.
+//! Unsigned LEB128 varints. Only the shortest encoding of a number is accepted, so the encoding is canonical.
 
-/// The most bytes that a number takes.
+/// The maximum encoded size of a `u64`.
 pub const BYTES_MAX: usize = 10;
 
-/// Appends a number.
+/// Appends the encoding of `number` to `out`.
 pub fn put(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -12,7 +12,8 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Takes a number from the front of `input`. None: cut short, too great, or longer than need be.
+/// Consumes a varint from the front of `input`. Returns `None` if it is truncated, overflows or is not
+/// canonical.
 pub fn take(input: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for (at, byte) in input.iter().take(BYTES_MAX).enumerate() {

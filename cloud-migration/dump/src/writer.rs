@@ -1,4 +1,4 @@
-//! Writes a dump file, row by row, in memory of about two blocks.
+//! The streaming writer of a dump file. It buffers about two blocks, plus the index.
 
 use std::io::{self, Write};
 
@@ -15,22 +15,24 @@ use super::row::{ROW_BYTES_MAX, RowRef};
 use super::section::{Tag, frame};
 use super::sums::Sums;
 
-/// What is known of a file once it is written. The same for everybody who writes it.
+/// The size, digest and row totals of a complete file. Writing and reading the same file give the same
+/// summary.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileSummary {
-    /// Its length in bytes.
+    /// The file size in bytes.
     pub length: u64,
-    /// blake3 of the whole file.
+    /// The BLAKE3 digest of the whole file.
     pub blake3: Digest,
-    /// How many blocks.
+    /// The number of blocks.
     pub blocks: u64,
-    /// Bytes of all blocks before compression.
+    /// The total uncompressed size of all blocks.
     pub raw_bytes: u64,
     /// Counts and checksums over the rows.
     pub sums: Sums,
 }
 
-/// Writes one file. Every failure leaves a file that no reader takes: it has no footer.
+/// Writes one dump file. Until [`finish`](Self::finish) succeeds, the file is incomplete and readers reject
+/// it.
 pub struct DumpWriter<W> {
     out: HashingWriter<W>,
     header: FileHeader,
@@ -45,7 +47,7 @@ pub struct DumpWriter<W> {
     index: Vec<IndexEntry>,
 }
 
-/// The file so far.
+/// Wraps the output to count and hash all bytes written.
 struct HashingWriter<W> {
     out: W,
     name: String,
@@ -71,17 +73,23 @@ impl<W: Write> HashingWriter<W> {
 }
 
 impl<W: Write> DumpWriter<W> {
-    /// Begins a file; `name` is for errors. `out` gets large writes only, a buffer would gain nothing.
+    /// Writes the file header to `out`. `name` identifies the file in errors. Rows are written a block at a
+    /// time, so `out` needs no buffering.
+    ///
+    /// # Errors
+    /// [`DumpError::InvalidInput`] if the header's format is not [`FORMAT`] or its block size is out of
+    /// range, and [`DumpError::Io`] if writing fails.
     pub fn new(out: W, name: impl Into<String>, header: FileHeader) -> Result<Self, DumpError> {
         let mut out = HashingWriter { out, name: name.into(), length: 0, hasher: FileHasher::default() };
         if header.format != FORMAT || !(1..=BLOCK_TARGET_BYTES_MAX).contains(&header.block_bytes) {
             let (format, size) = (header.format, header.block_bytes);
             return Err(out.invalid_input(format!(
-                "cannot write format {format} with blocks of {size} bytes: format {FORMAT}, 1 to {BLOCK_TARGET_BYTES_MAX}"
+                "cannot write format {format} with blocks of {size} bytes: \
+                 expected format {FORMAT} and 1 to {BLOCK_TARGET_BYTES_MAX} bytes"
             )));
         }
         let compressor = BlockCompressor::new(header.codec).map_err(|source| out.io_error(source))?;
-        let json = serde_json::to_vec(&header).expect("a header is plain data");
+        let json = serde_json::to_vec(&header).expect("a header always serializes");
         out.write(&MAGIC)?;
         out.write(&frame(Tag::Header, &json))?;
         let block = Vec::with_capacity(header.block_bytes as usize + (64 << 10));
@@ -100,7 +108,12 @@ impl<W: Write> DumpWriter<W> {
         })
     }
 
-    /// Adds a row, which must stand after the one before and inside the header's range.
+    /// Appends a row, and writes the current block if it is full.
+    ///
+    /// # Errors
+    /// [`DumpError::InvalidInput`] if the row is too large, does not sort after the previous row, or is
+    /// outside the header's range; the writer remains usable. [`DumpError::Io`] if writing fails; the file
+    /// must then be discarded.
     pub fn push(&mut self, row: RowRef<'_>) -> Result<(), DumpError> {
         self.check_row(row)?;
         if self.block_rows == 0 {
@@ -125,9 +138,7 @@ impl<W: Write> DumpWriter<W> {
                 .invalid_input(format!("row {} is longer than {ROW_BYTES_MAX} bytes", key_prefix())));
         }
         if self.last.as_ref().is_some_and(|last| !is_before(last, row)) {
-            return Err(self
-                .out
-                .invalid_input(format!("row {} does not come after the one before it", key_prefix())));
+            return Err(self.out.invalid_input(format!("row {} is out of order", key_prefix())));
         }
         let FileHeader { start, end, .. } = &self.header;
         if start.is_after(row.kind, row.key)
@@ -160,12 +171,16 @@ impl<W: Write> DumpWriter<W> {
         Ok(())
     }
 
-    /// Bytes of rows taken so far, before compression; for progress and rate limits.
+    /// Returns the uncompressed size of the rows pushed so far, for progress reporting and rate limiting.
     pub fn raw_bytes(&self) -> u64 {
         self.raw_bytes + self.block.len() as u64
     }
 
-    /// Ends the file. The caller flushes and syncs what it gave.
+    /// Writes the last block, the index and the footer. Returns the output, which the caller must flush and
+    /// fsync, and the file's summary.
+    ///
+    /// # Errors
+    /// [`DumpError::Io`] if writing fails.
     pub fn finish(mut self) -> Result<(W, FileSummary), DumpError> {
         if self.block_rows > 0 {
             self.close_block()?;
@@ -183,7 +198,7 @@ impl<W: Write> DumpWriter<W> {
             blake3: self.out.hasher.digest(),
         };
         let footer_offset = self.out.length;
-        let json = serde_json::to_vec(&footer).expect("a footer is plain data");
+        let json = serde_json::to_vec(&footer).expect("a footer always serializes");
         self.out.write(&frame(Tag::Footer, &json))?;
         self.out.write(&encode_tail(footer_offset))?;
         let HashingWriter { out, length, hasher, .. } = self.out;
@@ -198,7 +213,7 @@ impl<W: Write> DumpWriter<W> {
     }
 }
 
-/// Whether a position is strictly before a row's.
+/// Returns whether `position` is strictly less than the position of `row`.
 pub(super) fn is_before(position: &Position, row: RowRef<'_>) -> bool {
     match position.0.split_first() {
         None => true,
@@ -206,7 +221,7 @@ pub(super) fn is_before(position: &Position, row: RowRef<'_>) -> bool {
     }
 }
 
-/// Sets a position to a row's, in the memory it has.
+/// Sets `position` to that of `row`, reusing its allocation.
 pub(super) fn set_position(position: &mut Option<Position>, row: RowRef<'_>) {
     let Position(bytes) = position.get_or_insert_default();
     bytes.clear();

@@ -1,9 +1,9 @@
-//! How far a migration is, as a number from 0 to 100 that people and programs lean on.
+//! Computes a job's progress as a percentage. Each state has a fixed range, which API clients may rely on.
 
 use crate::job::{Job, JobTotals};
 use crate::state::JobState;
 
-/// The least and the greatest progress of a state that goes well.
+/// Returns the inclusive range of progress values in `state`.
 pub const fn range(state: JobState) -> (u32, u32) {
     match state {
         JobState::Init => (0, 0),
@@ -15,7 +15,7 @@ pub const fn range(state: JobState) -> (u32, u32) {
     }
 }
 
-/// What the record's sums say. Ending badly leaves progress where it was.
+/// Computes the progress from the job's state and totals. A failed or cancelled job keeps its last value.
 pub fn percent(job: &Job) -> u32 {
     let totals = job.totals();
     match job.state() {
@@ -33,7 +33,7 @@ fn setup_percent(job: &Job) -> u32 {
     if job.freeze.is_some() { interpolate(2, 19, acked, job.groups.len() as u64) } else { 1 }
 }
 
-/// 50 until the first byte is there, then `int(51 + (99 - 51) * percent / 100)`.
+/// Returns 50 until the first byte is uploaded, then 51 to 99 in proportion to the bytes uploaded.
 fn upload_percent(totals: JobTotals) -> u32 {
     if totals.bytes_uploaded == 0 {
         50
@@ -59,6 +59,6 @@ mod tests {
         };
         assert_eq!([0, 1, 500, 999, 1000].map(at), [50, 51, 75, 98, 99]);
         assert_eq!(interpolate(20, 49, 5, 0), 20, "an empty cluster has nothing to dump");
-        assert_eq!(interpolate(20, 49, u64::MAX, 1), 49, "more than was planned is still dump");
+        assert_eq!(interpolate(20, 49, u64::MAX, 1), 49, "exceeding the estimate stays within the range");
     }
 }

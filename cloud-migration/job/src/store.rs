@@ -1,4 +1,5 @@
-//! The storage interface of the job's state machine. The shard controller implements it on its replicated state.
+//! The storage interface of the job's state machine. The shard controller implements it on its replicated
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -8,77 +9,86 @@ use crate::file::{DumpFile, UploadedPart};
 use crate::job::Job;
 use crate::restore::RestoreRecord;
 
-/// What commands are judged against, and where their effects go.
+/// The replicated state that commands read and modify. Reads must see earlier writes of the same command.
 pub trait JobStore {
-    /// Every migration, by id.
+    /// Returns all jobs, by id.
     fn jobs(&self) -> &BTreeMap<u64, Job>;
 
-    /// A record, new or changed.
+    /// Inserts or replaces a job.
     fn put_job(&mut self, job: Job);
 
-    /// Forgets a migration with its files and parts.
+    /// Removes job `id` with its files and parts.
     fn remove_job(&mut self, id: u64);
 
-    /// One file of a migration.
+    /// Returns file `index` of job `id`, if it exists.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails or the row is corrupt.
     fn file(&self, id: u64, index: u32) -> Result<Option<DumpFile>, EngineError>;
 
-    /// A file, new or changed.
+    /// Inserts or replaces a file of job `id`.
     fn put_file(&mut self, id: u64, file: DumpFile);
 
-    /// One part of a file.
+    /// Returns part `number` of file `index` of job `id`, if it has been recorded.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails or the row is corrupt.
     fn part(&self, id: u64, index: u32, number: u32) -> Result<Option<UploadedPart>, EngineError>;
 
-    /// A part that was sent.
+    /// Inserts or replaces an uploaded part of file `index` of job `id`.
     fn put_part(&mut self, id: u64, index: u32, part: UploadedPart);
 
-    /// Forgets the parts of a file: they belong to an upload that is no more.
+    /// Removes all parts of file `index` of job `id`, because their multipart upload was replaced.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails.
     fn remove_parts(&mut self, id: u64, index: u32) -> Result<(), EngineError>;
 
-    /// An id that no migration ever had.
+    /// Allocates a job id that has never been used.
     fn next_job_id(&mut self) -> u64;
 
-    /// A freeze id greater than every one before.
+    /// Allocates a freeze id greater than all earlier ones.
     fn next_freeze_id(&mut self) -> u64;
 
-    /// The cluster at this moment.
+    /// Returns the current state of the cluster.
     fn cluster(&self) -> ClusterInfo;
 
-    /// The latest restore into this cluster. A store need not keep any.
+    /// Returns the latest restore into this cluster. The default is for stores that do not support restores.
     fn latest_restore(&self) -> Option<&RestoreRecord> {
         None
     }
 
-    /// A restore, new or changed.
+    /// Replaces the latest restore.
     fn put_restore_job(&mut self, _restore: RestoreRecord) {}
 
-    /// A new configuration with the owners of the latest one. Answers its number.
+    /// Creates a new config with the same shard assignment as the latest one, and returns its number.
     fn new_config(&mut self) -> u64 {
         self.cluster().config + 1
     }
 }
 
-/// What a migration must know of the cluster.
+/// The facts about the cluster that a job depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterInfo {
-    /// Its id, 32 hex digits.
+    /// The cluster id, as 32 hex digits.
     pub id: String,
-    /// How many shards it has.
+    /// The number of shards.
     pub shards: u32,
-    /// The latest configuration.
+    /// The number of the latest config.
     pub config: u64,
-    /// The configuration that every group has settled.
+    /// The latest config for which every group has finished its shard moves.
     pub settled: u64,
-    /// The groups that may own shards, by gid.
+    /// The groups that may own shards, ordered by gid.
     pub groups: Vec<ClusterGroup>,
 }
 
 /// One group of a [`ClusterInfo`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterGroup {
-    /// Its gid.
+    /// The group id.
     pub gid: u64,
-    /// Its life.
+    /// The group's incarnation, which distinguishes it from earlier groups with the same gid.
     pub incarnation: u64,
-    /// The nodes of its replicas.
+    /// The nodes that host the group's replicas.
     pub nodes: Vec<u64>,
 }

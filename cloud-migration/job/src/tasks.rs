@@ -1,31 +1,32 @@
-//! What a record calls for. Nothing else says what an owner does next, so the next owner finds the same.
+//! Derives the pending work from a job. The tasks depend only on replicated state, so a new owner resumes
+//! exactly where the previous one stopped.
 
 use crate::job::{Compensation, CompensationKind, Job, JobGroup};
 use crate::options::FreezeUntil;
 use crate::state::JobState;
 
-/// One piece of an owner's work.
+/// A step for the job's owner to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OwnerTask {
-    /// Look at the target, make a name there, and begin.
+    /// Check the target, register the job with it if necessary, and enter `setup`.
     Start,
-    /// Wait until every move ended, and pin the configuration.
+    /// Wait for all shard moves to finish, then pin the config.
     PinConfig,
-    /// Make this group read-only.
+    /// Make the group with this gid read-only.
     Freeze(u64),
-    /// See that this group was read-only without a break.
+    /// Verify that the group with this gid has been read-only ever since it acknowledged the freeze.
     VerifyFreeze(u64),
-    /// Give this group to a node that dumps and sends it.
+    /// Assign the group with this gid to a worker node, which dumps and uploads it.
     Assign(u64),
-    /// On to this state: everything that it builds on is there.
+    /// Enter this state, whose prerequisites are met.
     Advance(JobState),
-    /// Write the manifest, have the target acknowledge it, and be done.
+    /// Write the manifest, wait for the target to acknowledge it, and enter `done`.
     Finish,
-    /// Undo this. (What nodes remove locally they find by themselves.)
+    /// Run this cleanup step. It is never a `CleanNode`, which each node performs on its own.
     Compensate(Compensation),
 }
 
-/// What the owner of this record has to do now. Tasks are independent of each other.
+/// Returns the tasks that the job's owner must perform now. They are independent and may run concurrently.
 pub fn owner_tasks(job: &Job) -> Vec<OwnerTask> {
     let mut tasks: Vec<OwnerTask> = match job.state() {
         JobState::Init => vec![OwnerTask::Start],
@@ -56,7 +57,8 @@ fn setup_tasks(job: &Job) -> Vec<OwnerTask> {
 }
 
 fn dump_tasks(job: &Job) -> Vec<OwnerTask> {
-    // Also where all files were made: who made them may have lost them, and they can be made again only now.
+    // Reassign a group even if all its files were dumped. Its worker may have lost them, and they must be
+    // dumped again now, before the freeze ends.
     let assign = assignment_tasks(job, JobGroup::has_work);
     let totals = job.totals();
     let planned = job.groups.iter().all(|group| group.plan_complete);
@@ -65,13 +67,14 @@ fn dump_tasks(job: &Job) -> Vec<OwnerTask> {
     }
     let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
     let complete = planned && totals.files_dumped >= totals.files;
-    // The proof is taken right before the freeze may end, so that a thaw in the middle is seen.
+    // Verify as late as possible, just before the freeze may end, to detect a thaw at any time during the
+    // dump.
     let due = freeze_until == FreezeUntil::Pinned || (freeze_until == FreezeUntil::Dumped && complete);
-    let proofs = if due { verify_tasks(job) } else { Vec::new() };
+    let verifications = if due { verify_tasks(job) } else { Vec::new() };
     if !complete {
-        return proofs;
+        return verifications;
     }
-    if proofs.is_empty() { vec![OwnerTask::Advance(JobState::Upload)] } else { proofs }
+    if verifications.is_empty() { vec![OwnerTask::Advance(JobState::Upload)] } else { verifications }
 }
 
 fn upload_tasks(job: &Job) -> Vec<OwnerTask> {
@@ -80,13 +83,13 @@ fn upload_tasks(job: &Job) -> Vec<OwnerTask> {
     if !assign.is_empty() || totals.files_done < totals.files {
         return assign;
     }
-    let proofs = verify_tasks(job);
-    if proofs.is_empty() { vec![OwnerTask::Finish] } else { proofs }
+    let verifications = verify_tasks(job);
+    if verifications.is_empty() { vec![OwnerTask::Finish] } else { verifications }
 }
 
 fn verify_tasks(job: &Job) -> Vec<OwnerTask> {
-    let unproven = job.groups.iter().filter(|group| !group.freeze_verified);
-    unproven.map(|group| OwnerTask::VerifyFreeze(group.gid)).collect()
+    let unverified = job.groups.iter().filter(|group| !group.freeze_verified);
+    unverified.map(|group| OwnerTask::VerifyFreeze(group.gid)).collect()
 }
 
 fn assignment_tasks(job: &Job, has_work: impl Fn(&JobGroup) -> bool) -> Vec<OwnerTask> {
@@ -94,14 +97,14 @@ fn assignment_tasks(job: &Job, has_work: impl Fn(&JobGroup) -> bool) -> Vec<Owne
     idle.map(|group| OwnerTask::Assign(group.gid)).collect()
 }
 
-/// The groups that a node is to plan, dump or send now.
+/// Returns the groups that `node` must plan, dump or upload now.
 pub fn assigned_groups(job: &Job, node: u64) -> impl Iterator<Item = &JobGroup> {
     let is_running = matches!(job.state(), JobState::Dump | JobState::Upload);
     let assigned = job.groups.iter().filter(move |group| is_running && group.node == node);
     assigned.filter(|group| group.has_work())
 }
 
-/// Whether a node may remove what it holds of this migration: nobody will ask for it again.
+/// Returns whether nodes may delete their local files and checkpoints of `job`.
 pub fn can_discard(job: &Job) -> bool {
     job.state().is_terminal() && !job.files_kept
 }

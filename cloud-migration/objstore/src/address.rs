@@ -1,28 +1,29 @@
-//! Where a dump lies, as people write it.
+//! Parsing and validation of target URLs.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::error::ObjstoreError;
 
-/// The path of a migration store's resource.
+/// The URL path under which a migration store serves its API.
 pub const STORE_PATH: &str = "/api/v2/migration";
 
-/// A target's address. It never holds credentials.
+/// A parsed target URL. It never contains credentials, so it is safe to log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TargetAddress {
-    /// `s3://bucket/prefix`.
+    /// An S3 bucket, written as `s3://bucket/prefix`.
     S3 {
-        /// The bucket.
+        /// The bucket name.
         bucket: String,
-        /// What the keys begin with; no slash at either end, empty for the whole bucket.
+        /// The key prefix, without leading or trailing slashes. Empty means the whole bucket.
         prefix: String,
     },
-    /// `http(s)://host[:port][/path]`, a migration store; with `/api/v2/migration/ID` behind, one dump in it.
+    /// A migration store, written as `http(s)://host[:port][/path]`. The suffix `/api/v2/migration/ID`
+    /// selects one dump in it.
     MigrationStore {
-        /// The store's address without the resource, no slash at the end.
+        /// The URL up to [`STORE_PATH`], without a trailing slash.
         base: String,
-        /// The migration's id at the store, once there is one.
+        /// The id that the migration store assigned. `None` until the migration is registered.
         id: Option<String>,
     },
 }
@@ -34,14 +35,15 @@ fn invalid(detail: impl Into<String>) -> ObjstoreError {
 impl FromStr for TargetAddress {
     type Err = ObjstoreError;
 
-    // What is refused may hold a secret, so it is never repeated.
+    // An invalid URL may contain a secret, so errors never quote it.
     fn from_str(text: &str) -> Result<Self, ObjstoreError> {
         if text.len() > 1024 {
-            return Err(invalid(format!("the URL has {} bytes, the limit is 1024", text.len())));
+            return Err(invalid(format!("the URL is {} bytes long, the limit is 1024", text.len())));
         }
         if !text.bytes().all(|byte| byte.is_ascii_graphic() && !br#"@?#"\<>%"#.contains(&byte)) {
             return Err(invalid(
-                "the URL must hold no spaces, @, ?, # or %: credentials and parameters come from the environment or a file",
+                "the URL must be printable ASCII without spaces or any of @ ? # % \" \\ < >; \
+                 pass credentials and parameters in the environment or a credentials file",
             ));
         }
         if let Some(rest) = text.strip_prefix("s3://") {
@@ -60,22 +62,22 @@ fn parse_bucket(rest: &str) -> Result<TargetAddress, ObjstoreError> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
     if !(3..=63).contains(&bucket.len()) || !bucket.bytes().all(allowed) {
         return Err(invalid(
-            "the bucket's name must have 3 to 63 lower-case letters, digits, dots or hyphens: s3://bucket/prefix",
+            "the bucket name in s3://bucket/prefix must be 3 to 63 lowercase letters, digits, dots, \
+             hyphens or underscores",
         ));
     }
     if prefix.split('/').any(|part| matches!(part, "." | "..") || (part.is_empty() && !prefix.is_empty())) {
-        return Err(invalid("the prefix must be a plain path: no empty part, no . and no .."));
+        return Err(invalid("the prefix must not contain empty, `.` or `..` path segments"));
     }
     Ok(TargetAddress::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
 }
 
 fn parse_store(text: &str) -> Result<TargetAddress, ObjstoreError> {
-    let url =
-        reqwest::Url::parse(text).map_err(|error| invalid(format!("the URL does not parse: {error}")))?;
-    // The parser would take the first part of the path for the host that is missing.
+    let url = reqwest::Url::parse(text).map_err(|error| invalid(format!("invalid URL: {error}")))?;
+    // Given `http:///x`, the URL parser would take the first path segment as the host.
     let has_no_host = text.split_once("://").is_none_or(|(_, rest)| rest.starts_with('/'));
     if has_no_host || url.host_str().is_none_or(str::is_empty) {
-        return Err(invalid("the URL names no host"));
+        return Err(invalid("the URL has no host"));
     }
     let text = text.trim_end_matches('/');
     let Some((base, rest)) = text.split_once(STORE_PATH) else {
@@ -88,11 +90,11 @@ fn parse_store(text: &str) -> Result<TargetAddress, ObjstoreError> {
     Ok(TargetAddress::MigrationStore { base: base.to_owned(), id: (!id.is_empty()).then(|| id.to_owned()) })
 }
 
-/// An id becomes part of paths and keys.
+/// Checks that an id assigned by a migration store is safe to embed in URL paths and object keys.
 pub fn validate_id(id: &str) -> Result<(), ObjstoreError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if id.is_empty() || id.len() > 64 || !id.bytes().all(allowed) {
-        return Err(invalid("the migration's id must have 1 to 64 letters, digits, hyphens or underscores"));
+        return Err(invalid("the migration id must be 1 to 64 letters, digits, hyphens or underscores"));
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! What a plain client of several streams does: the library's own uploads, nothing checked, nothing recorded, no disk. For
-//! measurements only, beside what the uploader does with as many bytes.
+//! The baseline that benchmarks compare the uploader with.
+//!
+//! It uploads generated data in parallel with the `object_store` crate. Unlike the uploader, it does not read
+//! from disk, verify checksums or report progress.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,10 +20,10 @@ use crate::error::ObjstoreError;
 use crate::target::Location;
 use crate::upload::UploadLimits;
 
-/// What is sent: so many random bytes, again and again.
+/// The size of the random buffer that is repeated to fill each payload.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A plain client of one bucket.
+/// A minimal parallel S3 upload client, used only as a benchmark baseline.
 #[derive(Clone, Debug)]
 pub struct BaselineClient {
     store: Arc<AmazonS3>,
@@ -29,10 +31,14 @@ pub struct BaselineClient {
 }
 
 impl BaselineClient {
-    /// A client of the location's bucket. Bodies are not signed: that only costs time.
+    /// Creates a client for the bucket at `location`. Payload signing is turned off to save CPU time.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Invalid`] if the URL is not a valid `s3://` URL, and
+    /// [`ObjstoreError::Credentials`] if the credentials are unreadable or incomplete.
     pub fn open(location: &Location) -> Result<Self, ObjstoreError> {
         let TargetAddress::S3 { bucket, prefix } = location.url.parse()? else {
-            let detail = "a plain client sends to a bucket: name s3://bucket/prefix".to_owned();
+            let detail = "the baseline client needs a URL of the form s3://bucket/prefix".to_owned();
             return Err(ObjstoreError::Invalid(detail));
         };
         let credentials = Credentials::load(location.credentials_file.as_deref())?;
@@ -40,8 +46,14 @@ impl BaselineClient {
         Ok(Self { store: Arc::new(store), prefix })
     }
 
-    /// Sends an object of each of these lengths, in parts and as many requests at a time as the limits say. Answers how long
-    /// that took. The objects stay; their keys are the folder's name and a number.
+    /// Uploads one object for each entry of `lengths` and returns the elapsed time.
+    ///
+    /// `limits` sets the multipart threshold, the part size and the concurrency. The objects are named
+    /// `<prefix>/<name>/<index>` and are not deleted afterwards.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Busy`] if an upload fails for any reason, and [`ObjstoreError::Cancelled`] if
+    /// an upload task panics or is cancelled.
     pub async fn send(
         &self,
         name: &str,
@@ -71,10 +83,10 @@ impl BaselineClient {
             });
         }
         while let Some(sent) = sends.join_next().await {
-            // The library's words may hold a signed URL or a setting.
+            // Discard the `object_store` error, because it may contain a signed URL or a credential.
             let failed = || ObjstoreError::Busy {
-                operation: "sending as a plain client".to_owned(),
-                message: "the store did not take it".to_owned(),
+                operation: "uploading with the baseline client".to_owned(),
+                message: "the upload failed".to_owned(),
             };
             sent.map_err(|_| ObjstoreError::Cancelled)?.map_err(|_| failed())?;
         }
@@ -82,7 +94,7 @@ impl BaselineClient {
     }
 }
 
-/// One object on its way.
+/// The upload of one generated object.
 struct ObjectUpload {
     store: Arc<AmazonS3>,
     path: Path,
@@ -91,7 +103,7 @@ struct ObjectUpload {
 }
 
 impl ObjectUpload {
-    /// So many bytes, without so much memory.
+    /// Builds a payload of `length` bytes from references to the shared buffer, without copying it.
     fn payload(&self, length: u64) -> PutPayload {
         let chunk_bytes = self.chunk.len() as u64;
         let full_chunks = (0..length / chunk_bytes).map(|_| self.chunk.clone());
@@ -120,7 +132,7 @@ impl ObjectUpload {
             remaining -= bytes;
         }
         while let Some(sent) = parts.join_next().await {
-            // A task of ours is never stopped before its set is dropped.
+            // These tasks are never aborted while the `JoinSet` exists, so cancellation needs no handling.
             sent.unwrap_or(Ok(()))?;
         }
         upload.complete().await.map(drop)

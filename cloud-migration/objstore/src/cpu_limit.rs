@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Half of the CPUs. The number is cached because finding it reads cgroup files.
+/// Half of the CPUs, and at least one. The value is cached because computing it reads cgroup files.
 static PERMITS_MAX: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).max(1)));
 static PERMITS_IN_USE: Mutex<usize> = Mutex::new(0);
@@ -21,8 +21,10 @@ impl Drop for Permit {
     }
 }
 
-/// Runs `work` once fewer than half of the CPUs are running such work. It blocks the calling thread, so call
-/// it from a blocking thread, and let `work` wait for nothing but the disk.
+/// Runs `work` under a process-wide limit that allows such work on at most half of the CPUs.
+///
+/// This blocks until a permit is free, so call it from a thread that may block. `work` holds the permit while
+/// it runs and should not wait for anything except disk I/O.
 pub fn with_cpu_permit<T>(work: impl FnOnce() -> T) -> T {
     let mut busy = PERMITS_IN_USE.lock();
     PERMIT_RELEASED.wait_while(&mut busy, |busy| *busy >= *PERMITS_MAX);
@@ -50,7 +52,7 @@ mod tests {
         std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(|| with_cpu_permit(work)))));
         assert!(
             (1..=*PERMITS_MAX).contains(&peak.load(Ordering::SeqCst)),
-            "{peak:?} at a time, {} may",
+            "peak concurrency was {peak:?}, the limit is {}",
             *PERMITS_MAX
         );
     }

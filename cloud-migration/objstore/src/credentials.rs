@@ -1,4 +1,6 @@
-//! Keys, from the environment or from a file that only this process's user reads. They stay in this room.
+//! Loads S3 credentials and the migration store token from the environment or from an owner-only file.
+//!
+//! Secret values never appear in errors or `Debug` output.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,15 +11,19 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 
 use crate::error::ObjstoreError;
 
-/// The token that a migration store asks for, if it asks for one.
+/// The variable that holds a migration store's bearer token. A migration store requires the token if this is
+/// set in its own credentials, and clients send it if it is set in theirs.
 pub const STORE_TOKEN_VAR: &str = "FLOTILLA_STORE_TOKEN";
-/// "true": take keys from the machine's instance profile. Asked for by name, as looking for one that is not there takes long.
+/// The variable that, if `true` or `1`, allows credentials from the host's EC2 instance profile.
+///
+/// This is opt-in because probing the instance metadata service is slow on hosts that do not have one.
 pub const INSTANCE_PROFILE_VAR: &str = "FLOTILLA_INSTANCE_PROFILE";
 
-/// A credentials file has a few lines.
+/// The maximum size of a credentials file. A real one has only a few lines.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Settings by upper-case name: `AWS_ACCESS_KEY_ID`, `AWS_ENDPOINT_URL`, `AWS_REGION`, [`STORE_TOKEN_VAR`] and the like.
+/// Credentials and connection settings, keyed by environment variable name: `AWS_ACCESS_KEY_ID`,
+/// `AWS_ENDPOINT_URL`, `AWS_REGION`, [`STORE_TOKEN_VAR`] and so on.
 #[derive(Clone, Default)]
 pub struct Credentials {
     settings: BTreeMap<String, String>,
@@ -36,12 +42,15 @@ fn credentials_error(detail: impl Into<String>) -> ObjstoreError {
 }
 
 impl Credentials {
-    /// From the file, if one is named, else from the environment.
+    /// Loads credentials from `file`, or from the environment if `file` is `None`.
+    ///
+    /// # Errors
+    /// Fails as [`Self::from_file`] does. Loading from the environment never fails.
     pub fn load(file: Option<&Path>) -> Result<Self, ObjstoreError> {
         file.map_or_else(|| Ok(Self::from_env()), Self::from_file)
     }
 
-    /// From this process's environment: `AWS_*` and our own.
+    /// Reads all non-empty `AWS_*` environment variables, [`STORE_TOKEN_VAR`] and [`INSTANCE_PROFILE_VAR`].
     pub fn from_env() -> Self {
         let is_relevant =
             |name: &str| name.starts_with("AWS_") || name == STORE_TOKEN_VAR || name == INSTANCE_PROFILE_VAR;
@@ -52,8 +61,14 @@ impl Credentials {
         Self { settings: settings.collect() }
     }
 
-    /// From lines of `name = value`, names as in the environment, in either case; `[section]`, `#` and empty lines are
-    /// passed over, so a file of the AWS command line with one section does as well.
+    /// Reads a file of `name = value` lines. The names are those of the environment variables, in any case.
+    ///
+    /// Blank lines, `#` comments and `[section]` headers are ignored, so an AWS CLI credentials file with a
+    /// single profile also works.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Credentials`] if the file cannot be read, is accessible to other users, is
+    /// not a regular file, exceeds 64 KiB or has a malformed line.
     pub fn from_file(path: &Path) -> Result<Self, ObjstoreError> {
         let read_error =
             |error: std::io::Error| credentials_error(format!("cannot read {}: {error}", path.display()));
@@ -62,12 +77,12 @@ impl Credentials {
         if mode & 0o077 != 0 {
             let path = path.display();
             return Err(credentials_error(format!(
-                "{path} has mode {mode:o}, others may read it; run chmod 600 {path}"
+                "{path} has mode {mode:o} and is accessible to other users; run chmod 600 {path}"
             )));
         }
         if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
             return Err(credentials_error(format!(
-                "{} is no file of at most {FILE_BYTES_MAX} bytes",
+                "{} must be a regular file of at most {FILE_BYTES_MAX} bytes",
                 path.display()
             )));
         }
@@ -76,6 +91,7 @@ impl Credentials {
         })
     }
 
+    /// Parses a credentials file. The error is the 1-based number of the first malformed line.
     fn parse(text: &str) -> Result<Self, usize> {
         let mut settings = BTreeMap::new();
         for (index, line) in text.lines().enumerate() {
@@ -91,13 +107,13 @@ impl Credentials {
         Ok(Self { settings })
     }
 
-    /// These settings with one more; for tests and tools.
+    /// Adds or replaces one setting. Intended for tests and tools.
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.settings.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// The token for a migration store.
+    /// Returns the bearer token for a migration store, if one is set.
     pub fn store_token(&self) -> Option<&str> {
         self.get(STORE_TOKEN_VAR)
     }
@@ -110,23 +126,29 @@ impl Credentials {
         self.get(name).is_some_and(|value| matches!(value, "1") || value.eq_ignore_ascii_case("true"))
     }
 
-    /// What signs requests to a bucket.
+    /// Builds an `object_store` client that signs requests to `bucket`. The region defaults to `us-east-1`.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Credentials`] if no access key or credential provider is configured, the
+    /// endpoint is not a valid URL or uses plain HTTP without `AWS_ALLOW_HTTP`, or `object_store` rejects the
+    /// settings.
     pub fn signer(&self, bucket: &str) -> Result<AmazonS3, ObjstoreError> {
         self.validate()?;
         crate::http::install_crypto_provider();
         let mut builder = AmazonS3Builder::new().with_region("us-east-1");
         for (name, value) in &self.settings {
-            // Bucket and prefix are the URL's to say; names that the library does not know are of other tools.
+            // The bucket comes from the target URL, never from a setting. Names that `object_store` does not
+            // know belong to other tools and are skipped.
             if let Ok(key) = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>()
                 && !matches!(key, AmazonS3ConfigKey::Bucket)
             {
                 builder = builder.with_config(key, value);
             }
         }
-        // The library's words may hold a setting's value.
+        // Discard the `object_store` error, because it may quote a secret value.
         builder.with_bucket_name(bucket).build().map_err(|_| {
             credentials_error(
-                "the AWS_* settings do not make sense together; look at AWS_ENDPOINT_URL, AWS_REGION and AWS_ALLOW_HTTP",
+                "the AWS_* settings are invalid; check AWS_ENDPOINT_URL, AWS_REGION and AWS_ALLOW_HTTP",
             )
         })
     }
@@ -134,11 +156,12 @@ impl Credentials {
     fn validate(&self) -> Result<(), ObjstoreError> {
         let endpoint = self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get("AWS_ENDPOINT_URL"));
         if let Some(endpoint) = endpoint.or_else(|| self.get("AWS_ENDPOINT")) {
-            let url = reqwest::Url::parse(endpoint)
-                .map_err(|error| credentials_error(format!("AWS_ENDPOINT_URL does not parse: {error}")))?;
+            let url = reqwest::Url::parse(endpoint).map_err(|error| {
+                credentials_error(format!("AWS_ENDPOINT_URL is not a valid URL: {error}"))
+            })?;
             if url.scheme() == "http" && !self.is_true("AWS_ALLOW_HTTP") {
                 return Err(credentials_error(
-                    "AWS_ENDPOINT_URL is plain http; set AWS_ALLOW_HTTP=true to allow that",
+                    "AWS_ENDPOINT_URL uses unencrypted HTTP; use https:// or set AWS_ALLOW_HTTP=true",
                 ));
             }
         }
@@ -154,7 +177,7 @@ impl Credentials {
         }
         match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].iter().find(|name| self.get(name).is_none()) {
             Some(name) => Err(credentials_error(format!(
-                "{name} is not set where this process runs; set it there, or name a credentials file"
+                "{name} is not set; set it in the environment of this process or in a credentials file"
             ))),
             None => Ok(()),
         }
@@ -195,7 +218,7 @@ mod tests {
         let path = dir.path().join("credentials");
         std::fs::write(
             &path,
-            "# ours\n[default]\naws_access_key_id = key\nAWS_SECRET_ACCESS_KEY=\"hush\"\n\n",
+            "# comment\n[default]\naws_access_key_id = key\nAWS_SECRET_ACCESS_KEY=\"hush\"\n\n",
         )
         .unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();

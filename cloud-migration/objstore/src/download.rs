@@ -1,4 +1,10 @@
-//! Reads dump files out of a target, checked, without a copy on disk and without the whole in memory.
+//! Streams dump files from a target, verifying them on the fly, without a copy on disk.
+//!
+//! ```text
+//!   fetch task -- bytes --> decoder thread -- DumpItems --> DumpStream
+//! ```
+//!
+//! Both channels are bounded, so a slow consumer slows down the download.
 
 use std::io::{self, Read};
 
@@ -11,42 +17,53 @@ use tokio_util::sync::CancellationToken;
 use crate::error::ObjstoreError;
 use crate::target::Target;
 
-/// Chunks that wait for the reader, so that neither side waits for the other. Where they come fast each has up to 400 KiB.
+/// The number of HTTP body chunks (up to 400 KiB each) queued for the decoder, so that downloading and
+/// decoding overlap.
 const BYTE_QUEUE_CAPACITY: usize = 2;
-/// Blocks that wait for whoever takes them: about one megabyte each, and one more is being read meanwhile.
+/// The number of decoded blocks (about 1 MiB each) queued for the consumer while the next one is decoded.
 const BLOCK_QUEUE_CAPACITY: usize = 1;
 
-/// What comes out of a file, in order.
+/// An item of a [`DumpStream`]: one `Header`, any number of `Rows`, then one `End`.
 #[derive(Debug)]
 pub enum DumpItem {
-    /// What the file says of itself; always first.
+    /// The file header.
     Header(Box<FileHeader>),
-    /// The next rows.
+    /// The next block of rows. Its checksum has been verified.
     Rows(Block),
-    /// The file is whole and is the one that the manifest names; always last.
+    /// The end of the file. Its length, digest and row checksums match the manifest.
     End(FileSummary),
 }
 
-/// A file on its way in. Dropping it stops the download.
+/// A dump file that is being downloaded and decoded. Dropping the stream cancels the download.
 #[derive(Debug)]
 pub struct DumpStream {
     items: mpsc::Receiver<Result<DumpItem, ObjstoreError>>,
-    // Ends the task that fetches.
+    // Cancels the fetch task on drop.
     _stop: tokio_util::sync::DropGuard,
 }
 
 impl DumpStream {
-    /// The next chunk; none: all has come, and the last one was [`DumpItem::End`]. After an error nothing more comes.
+    /// Returns the next item, or `None` after [`DumpItem::End`] or an error.
+    ///
+    /// # Errors
+    /// * [`ObjstoreError::NotFound`] if the object does not exist.
+    /// * [`ObjstoreError::Dump`] if the file is corrupt or has an unsupported format.
+    /// * [`ObjstoreError::ManifestMismatch`] if the file differs from its manifest entry.
+    /// * [`ObjstoreError::Mismatch`] if the download keeps ending before the expected length.
+    /// * [`ObjstoreError::Local`] if the decoder thread cannot be spawned.
+    /// * Any error of [`Target::download`] that retries did not resolve.
     pub async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         self.items.recv().await.transpose()
     }
 }
 
 impl Target {
-    /// Reads one file of a dump. Rows are checked block by block, the file as a whole only at its end: whoever uses rows
-    /// before must be able to take them back.
+    /// Starts to download and decode one dump file. Must be called within a Tokio runtime.
     ///
-    /// A download that breaks off is taken up again where it was.
+    /// Each block is verified before it is returned, but the digest of the whole file can be checked only at
+    /// the end. A caller that uses rows before [`DumpItem::End`] must be able to roll them back.
+    ///
+    /// An interrupted download resumes from the last byte received.
     pub fn read_file(&self, file: &ManifestFile) -> DumpStream {
         let stop = CancellationToken::new();
         let (bytes_tx, bytes_rx) = mpsc::channel(BYTE_QUEUE_CAPACITY);
@@ -58,14 +75,15 @@ impl Target {
             let decoding = decode_in_memory(bytes_rx, file, items_tx);
             tokio::spawn(stop.clone().run_until_cancelled_owned(decoding));
         } else {
-            // Not one of the runtime's threads: those take turns at everything, and each would keep memory for everything.
+            // Decode on a dedicated thread. Tokio's threads are shared by all kinds of work, so each of them
+            // would end up retaining allocator memory for the decoder's buffers.
             let (error_tx, key) = (items_tx.clone(), file.key.clone());
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
                 let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
                 let mut emit =
                     |chunk| items_tx.blocking_send(Ok(chunk)).map_err(|_| ObjstoreError::Cancelled);
                 if let Err(error) = decode(bytes, &file, &mut emit) {
-                    // Nobody listens any more: fine.
+                    // The send fails only if the stream was dropped, and then the error is of no interest.
                     let _ = items_tx.blocking_send(Err(error));
                 }
             });
@@ -77,8 +95,8 @@ impl Target {
     }
 }
 
-/// On a runtime of one thread (a simulation): another thread would make the order of events a matter of chance. The whole
-/// file is in memory then.
+/// Buffers the whole file in memory and then decodes it. Used on a current-thread runtime (the simulator),
+/// where a decoder thread would make the order of events nondeterministic.
 async fn decode_in_memory(
     mut bytes: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
     file: ManifestFile,
@@ -104,7 +122,7 @@ async fn decode_in_memory(
     }
 }
 
-/// Sends an object's bytes on, from wherever the last try broke off.
+/// Downloads `file` into `tx`, resuming at the current offset after each retryable error.
 async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
     let retries = target.retries();
     let (mut offset, mut attempts) = (0, 0);
@@ -113,7 +131,7 @@ async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes
         match fetch_from(&target, &file, &mut offset, &tx).await {
             Ok(()) => return,
             Err(error) => {
-                // What moved on starts counting anew.
+                // An attempt that made progress resets the retry count.
                 attempts = if offset > before { 1 } else { attempts + 1 };
                 if !error.is_retryable() || attempts > retries.retries_max {
                     let _ = tx.send(Err(error)).await;
@@ -125,6 +143,7 @@ async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes
     }
 }
 
+/// Makes one download attempt, starting at `offset` and advancing it.
 async fn fetch_from(
     target: &Target,
     file: &ManifestFile,
@@ -136,7 +155,7 @@ async fn fetch_from(
     }
     let mut download = target.download(&file.key, *offset).await?;
     let length_matches = download.length().is_none_or(|length| length == file.length.saturating_sub(*offset));
-    ensure_matches(file, length_matches, "its length is not the manifest's")?;
+    ensure_matches(file, length_matches, "the object size does not match the manifest")?;
     while let Some(bytes) = download.next().await? {
         *offset += bytes.len() as u64;
         if tx.send(Ok(bytes)).await.is_err() {
@@ -144,7 +163,7 @@ async fn fetch_from(
         }
     }
     if *offset < file.length {
-        let detail = format!("{} of {} bytes came", offset, file.length);
+        let detail = format!("the download ended after {} of {} bytes", offset, file.length);
         return Err(ObjstoreError::Mismatch { key: file.key.clone(), detail });
     }
     Ok(())
@@ -166,7 +185,7 @@ fn decode(
     emit(DumpItem::End(summary))
 }
 
-/// What stopped the bytes is told rather than that they stopped.
+/// Recovers the download error that [`Read`] wrapped in an I/O error, so that callers see the root cause.
 fn unwrap_download_error(error: DumpError) -> ObjstoreError {
     match error {
         DumpError::Io { source, file } => match source.downcast::<DownloadError>() {
@@ -181,13 +200,13 @@ fn check_header(file: &ManifestFile, header: &FileHeader) -> Result<(), Objstore
     let same = (header.gid, header.shard) == (file.gid, file.shard)
         && header.start == file.start
         && header.end == file.end;
-    ensure_matches(file, same, "its header names another group, shard or range than the manifest")
+    ensure_matches(file, same, "the group, shard or key range in the header does not match the manifest")
 }
 
 fn check_summary(file: &ManifestFile, summary: &FileSummary) -> Result<(), ObjstoreError> {
     let same = summary.blake3 == file.blake3 && summary.length == file.length;
-    ensure_matches(file, same, "its length or digest is not the manifest's")?;
-    ensure_matches(file, summary.sums == file.sums, "its rows are not those that the manifest counts")
+    ensure_matches(file, same, "the file size or digest does not match the manifest")?;
+    ensure_matches(file, summary.sums == file.sums, "the row counts or checksums do not match the manifest")
 }
 
 fn ensure_matches(file: &ManifestFile, same: bool, detail: &str) -> Result<(), ObjstoreError> {
@@ -197,7 +216,7 @@ fn ensure_matches(file: &ManifestFile, same: bool, detail: &str) -> Result<(), O
     Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail: detail.to_owned() })
 }
 
-/// An error that travels through [`Read`].
+/// Carries an [`ObjstoreError`] through [`Read`] as the payload of an [`io::Error`].
 #[derive(Debug)]
 struct DownloadError(Box<ObjstoreError>);
 
@@ -209,7 +228,7 @@ impl std::fmt::Display for DownloadError {
 
 impl std::error::Error for DownloadError {}
 
-/// Chunks as one stream of bytes.
+/// Adapts a channel of chunks to a blocking [`Read`].
 struct ChannelReader {
     chunks: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
     pending: Bytes,
@@ -230,7 +249,7 @@ impl Read for ChannelReader {
     }
 }
 
-/// All that came of a file, and what broke it off.
+/// A [`Read`] that yields the downloaded bytes and then the error, if any, that ended the download.
 #[derive(Default)]
 struct BufferedDownload {
     bytes: BytesMut,

@@ -1,7 +1,7 @@
-//! What can go wrong on the way to a target, with a word for programs and whether trying again helps.
+//! The crate's error type, with stable error codes and retryability.
 //!
-//! No error holds a key, a password or a presigned URL: of a request only its purpose is told, of an answer only the
-//! status and the store's own code and message.
+//! Errors never contain credentials or presigned URLs. They describe a request only by its purpose, and a
+//! response only by its HTTP status and the store's error code and message.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,135 +10,145 @@ use flotilla_dump::{DumpError, ManifestError};
 
 use crate::retry::FailureClass;
 
-/// Why something did not reach the target, or did not come back.
+/// The failure of an operation on a target.
+///
+/// # Request errors
+///
+/// Any method that sends a request can fail with [`Unreachable`](Self::Unreachable), [`Busy`](Self::Busy),
+/// [`Denied`](Self::Denied), [`NoBucket`](Self::NoBucket) or [`Refused`](Self::Refused). Other docs in this
+/// crate call these *request errors*. Unless a method says otherwise, it has already retried transient
+/// failures according to its [`RetryPolicy`](crate::RetryPolicy).
 #[derive(thiserror::Error, Debug)]
 pub enum ObjstoreError {
-    /// The target's address makes no sense.
+    /// The target URL or the migration id is invalid.
     #[error("target: {0}")]
     Invalid(String),
-    /// There are no usable credentials.
+    /// The credentials are missing, unreadable or invalid.
     #[error("credentials: {0}")]
     Credentials(String),
-    /// No answer, or not a whole one.
+    /// No complete response arrived. The store may or may not have executed the request.
     #[error(
-        "{operation}: no answer from {host}: {detail}; check that the address is right and the store is running"
+        "{operation}: no response from {host}: {detail}; check the address and that the store is running"
     )]
     Unreachable {
-        /// What was asked for.
+        /// A description of the request, such as `reading MANIFEST.json`.
         operation: String,
-        /// Who was asked.
+        /// The host and port of the store.
         host: String,
-        /// What happened.
+        /// The transport error or timeout.
         detail: String,
     },
-    /// The store is there and cannot do it now.
-    #[error("{operation}: the store is busy or ill ({message}); try again later")]
+    /// The store is throttling requests or failed internally (HTTP 408, 429 or 5xx).
+    #[error("{operation}: the store is overloaded or unavailable ({message}); try again later")]
     Busy {
-        /// What was asked for.
+        /// A description of the request.
         operation: String,
-        /// What it said.
+        /// The HTTP status and the store's error code and message.
         message: String,
     },
-    /// The store does not allow it.
+    /// The store rejected the credentials, the signature or the token.
     #[error(
-        "{operation}: the store refused access ({message}); check the credentials, their rights and the clock"
+        "{operation}: access denied ({message}); check the credentials, their permissions and \
+         the system clock"
     )]
     Denied {
-        /// What was asked for.
+        /// A description of the request.
         operation: String,
-        /// What it said.
+        /// The HTTP status and the store's error code and message.
         message: String,
     },
-    /// There is no such bucket.
-    #[error("{operation}: the store has no such bucket ({message}); create it, or correct the URL")]
+    /// The bucket does not exist.
+    #[error("{operation}: the bucket does not exist ({message}); create it or correct the URL")]
     NoBucket {
-        /// What was asked for.
+        /// A description of the request.
         operation: String,
-        /// What it said.
+        /// The HTTP status and the store's error code and message.
         message: String,
     },
-    /// There is no such object.
-    #[error("{key}: the store has no such object")]
+    /// The object does not exist.
+    #[error("{key}: object not found")]
     NotFound {
         /// The object's key.
         key: String,
     },
-    /// The object is there already and is not ours to overwrite.
+    /// The object already exists and must not be overwritten.
     #[error(
-        "{key}: it is there already, and a dump is never overwritten; choose another prefix, or remove that dump first"
+        "{key} already exists, and a dump is never overwritten; choose another prefix or \
+         delete the existing dump"
     )]
     Exists {
         /// The object's key.
         key: String,
     },
-    /// The store does not take the request as it is.
-    #[error("{operation}: the store refused ({message})")]
+    /// The store rejected the request, or sent an unusable response, and a retry will not help.
+    #[error("{operation}: the request failed ({message})")]
     Refused {
-        /// What was asked for.
+        /// A description of the request.
         operation: String,
-        /// What it said.
+        /// The store's status, error code and message, or the problem with its response.
         message: String,
-        /// The kind of refusal.
+        /// [`FailureClass::NotImplemented`], [`FailureClass::Sealed`] or [`FailureClass::Refused`].
         class: FailureClass,
     },
-    /// What the store holds is not what was sent.
+    /// Data was corrupted or lost in transfer, or the store lost a multipart upload. A retry may succeed.
     #[error("{key}: {detail}")]
     Mismatch {
         /// The object's key.
         key: String,
-        /// What differs.
+        /// A description of the mismatch.
         detail: String,
     },
-    /// An object is whole, and not the one that the manifest names.
-    #[error("{key}: {detail}; the object was replaced or damaged, take the dump from another copy")]
+    /// A stored object does not match its entry in the manifest.
+    #[error("{key}: {detail}; the object was replaced or is corrupt, use another copy of the dump")]
     ManifestMismatch {
         /// The object's key.
         key: String,
-        /// What differs.
+        /// A description of the mismatch.
         detail: String,
     },
-    /// The answer does not make sense.
+    /// The response does not follow the S3 protocol.
     #[error(
-        "{operation}: the answer makes no sense: {detail}; is this an S3-compatible store or a migration store?"
+        "{operation}: invalid response: {detail}; check that the endpoint is an S3-compatible store or a \
+         migration store"
     )]
     Protocol {
-        /// What was asked for.
+        /// A description of the request.
         operation: String,
-        /// What is wrong with it.
+        /// The problem with the response.
         detail: String,
     },
-    /// A local file cannot be read or written.
+    /// A local I/O operation failed.
     #[error("{}: {source}", path.display())]
     Local {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A local file is not what was dumped.
-    #[error("{}: {detail}; it must be dumped again", path.display())]
+    /// A local dump file no longer has the length or digest that was recorded when it was written.
+    #[error("{}: {detail}; the file is corrupt and must be dumped again", path.display())]
     LocalCorrupt {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What differs.
+        /// A description of the mismatch.
         detail: String,
     },
-    /// A dump file is damaged.
+    /// A downloaded dump file is corrupt, unreadable or in an unsupported format.
     #[error(transparent)]
     Dump(#[from] DumpError),
-    /// The manifest is damaged.
+    /// The manifest is corrupt or in an unsupported format.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// Whoever keeps the record of the upload did not want it to go on.
-    #[error("the upload was not recorded: {0}")]
+    /// [`UploadEvents::created`](crate::UploadEvents::created) failed, so the multipart upload was aborted.
+    #[error("multipart upload aborted because its id could not be recorded: {0}")]
     NotRecorded(String),
-    /// It was cancelled.
+    /// The caller cancelled the operation, or the runtime is shutting down.
     #[error("cancelled")]
     Cancelled,
 }
 
 impl ObjstoreError {
-    /// A word for programs; never changes its meaning.
+    /// Returns a stable, machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Invalid(_) => "target_invalid",
@@ -165,7 +175,8 @@ impl ObjstoreError {
         }
     }
 
-    /// Whether it says that a dump is wrong, rather than that it could not be looked at.
+    /// Returns true if the error shows that the dump is missing or invalid, and false if the dump merely
+    /// could not be checked.
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::NotFound { .. } | Self::ManifestMismatch { .. } | Self::Mismatch { .. } => true,
@@ -175,7 +186,7 @@ impl ObjstoreError {
         }
     }
 
-    /// Whether the same may succeed later without anybody changing anything.
+    /// Returns true if a later retry may succeed without operator intervention.
     pub fn is_retryable(&self) -> bool {
         use ObjstoreError as E;
         match self {

@@ -1,4 +1,5 @@
-//! What lies at a target and belongs to no dump: objects and unfinished uploads of migrations that ended badly.
+//! Garbage collection of the objects and incomplete multipart uploads that failed migrations left at a
+//! target.
 
 use std::collections::BTreeSet;
 
@@ -8,22 +9,31 @@ use crate::error::ObjstoreError;
 use crate::target::Target;
 use crate::xml::{ListedObject, ListedUpload};
 
-/// What nobody needs.
+/// Objects and multipart uploads that belong to neither a complete dump nor a running migration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Orphans {
-    /// Objects that no manifest names.
+    /// Objects that the manifest does not reference.
     pub objects: Vec<ListedObject>,
-    /// Uploads that were neither completed nor aborted.
+    /// Multipart uploads that were neither completed nor aborted.
     pub uploads: Vec<ListedUpload>,
-    /// Others of those, which are never removed: they have parts, under a key that the manifest names. A store that crashed while it
-    /// completed an upload may still list it, with parts that are the object's now.
+    /// Incomplete uploads that are reported but never aborted, because they have parts and the manifest
+    /// references their key.
+    ///
+    /// A store that crashed while completing an upload may still list it. Its parts then hold the data of the
+    /// finished object, and aborting the upload could delete that data.
     pub spared: Vec<ListedUpload>,
 }
 
 impl Target {
-    /// Finds objects in migrations' folders that the manifest does not name (without a manifest: all of them), and all
-    /// unfinished uploads. Folders in `active` (as `m7-a1`) are left alone: a migration that is under way has no manifest yet.
-    /// What does not lie in a migration's folder is not ours and never listed.
+    /// Finds unreferenced objects and incomplete multipart uploads in migration directories.
+    ///
+    /// If there is no manifest, every object is unreferenced. A running migration has no manifest yet, so the
+    /// caller must list its directory (such as `m7-a1-54058a51`) in `active` to protect it. Keys outside
+    /// migration directories are never reported.
+    ///
+    /// # Errors
+    /// Fails as [`Self::get_manifest`] does if a manifest exists but cannot be read, and as
+    /// [`Self::list_objects`] does if a listing fails.
     pub async fn find_orphans(&self, active: &BTreeSet<String>) -> Result<Orphans, ObjstoreError> {
         let referenced = self.referenced_keys().await?;
         let is_collectable = |key: &str| migration_prefix(key).is_some_and(|prefix| !active.contains(prefix));
@@ -42,12 +52,12 @@ impl Target {
         Ok(Orphans { objects, uploads, spared })
     }
 
-    /// What a whole dump consists of.
+    /// Returns the keys of the dump files and plans that the manifest references.
     async fn referenced_keys(&self) -> Result<BTreeSet<String>, ObjstoreError> {
         if !self.has_manifest().await? {
             return Ok(BTreeSet::new());
         }
-        // A manifest that cannot be read protects everything: the error ends this.
+        // Fail if the manifest is unreadable: any object might belong to the dump.
         let manifest = self.get_manifest().await?;
         let prefixes: BTreeSet<_> =
             manifest.files.iter().filter_map(|file| migration_prefix(&file.key)).collect();
@@ -56,7 +66,10 @@ impl Target {
         Ok(manifest.files.iter().map(|file| file.key.clone()).chain(plans).collect())
     }
 
-    /// Removes what was found.
+    /// Aborts `orphans.uploads` and deletes `orphans.objects`. The manifest is never deleted.
+    ///
+    /// # Errors
+    /// Stops at the first [request error](ObjstoreError#request-errors). Calling it again is safe.
     pub async fn delete_orphans(&self, orphans: &Orphans) -> Result<(), ObjstoreError> {
         for upload in &orphans.uploads {
             self.abort_upload(&upload.key, &upload.upload_id).await?;
@@ -68,11 +81,11 @@ impl Target {
     }
 }
 
-/// The migration's folder that a key lies in: `m<id>-a<attempt>-<cluster>`.
+/// Returns the migration directory, `m<id>-a<attempt>-<cluster>`, that contains `key`, if there is one.
 fn migration_prefix(key: &str) -> Option<&str> {
     let (prefix, _) = key.split_once('/')?;
     let (id, attempt) = prefix.strip_prefix('m')?.split_once("-a")?;
-    // The start of the cluster's id may follow.
+    // The `-<cluster>` suffix is optional.
     let attempt = attempt.split_once('-').map_or(attempt, |(attempt, _)| attempt);
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     (is_number(id) && is_number(attempt)).then_some(prefix)

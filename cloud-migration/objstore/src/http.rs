@@ -1,4 +1,4 @@
-//! One HTTP client for everything: pooled connections, time-outs of its own, and answers of bounded size.
+//! The HTTP client for all requests, with connection pooling, idle timeouts and response size limits.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -19,25 +19,25 @@ use tower::util::BoxCloneSyncService;
 use crate::retry::RequestFailure;
 use crate::xml::parse_s3_error;
 
-/// How long to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest answer, unless its request expects more: a page of a thousand uploads has a few hundred kilobytes.
+/// The default limit on a response body. A listing of 1000 uploads takes a few hundred kilobytes.
 const RESPONSE_BYTES_MAX: u64 = 8 << 20;
-/// How long an answer may take from its first byte to its last: completing an upload takes minutes.
+/// The time limit for reading a response body. It is long because `CompleteMultipartUpload` can take minutes.
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Whoever answers requests instead of the stores of the world: a simulation's store.
+/// A service that handles requests in place of the network, such as the simulator's object store.
 pub type InProcessService = BoxCloneSyncService<http::Request<Bytes>, http::Response<Bytes>, std::io::Error>;
 
-/// How requests leave.
 #[derive(Clone, Debug)]
 enum Transport {
     Network(Arc<Clients>),
     InProcess(InProcessService),
 }
 
-/// What runs on this machine is never behind a proxy, and what does not may be: a migration store can be the one and its bucket the other.
-/// Each is made when it is first needed, since that reads all certificates.
+/// Separate clients for loopback hosts, which bypass any configured proxy, and for remote hosts.
+///
+/// One target may need both, for example a local migration store with a remote bucket. Each client is built
+/// on first use, because building it loads all root certificates.
 #[derive(Default, Debug)]
 struct Clients {
     loopback: OnceLock<Result<reqwest::Client, String>>,
@@ -55,7 +55,9 @@ impl Clients {
                 .user_agent("flotilla");
             if is_local { builder.no_proxy() } else { builder }.build().map_err(|error| format_chain(&error))
         });
-        client.as_ref().map_err(|reason| RequestFailure::no_response(format!("no HTTP client: {reason}")))
+        client
+            .as_ref()
+            .map_err(|reason| RequestFailure::no_response(format!("cannot create the HTTP client: {reason}")))
     }
 }
 
@@ -64,41 +66,42 @@ fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// The client.
+/// Sends single HTTP requests and classifies their failures. Retries are up to the caller.
 #[derive(Clone, Debug)]
 pub struct HttpClient {
     transport: Transport,
-    /// Without a byte moving for so long, a request has failed.
+    /// A request fails if no data is sent or received for this long.
     idle_timeout: Duration,
 }
 
-/// A request. Its URL may be presigned, so it is never shown.
+/// An HTTP request. It does not implement `Debug`, because its URL may be presigned.
 pub struct Request {
-    /// The method.
+    /// The HTTP method.
     pub method: Method,
-    /// Where.
+    /// The URL, which must never be logged.
     pub url: Url,
-    /// Headers besides the length.
+    /// All headers except `Content-Length`, which is derived from the body.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// What is sent.
+    /// The request body.
     pub body: Body,
-    /// It must not overwrite anything.
+    /// Whether this is a conditional write, for which 409 and 412 mean that the object already exists. The
+    /// caller adds the `If-None-Match` header.
     pub create_only: bool,
-    /// The longest answer that is taken.
+    /// The request fails if the response body is larger than this.
     pub response_bytes_max: u64,
 }
 
-/// What is sent.
+/// A request body.
 pub enum Body {
-    /// Nothing.
+    /// No body.
     Empty,
-    /// These bytes.
+    /// A body held in memory.
     Bytes(Bytes),
-    /// A stream of known length, with a sign of life.
+    /// A streamed body, its length in bytes, and the tracker that the stream touches for each chunk.
     Stream(BoxStream<'static, std::io::Result<Bytes>>, u64, ActivityTracker),
 }
 
-/// When something last moved.
+/// The time at which a request last sent or received data. Clones share it.
 #[derive(Clone, Debug)]
 pub struct ActivityTracker(Arc<Mutex<Instant>>);
 
@@ -109,12 +112,12 @@ impl Default for ActivityTracker {
 }
 
 impl ActivityTracker {
-    /// Something moves now.
+    /// Records activity, which restarts the idle timeout.
     pub fn touch(&self) {
         *self.0.lock() = Instant::now();
     }
 
-    /// Ends when nothing has moved for so long.
+    /// Returns once there has been no activity for `idle_timeout`.
     pub async fn wait_until_idle(&self, idle_timeout: Duration) {
         loop {
             let deadline = *self.0.lock() + idle_timeout;
@@ -126,30 +129,30 @@ impl ActivityTracker {
     }
 }
 
-/// A success.
+/// A successful response with its body in memory.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
-    /// The ETag header, verbatim; empty: none.
+    /// The ETag header, verbatim, or empty if there is none.
     pub etag: String,
     /// The Content-Length header.
     pub length: Option<u64>,
-    /// The body.
+    /// The response body. Empty for a HEAD request.
     pub body: Bytes,
 }
 
 impl Request {
-    /// A request without a body.
+    /// Creates a request without a body.
     pub fn new(method: Method, url: Url) -> Self {
         let (headers, body, response_bytes_max) = (Vec::new(), Body::Empty, RESPONSE_BYTES_MAX);
         Self { method, url, headers, body, create_only: false, response_bytes_max }
     }
 
-    /// With a body.
+    /// Sets the body.
     pub fn body(self, body: Body) -> Self {
         Self { body, ..self }
     }
 
-    /// With a header.
+    /// Adds a header.
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
@@ -157,12 +160,12 @@ impl Request {
 }
 
 impl HttpClient {
-    /// A client for one target.
+    /// Creates a client that sends requests over the network.
     pub fn new(idle_timeout: Duration) -> Self {
         Self { transport: Transport::Network(Arc::default()), idle_timeout }
     }
 
-    /// One whose requests never leave this process.
+    /// Creates a client that passes requests to `service`.
     pub fn in_process(service: InProcessService, idle_timeout: Duration) -> Self {
         Self { transport: Transport::InProcess(service), idle_timeout }
     }
@@ -180,7 +183,7 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the whole response. An S3 error in the body of a 200 response is a failure.
     pub async fn send(&self, request: Request) -> Result<HttpResponse, RequestFailure> {
         let (activity, create_only, is_head) =
             (request.activity(), request.create_only, request.method == Method::HEAD);
@@ -194,11 +197,14 @@ impl HttpClient {
         };
         tokio::select! {
             result = work => result,
-            () = activity.wait_until_idle(self.idle_timeout) => Err(RequestFailure::no_response(format!("nothing moved for {:?}", self.idle_timeout))),
+            () = activity.wait_until_idle(self.idle_timeout) => {
+                Err(RequestFailure::no_response(format!("no data transferred for {:?}", self.idle_timeout)))
+            }
         }
     }
 
-    /// Sends a request and gives its body as it comes.
+    /// Sends a request and returns once the headers of a successful response arrive. The caller streams the
+    /// body and must apply the idle timeout to it.
     pub async fn send_streaming(&self, request: Request) -> Result<reqwest::Response, RequestFailure> {
         let send = async {
             let response = self.execute(request).await?;
@@ -211,11 +217,11 @@ impl HttpClient {
         };
         match tokio::time::timeout(self.idle_timeout, send).await {
             Ok(result) => result,
-            Err(_) => Err(RequestFailure::no_response(format!("no answer for {:?}", self.idle_timeout))),
+            Err(_) => Err(RequestFailure::no_response(format!("timed out after {:?}", self.idle_timeout))),
         }
     }
 
-    /// How long nothing may move.
+    /// Returns how long a request may go without transferring data.
     pub fn idle_timeout(&self) -> Duration {
         self.idle_timeout
     }
@@ -237,7 +243,7 @@ fn build_request(client: &reqwest::Client, request: Request) -> reqwest::Request
     }
 }
 
-/// A request with its whole body in memory.
+/// Collects the request body into memory for an [`InProcessService`].
 async fn buffer_request(request: Request) -> std::io::Result<http::Request<Bytes>> {
     let Request { method, url, headers, body, .. } = request;
     let bytes = match body {
@@ -271,7 +277,8 @@ fn check_response(
     if !status.is_success() {
         return Err(RequestFailure::from_response(status, &body, create_only));
     }
-    // Completing takes long, so S3 answers 200 at once and an error later, in the same answer.
+    // `CompleteMultipartUpload` can take minutes, so S3 sends status 200 immediately and reports a later
+    // failure in the response body.
     match parse_s3_error(&body) {
         Some(error) => Err(RequestFailure::from_error_body(&error)),
         None => Ok(HttpResponse { etag, length, body }),
@@ -291,25 +298,26 @@ async fn read_body(
             activity.touch();
             if out.len() as u64 > bytes_max {
                 return Err(RequestFailure::no_response(format!(
-                    "the answer is longer than {bytes_max} bytes"
+                    "the response body is longer than {bytes_max} bytes"
                 )));
             }
         }
         Ok(out.freeze())
     };
     let timed_out =
-        |_| RequestFailure::no_response(format!("the answer did not end within {RESPONSE_BODY_TIMEOUT:?}"));
+        |_| RequestFailure::no_response(format!("response body timed out after {RESPONSE_BODY_TIMEOUT:?}"));
     tokio::time::timeout(RESPONSE_BODY_TIMEOUT, reading).await.map_err(timed_out)?
 }
 
-/// TLS is rustls with ring, in this whole process. To be called before any client is built, the library's own included.
+/// Installs `ring` as the process-wide rustls crypto provider. Call this before building any HTTP client,
+/// including those of `object_store`.
 pub fn install_crypto_provider() {
     static INSTALLED: Once = Once::new();
-    // An error means that this process has chosen already, which is as good.
+    // An error means that a provider is already installed, which is fine.
     INSTALLED.call_once(|| drop(rustls::crypto::ring::default_provider().install_default()));
 }
 
-/// A header's text; empty: none.
+/// Returns the value of a response header, or an empty string if it is missing or not ASCII.
 pub fn header(response: &reqwest::Response, name: &HeaderName) -> String {
     let value = response.headers().get(name).and_then(|value| value.to_str().ok());
     value.unwrap_or_default().to_owned()
@@ -319,12 +327,12 @@ fn content_length(response: &reqwest::Response) -> Option<u64> {
     header(response, &CONTENT_LENGTH).parse().ok()
 }
 
-/// No whole answer came.
+/// Converts a transport error to a failure, removing the possibly presigned URL.
 pub fn transport_failure(error: reqwest::Error) -> RequestFailure {
     RequestFailure::no_response(format_chain(&error.without_url()))
 }
 
-/// The error and its causes. The URL must have been taken out.
+/// Formats an error and its sources. The caller must first remove any URL from the error.
 fn format_chain(error: &dyn Error) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();

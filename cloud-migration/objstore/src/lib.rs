@@ -6,20 +6,43 @@
 //!                                      `------> migration store --> S3
 //! ```
 //!
-//! A [`Target`] is either an S3 bucket, for which this crate signs URLs, or a [`MigrationStore`], a service
-//! that holds the credentials and hands out presigned URLs. Either way a request is one HTTP exchange with a
+//! A *dump* is a backup of a cluster: a set of `.kvd` files and a manifest that lists them. The file format
+//! is in `flotilla-dump`. A [`Target`] is the place that holds one dump. It is either an S3 bucket and key
+//! prefix, for which this crate signs URLs itself, or a [`MigrationStore`], an HTTP service that holds the
+//! bucket's credentials and issues presigned URLs. Either way, each S3 request is one HTTP exchange with a
 //! presigned URL, so retries ([`FailureClass`], [`RetryPolicy`]) and integrity checks are implemented once.
-//! [`Uploader`] sends files, in parts if they are large, and resumes interrupted uploads. [`BaselineClient`] is
-//! the baseline that benchmarks compare it with.
+//!
+//! # Layout of a target
+//!
+//! ```text
+//!   MANIFEST.json                           written last; its presence marks the dump as complete
+//!   m<id>-a<attempt>-<cluster>/             the migration directory: the key prefix of one attempt
+//!       plan.json
+//!       g<gid>/s<shard>-<n>.kvd
+//! ```
+//!
+//! # Usage
+//!
+//! * **Backup.** [`Target::check_writable`] is the preflight check, and [`Target::register`] obtains an id
+//!   from a migration store. An [`Uploader`] uploads each file and reports to [`UploadEvents`], so that the
+//!   caller can persist the progress and resume on any node. [`Target::put_manifest`] commits the dump, and
+//!   [`Target::seal`] makes it read-only at a migration store.
+//! * **Restore.** [`Target::get_manifest`] lists the files, and [`Target::read_file`] streams their rows.
+//! * **Maintenance.** [`Target::verify`] checks a dump without a cluster. [`Target::find_orphans`] finds the
+//!   objects and multipart uploads that failed migrations left behind.
 //!
 //! # Invariants
 //!
-//! * An upload counts as done only after its ETag has been compared with the MD5 of the local data.
+//! * An upload succeeds only after the object's ETag has been checked against the MD5 of the local data.
+//! * An existing manifest is never overwritten.
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
-//! * Bodies are streamed in chunks, so memory use does not grow with the size of the data.
+//! * Dump files are streamed in chunks, so memory use does not grow with their size.
 //!
-//! The file format is in `flotilla-dump`. The node decides when files are uploaded and records the progress
-//! that [`UploadEvents`] reports.
+//! # Limits
+//!
+//! * The object store must derive ETags from MD5 digests. AWS S3 does not with SSE-KMS or SSE-C encryption.
+//! * On a current-thread Tokio runtime, which the simulator uses, disk reads run inline and a downloaded file
+//!   is buffered in memory. This keeps the order of events deterministic.
 
 mod address;
 mod baseline;

@@ -1,7 +1,11 @@
-//! What a migration store and its clients say to each other, in JSON.
+//! The JSON messages of the migration store's HTTP API. [`crate::server`] lists the endpoints.
 //!
-//! The five requests of the protocol carry one dump file each; the fields `file` and `parts` and the resource `urls` are
-//! additions for dumps of many files, for URLs made as late as possible, and for what S3 itself is asked.
+//! The base protocol uploads a dump as a single file: create a migration, upload the file with one PUT or as
+//! a multipart upload, and seal the migration. Three optional extensions build on it:
+//!
+//! * The `file` field supports dumps that consist of many files.
+//! * The `parts` field requests part URLs in batches, so that they do not expire before they are used.
+//! * The `urls` endpoint presigns other S3 requests, such as reads, listings and deletes.
 
 use std::collections::BTreeMap;
 
@@ -9,54 +13,54 @@ use serde::{Deserialize, Serialize};
 
 use crate::target::S3Op;
 
-/// `POST /api/v2/migration`.
+/// The response to `POST /api/v2/migration`.
 #[derive(Serialize, Deserialize)]
 pub struct CreateMigrationResponse {
-    /// What the store calls it.
+    /// The id assigned to the new migration.
     pub id: String,
-    /// Where a dump of a single file would go, presigned.
+    /// A presigned PUT URL for uploading a single-file dump.
     #[serde(default)]
     pub upload_url: String,
 }
 
-/// `PUT .../ID/multipart`.
+/// The body of `PUT .../ID/multipart`, which starts a multipart upload or requests more part URLs.
 #[derive(Serialize, Deserialize)]
 pub struct MultipartRequest {
-    /// How many parts there will be.
+    /// The total number of parts.
     pub part_count: u32,
-    /// The file below the migration's prefix; none: the dump of a single file.
+    /// The key relative to the migration's prefix. `None` means the single-file dump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
-    /// An upload that has begun: only URLs are asked for.
+    /// An existing upload to issue URLs for. `None` starts a new upload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multipart_upload_id: Option<String>,
-    /// First and last part whose URLs are wanted now; none: all.
+    /// The inclusive range of part numbers to issue URLs for. `None` means all parts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parts: Option<[u32; 2]>,
 }
 
-/// Its answer.
+/// The response to a [`MultipartRequest`].
 #[derive(Serialize, Deserialize)]
 pub struct MultipartResponse {
-    /// The upload.
+    /// The S3 upload id.
     pub multipart_upload_id: String,
-    /// The presigned URL of each part.
+    /// The presigned PUT URLs, by part number.
     pub multipart_urls: BTreeMap<u32, String>,
 }
 
-/// `PUT .../ID/multipart/complete`.
+/// The body of `PUT .../ID/multipart/complete`.
 #[derive(Serialize, Deserialize)]
 pub struct CompleteRequest {
-    /// The upload.
+    /// The S3 upload id.
     pub multipart_upload_id: String,
-    /// The ETag of each part, verbatim.
+    /// The verbatim ETags, by part number.
     pub multipart_etags: BTreeMap<u32, String>,
-    /// The file below the migration's prefix.
+    /// The key relative to the migration's prefix. `None` means the single-file dump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
 }
 
-/// Its answer.
+/// The response to a [`CompleteRequest`].
 #[derive(Serialize, Deserialize, Default)]
 pub struct CompleteResponse {
     /// The object's ETag.
@@ -64,23 +68,23 @@ pub struct CompleteResponse {
     pub etag: String,
 }
 
-/// `POST .../ID/urls`: the presigned URL of one request to S3.
+/// The body of `POST .../ID/urls`, which presigns one S3 request.
 #[derive(Serialize, Deserialize)]
 pub struct UrlRequest {
-    /// Which.
+    /// The S3 operation to presign.
     pub op: OpKind,
-    /// The file below the migration's prefix; empty: the prefix itself.
+    /// The key relative to the migration's prefix. For a listing it is a key prefix and may be empty.
     #[serde(default)]
     pub file: String,
-    /// The upload, or where the listing of uploads goes on.
+    /// The S3 upload id, or the upload id marker for [`OpKind::ListUploads`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub upload: String,
-    /// Where a listing goes on.
+    /// The pagination marker of a listing: a part number, a key or a continuation token.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub marker: String,
 }
 
-/// The requests that URLs are given out for.
+/// The S3 operations that the `urls` endpoint presigns.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum OpKind {
@@ -102,24 +106,25 @@ pub enum OpKind {
     ListObjects,
 }
 
-/// Its answer.
+/// The response to a [`UrlRequest`].
 #[derive(Serialize, Deserialize)]
 pub struct UrlResponse {
     /// The presigned URL.
     pub url: String,
 }
 
-/// An error.
+/// The body of an error response.
 #[derive(Serialize, Deserialize)]
 pub struct ErrorResponse {
-    /// A word for programs.
+    /// A machine-readable error code, the same as S3's where one applies.
     pub code: String,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
 }
 
 impl UrlRequest {
-    /// Names a request. Parts, their beginning and their end have resources of their own.
+    /// Builds the request for `op` on `key`. `Create`, `Part` and `Complete` have their own endpoints and
+    /// must not be passed here.
     pub(crate) fn from_op(op: &S3Op<'_>, key: &str) -> Self {
         let (op, upload, marker) = match op {
             S3Op::Put | S3Op::Create | S3Op::Complete { .. } | S3Op::Part { .. } => {
@@ -136,7 +141,7 @@ impl UrlRequest {
         Self { op, file: key.to_owned(), upload: upload.to_owned(), marker }
     }
 
-    /// The request that was named. None: a marker does not parse.
+    /// Returns the requested operation, or `None` if the `ListParts` marker is not a number.
     pub(crate) fn op(&self) -> Option<S3Op<'_>> {
         let (upload, marker) = (&self.upload[..], &self.marker[..]);
         Some(match self.op {

@@ -8,49 +8,49 @@ use http::StatusCode;
 use crate::error::ObjstoreError;
 use crate::xml::{StoreError, parse_error_body};
 
-/// The kinds of failure, by what helps.
+/// The class of a failed request, which determines whether and how it is retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailureClass {
-    /// 429, 500 and above, time-outs, resets: wait, and ask for less at a time.
+    /// HTTP 408, 429 or 5xx, a timeout or a connection error. Retried with backoff and lower concurrency.
     Busy,
-    /// 401, 403: the URL may have expired; a new one may do.
+    /// HTTP 401 or 403, or an expired token. Retried once with a new URL, in case the old one had expired.
     Denied,
-    /// 412, or the store read other bytes than were sent: read them again, send them again.
+    /// HTTP 412, or the store received different bytes than were sent. The data is read and sent again.
     ChecksumMismatch,
-    /// 404 for the upload: it was completed, aborted or lost.
+    /// HTTP 404 for the multipart upload: it was completed, aborted or lost.
     NoSuchUpload,
-    /// 404 for the object.
+    /// HTTP 404 for the object.
     NoSuchKey,
-    /// 404 for the bucket.
+    /// HTTP 404 for the bucket.
     NoSuchBucket,
-    /// A create-only write found something there (409, 412).
+    /// HTTP 409 or 412 for a create-only write: the object already exists.
     AlreadyExists,
-    /// 501: the store does not know the request.
+    /// HTTP 501: the store does not support the operation.
     NotImplemented,
-    /// A migration store has sealed this migration: it is whole, and stays as it is.
+    /// The migration store has sealed the migration, so its dump is complete and read-only.
     Sealed,
-    /// Everything else: the request itself is wrong.
+    /// Any other failure, usually an invalid request. Not retried.
     Refused,
 }
 
-/// A failed request: its class, and what there is to tell.
+/// The failure of one attempt at a request.
 #[derive(Clone, Debug)]
 pub struct RequestFailure {
-    /// What helps.
+    /// The class, which determines whether to retry.
     pub class: FailureClass,
-    /// What the store said, or what happened; no secret is in it.
+    /// The store's error or the transport error. It never contains secrets.
     pub message: String,
-    /// Whether no whole answer came: the store may or may not have done what it was asked.
+    /// True if no complete response arrived, so the store may or may not have executed the request.
     pub no_response: bool,
 }
 
 impl RequestFailure {
-    /// No whole answer came.
+    /// Creates the failure for a request that got no complete response.
     pub fn no_response(detail: impl Into<String>) -> Self {
         Self { class: FailureClass::Busy, message: detail.into(), no_response: true }
     }
 
-    /// The store answered with this; `create_only`: the request was not to overwrite anything.
+    /// Classifies an error response. `create_only` is true if the request was a create-only write.
     pub fn from_response(status: StatusCode, body: &[u8], create_only: bool) -> Self {
         let error = parse_error_body(body);
         Self {
@@ -60,7 +60,7 @@ impl RequestFailure {
         }
     }
 
-    /// A success that carries an error in its body.
+    /// Classifies an S3 error that arrived in the body of a 200 response.
     pub fn from_error_body(error: &StoreError) -> Self {
         let class = match &error.code[..] {
             "NoSuchUpload" => FailureClass::NoSuchUpload,
@@ -71,7 +71,7 @@ impl RequestFailure {
         Self { class, message: safe_message(StatusCode::OK, error), no_response: false }
     }
 
-    /// The error that is left when nothing helped.
+    /// Converts the failure to the error that the caller sees when no more retries will be made.
     pub fn into_error(self, operation: &str, key: &str, host: &str) -> ObjstoreError {
         let (operation, key, message) = (operation.to_owned(), key.to_owned(), self.message);
         match self.class {
@@ -82,11 +82,11 @@ impl RequestFailure {
             FailureClass::Denied => ObjstoreError::Denied { operation, message },
             FailureClass::ChecksumMismatch => ObjstoreError::Mismatch {
                 key,
-                detail: format!("the store got other bytes than were sent ({message})"),
+                detail: format!("checksum mismatch during upload ({message})"),
             },
             FailureClass::NoSuchUpload => ObjstoreError::Mismatch {
                 key,
-                detail: format!("the upload is gone at the store ({message})"),
+                detail: format!("the multipart upload no longer exists ({message})"),
             },
             FailureClass::NoSuchKey => ObjstoreError::NotFound { key },
             FailureClass::NoSuchBucket => ObjstoreError::NoBucket { operation, message },
@@ -101,7 +101,7 @@ impl RequestFailure {
 fn classify(status: StatusCode, code: &str, create_only: bool) -> FailureClass {
     match (status.as_u16(), code) {
         (501, _) => FailureClass::NotImplemented,
-        // A migration store whose own keys are refused.
+        // The bucket rejected the migration store's own credentials.
         (502, "StoreDenied") => FailureClass::Denied,
         (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => FailureClass::Busy,
         (409 | 412, _) if create_only => FailureClass::AlreadyExists,
@@ -120,7 +120,8 @@ fn classify(status: StatusCode, code: &str, create_only: bool) -> FailureClass {
     }
 }
 
-// Only the store's code and message: other fields repeat the request, signature and all.
+/// Formats the HTTP status and the store's error code and message, omitting any that quote a signed request.
+/// The other fields of an S3 error are never used, because they echo the request and its signature.
 fn safe_message(status: StatusCode, error: &StoreError) -> String {
     let clean = |text: &str| -> String { text.chars().filter(|c| !c.is_control()).take(200).collect() };
     let (code, message) = (clean(&error.code), clean(&error.message));
@@ -130,14 +131,14 @@ fn safe_message(status: StatusCode, error: &StoreError) -> String {
     fields.join(" ")
 }
 
-/// How often and how fast a request is tried again.
+/// The retry limit and exponential backoff for failed requests.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
-    /// How many times after the first.
+    /// The maximum number of retries after the first attempt.
     pub retries_max: u32,
     /// The upper bound of the first delay. It doubles with each retry.
     pub initial_delay: Duration,
-    /// No wait is longer.
+    /// The upper bound of any delay.
     pub delay_max: Duration,
 }
 
@@ -211,7 +212,7 @@ mod tests {
         for (number, ceiling) in [(1, 100), (2, 200), (3, 400), (9, 500)] {
             let waits: Vec<u128> = (0..50).map(|_| retries.delay(number).as_millis()).collect();
             assert!(waits.iter().all(|wait| (ceiling / 2..=ceiling).contains(wait)), "{waits:?}");
-            assert!(waits.iter().any(|wait| *wait != waits[0]), "no chance in {waits:?}");
+            assert!(waits.iter().any(|wait| *wait != waits[0]), "no jitter in {waits:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a dump at a target is whole: needs no cluster.
+//! Verifies a stored dump against its manifest, without a cluster.
 
 use flotilla_dump::{Manifest, ManifestFile, Sums};
 use futures::StreamExt;
@@ -7,47 +7,53 @@ use crate::download::DumpItem;
 use crate::error::ObjstoreError;
 use crate::target::Target;
 
-/// Files that are looked at a time: answers about many, data of few.
+/// The number of files whose metadata is checked concurrently.
 const HEAD_CONCURRENCY: usize = 16;
+/// The number of files that are downloaded concurrently.
 const READ_CONCURRENCY: usize = 4;
 
-/// What a verification hears.
+/// Progress callbacks for [`Target::verify`].
 pub trait VerifyEvents: Sync {
-    /// So many bytes of rows were read and found right.
+    /// Called for each verified block, with the total size of its keys and values. Deep verification only.
     fn bytes_verified(&self, _bytes: u64) {}
 
-    /// A file is right.
+    /// Called when a file passes verification.
     fn file_valid(&self, _file: &ManifestFile) {}
 
-    /// A file is not.
+    /// Called when a file is missing or corrupt.
     fn file_damaged(&self, _file: &ManifestFile, _error: &ObjstoreError) {}
 }
 
-/// Nobody listens.
+/// A [`VerifyEvents`] implementation that ignores all events.
 #[derive(Clone, Copy, Debug)]
 pub struct NoopVerifyEvents;
 
 impl VerifyEvents for NoopVerifyEvents {}
 
-/// What was found.
+/// The result of [`Target::verify`].
 #[derive(Debug)]
 pub struct VerifyReport {
-    /// The manifest.
+    /// The manifest that the files were checked against.
     pub manifest: Manifest,
-    /// The files that are wrong, and why. None: the dump is whole.
+    /// The key and error of each missing or corrupt file. Empty if the dump is intact.
     pub damaged: Vec<(String, ObjstoreError)>,
-    /// The sums over all rows that were read; none: only lengths and ETags were compared.
+    /// The row counts and checksums of all intact files. `None` unless the verification was deep.
     pub sums: Option<Sums>,
 }
 
 impl Target {
-    /// Compares each file's length and ETag with the manifest; `deep`: reads every byte, and compares digests, counts and the
-    /// checksum over all rows. All files are looked at, so that one look names all that are damaged; an error means that looking
-    /// itself failed.
+    /// Verifies every file of the dump and reports all that are missing or corrupt.
+    ///
+    /// A shallow verification compares each object's size and ETag with the manifest. With `deep`, it instead
+    /// downloads every file and compares digests, row counts and row checksums.
+    ///
+    /// # Errors
+    /// Fails only if verification cannot be carried out: with an error of [`Self::get_manifest`], or with an
+    /// error for which [`ObjstoreError::is_corruption`] is false. Damaged files are listed in the report.
     pub async fn verify(&self, deep: bool, events: &dyn VerifyEvents) -> Result<VerifyReport, ObjstoreError> {
         let manifest = self.get_manifest().await?;
         let (mut damaged, mut sums) = (Vec::new(), Sums::default());
-        // Each look owns its file: a future that borrows it here could not change threads.
+        // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
         let check = |file: ManifestFile| async move {
             let result = self.verify_file(&file, deep, events).await;
             (file, result)
@@ -70,7 +76,7 @@ impl Target {
         }
         drop(checks);
         if deep && damaged.is_empty() && sums != manifest.sums {
-            let detail = "the checksum over all rows is not the manifest's".to_owned();
+            let detail = "the total row counts or checksums do not match the manifest".to_owned();
             damaged.push((
                 "MANIFEST.json".to_owned(),
                 ObjstoreError::ManifestMismatch { key: "MANIFEST.json".to_owned(), detail },
@@ -79,13 +85,20 @@ impl Target {
         Ok(VerifyReport { manifest, damaged, sums: deep.then_some(sums) })
     }
 
-    /// Whether every file of the manifest is there with its length: what can be told without reading any, also of a copy that was
-    /// made by other tools.
+    /// Checks that every file in `manifest` exists with the listed size. This also works for a dump that was
+    /// copied by other tools, which may change ETags.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::NotFound`] or [`ObjstoreError::ManifestMismatch`] for the first file that is
+    /// missing or differs, or a [request error](ObjstoreError#request-errors).
     pub async fn check_lengths(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
         self.check_metadata(manifest, false).await
     }
 
-    /// The same of files that were sent here: they must have their ETags, too.
+    /// Checks that every file in `manifest` exists with the listed size and ETag.
+    ///
+    /// # Errors
+    /// Fails as [`Self::check_lengths`] does.
     pub async fn check_lengths_and_etags(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
         self.check_metadata(manifest, true).await
     }
@@ -108,9 +121,9 @@ impl Target {
         let stat = self.head(&file.key).await?;
         let stat = stat.ok_or_else(|| ObjstoreError::NotFound { key: file.key.clone() })?;
         let detail = if stat.length != file.length {
-            format!("it has {} bytes, the manifest says {}", stat.length, file.length)
+            format!("the size is {} bytes, but the manifest lists {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {
-            format!("its ETag is {}, the manifest says {}", stat.etag, file.etag)
+            format!("the ETag is {}, but the manifest lists {}", stat.etag, file.etag)
         } else {
             return Ok(());
         };
@@ -129,7 +142,8 @@ impl Target {
             self.check_file_metadata(file, true).await?;
             return Ok(file.sums);
         }
-        // ETags say how an object was sent; a copy in another bucket may have others. What was read is what counts.
+        // Ignore the ETag: it depends on how the object was uploaded, so a valid copy may have a different
+        // one.
         let mut stream = self.read_file(file);
         while let Some(item) = stream.next().await? {
             match item {
@@ -142,6 +156,6 @@ impl Target {
                 DumpItem::End(summary) => return Ok(summary.sums),
             }
         }
-        mismatch("it ends before its end".to_owned())
+        mismatch("unexpected end of file".to_owned())
     }
 }

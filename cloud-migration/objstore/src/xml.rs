@@ -1,4 +1,4 @@
-//! The little XML that S3 speaks.
+//! The subset of S3's XML messages that this crate uses.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,27 +6,27 @@ use std::fmt::Write;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// An error, as stores write it.
+/// The body of an error response: XML from S3, or JSON from a migration store.
 #[derive(Deserialize, Debug, Default, Clone)]
 #[serde(default)]
 pub struct StoreError {
-    /// A word for programs.
+    /// The machine-readable error code, such as `NoSuchKey`.
     #[serde(rename = "Code", alias = "code")]
     pub code: String,
-    /// For people.
+    /// The human-readable description.
     #[serde(rename = "Message", alias = "message")]
     pub message: String,
 }
 
-/// The answer to CreateMultipartUpload.
+/// The response to CreateMultipartUpload.
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
 pub struct InitiateMultipartUploadResult {
-    /// What the store calls the upload.
+    /// The id of the new upload.
     pub upload_id: String,
 }
 
-/// The answer to CompleteMultipartUpload.
+/// The response to CompleteMultipartUpload.
 #[derive(Deserialize, Debug)]
 pub struct CompleteMultipartUploadResult {
     /// The object's ETag.
@@ -38,27 +38,27 @@ pub struct CompleteMultipartUploadResult {
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListPartsResult {
-    /// The parts.
+    /// The parts on this page.
     #[serde(rename = "Part", default)]
     pub parts: Vec<ListedPart>,
-    /// Whether there are more.
+    /// Whether more pages follow.
     #[serde(default)]
     pub is_truncated: bool,
-    /// After which part the next page begins.
+    /// The part number after which the next page starts.
     #[serde(default)]
     pub next_part_number_marker: Option<u32>,
 }
 
-/// One part at the store.
+/// An uploaded part of a multipart upload.
 #[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedPart {
-    /// Its number, from 1.
+    /// The part number, counted from 1.
     pub part_number: u32,
-    /// Its ETag.
+    /// The ETag, verbatim.
     #[serde(rename = "ETag", default)]
     pub etag: String,
-    /// Its length.
+    /// The size in bytes.
     #[serde(default)]
     pub size: u64,
 }
@@ -67,27 +67,28 @@ pub struct ListedPart {
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListBucketResult {
-    /// The objects.
+    /// The objects on this page.
     #[serde(rename = "Contents", default)]
     pub objects: Vec<ListedObject>,
-    /// Whether there are more.
+    /// Whether more pages follow.
     #[serde(default)]
     pub is_truncated: bool,
-    /// Where the next page begins.
+    /// The token that requests the next page.
     #[serde(default)]
     pub next_continuation_token: Option<String>,
 }
 
-/// One object at the store.
+/// An object in a listing.
 #[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedObject {
-    /// Its key.
+    /// The key. [`Target::list_objects`](crate::Target::list_objects) makes it relative to the target's
+    /// prefix.
     pub key: String,
-    /// Its length.
+    /// The size in bytes.
     #[serde(default)]
     pub size: u64,
-    /// Its ETag.
+    /// The ETag, verbatim.
     #[serde(rename = "ETag", default)]
     pub etag: String,
 }
@@ -96,37 +97,37 @@ pub struct ListedObject {
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListMultipartUploadsResult {
-    /// The uploads.
+    /// The uploads on this page.
     #[serde(rename = "Upload", default)]
     pub uploads: Vec<ListedUpload>,
-    /// Whether there are more.
+    /// Whether more pages follow.
     #[serde(default)]
     pub is_truncated: bool,
-    /// Where the next page begins: a key, ...
+    /// The key marker that requests the next page.
     #[serde(default)]
     pub next_key_marker: Option<String>,
-    /// ... and one of its uploads.
+    /// The upload id marker that requests the next page.
     #[serde(default)]
     pub next_upload_id_marker: Option<String>,
 }
 
-/// One unfinished upload at the store.
+/// An incomplete multipart upload in a listing.
 #[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedUpload {
-    /// The object it is to become.
+    /// The key of the object that completing the upload would create.
     pub key: String,
-    /// What the store calls it.
+    /// The S3 upload id.
     pub upload_id: String,
 }
 
-/// Reads an answer whose root is of this type.
+/// Parses an XML response body. The error describes the problem.
 pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    let text = std::str::from_utf8(body).map_err(|_| "it is no text".to_owned())?;
-    quick_xml::de::from_str(text).map_err(|error| format!("it is no XML of that kind: {error}"))
+    let text = std::str::from_utf8(body).map_err(|_| "the body is not UTF-8".to_owned())?;
+    quick_xml::de::from_str(text).map_err(|error| format!("unexpected XML: {error}"))
 }
 
-/// Reads an error of S3, if the root says that it is one.
+/// Parses an S3 error, or returns `None` if the root element is not `Error`.
 pub fn parse_s3_error(body: &[u8]) -> Option<StoreError> {
     let text = std::str::from_utf8(body).ok()?;
     let root = text.split('<').find(|tag| tag.starts_with(|c: char| c.is_ascii_alphabetic()))?;
@@ -137,12 +138,12 @@ pub fn parse_s3_error(body: &[u8]) -> Option<StoreError> {
     Some(quick_xml::de::from_str(text).unwrap_or_default())
 }
 
-/// Reads an error of S3, or a migration store's (JSON).
+/// Parses an S3 or migration store error. An unrecognized body gives an empty code and message.
 pub fn parse_error_body(body: &[u8]) -> StoreError {
     parse_s3_error(body).or_else(|| serde_json::from_slice(body).ok()).unwrap_or_default()
 }
 
-/// What completes an upload.
+/// Builds the CompleteMultipartUpload request body from ETags by part number.
 pub fn complete_request_body(parts: &BTreeMap<u32, String>) -> String {
     let mut out = String::from("<CompleteMultipartUpload xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">");
     for (number, etag) in parts {
@@ -153,8 +154,8 @@ pub fn complete_request_body(parts: &BTreeMap<u32, String>) -> String {
     out
 }
 
-/// The fuzz target `xml`: any bytes, read as every answer there is. What completes an upload must name its parts as the
-/// store listed them.
+/// The `xml` fuzz target. Parses arbitrary bytes as every response type, and checks that listed parts
+/// round-trip through `complete_request_body`.
 pub fn fuzz(body: &[u8]) {
     let _ = (
         parse::<InitiateMultipartUploadResult>(body),
@@ -165,11 +166,11 @@ pub fn fuzz(body: &[u8]) {
     let _ = parse_error_body(body);
     let Ok(page) = parse::<ListPartsResult>(body) else { return };
     let listed = etags(page);
-    let reparsed = parse(complete_request_body(&listed).as_bytes()).expect("what completes an upload is XML");
-    assert_eq!(etags(reparsed), listed, "an upload is completed with the parts that the store listed");
+    let reparsed = parse(complete_request_body(&listed).as_bytes()).expect("the request body is valid XML");
+    assert_eq!(etags(reparsed), listed, "the request body must contain exactly the listed parts");
 }
 
-// An ETag has no spaces, and a reader of XML drops those at its ends.
+// Skip ETags that are not printable ASCII. Real ones contain no spaces, and the XML parser trims whitespace.
 fn etags(page: ListPartsResult) -> BTreeMap<u32, String> {
     let valid = page.parts.into_iter().filter(|part| part.etag.bytes().all(|byte| byte.is_ascii_graphic()));
     valid.map(|part| (part.part_number, part.etag)).collect()
@@ -227,7 +228,7 @@ mod tests {
         let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
         assert!(!paths.is_empty(), "{dir} is empty");
         for path in paths {
-            // Shown if it panics.
+            // The test output then shows which file caused a panic.
             println!("{}", path.display());
             fuzz(&std::fs::read(path).unwrap());
         }

@@ -37,15 +37,15 @@ pub(crate) struct ConnectionLimits {
     handshake_timeout: Duration,
 }
 
-/// For clients and the other nodes. The preface has 24 bytes.
+/// The limits of the gRPC port, for clients and other nodes. The HTTP/2 preface is 24 bytes long.
 pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 16384,
     fd_limit_divisor: 2,
     handshake_bytes: 24,
     handshake_timeout: Duration::from_secs(10),
 };
-/// For operators, who ask one short question with each connection. An answer takes as long as it takes to ask
-/// every controller in vain.
+/// The limits of the HTTP port, where each connection carries one short request. The timeout leaves a handler
+/// enough time to try every controller replica, even if none responds.
 pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 128,
     fd_limit_divisor: 8,
@@ -54,7 +54,7 @@ pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
 };
 
 impl ConnectionLimits {
-    // Looked up each time, as an operator may change it while the process runs.
+    // Reads the file descriptor limit on every call, because an operator may change it at run time.
     fn connections_max(self) -> usize {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
         self.connections.min(files.unwrap_or(usize::MAX) / self.fd_limit_divisor)
@@ -92,13 +92,13 @@ impl Acceptor {
     fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
         if self.open.load(Ordering::Acquire) >= self.limits.connections_max() && !self.evict() {
             let hint = match self.limits.connections_max() < self.limits.connections {
-                true => "; a higher limit of open files (ulimit -n) makes room for more",
+                true => "; raise the open file limit (ulimit -n) to allow more",
                 false => "",
             };
-            self.warn(&format!("no room for another connection: the newcomer is refused{hint}"), None);
+            self.warn(&format!("connection limit reached: refusing a new connection{hint}"), None);
             return None;
         }
-        // Nagle's delay on accepted sockets would add 40 ms to small answers.
+        // Nagle's algorithm would delay small responses by 40 ms.
         drop(stream.set_nodelay(true));
         let permit = ConnectionPermit::acquire(&self.open);
         self.pending.push_back(Arc::downgrade(&permit));
@@ -106,7 +106,7 @@ impl Acceptor {
         Some(Connection::new(stream, permit, self.limits))
     }
 
-    // Those at the front that are gone or may stay.
+    // Drops the leading entries that can no longer be evicted, because they are closed or established.
     fn prune_pending(&mut self) {
         while self
             .pending
@@ -117,7 +117,8 @@ impl Acceptor {
         }
     }
 
-    // Its place is free at once; its socket closes as soon as the server looks at it.
+    // Evicts the oldest connection that has not completed its handshake, and returns whether there was one.
+    // Its permit is released at once; its socket closes when the server next polls it.
     fn evict(&mut self) -> bool {
         while let Some(permit) = self.pending.pop_front() {
             if let Some(permit) = permit.upgrade().filter(|permit| !permit.is_established_or_released()) {
@@ -172,9 +173,9 @@ impl Stream for Acceptor {
 /// One connection's share of the limit.
 struct ConnectionPermit {
     open: Arc<AtomicUsize>,
-    /// Whether it is one of `open`.
+    /// Whether this permit is still counted in `open`.
     counted: AtomicBool,
-    /// Whether its handshake is complete.
+    /// Whether the connection has completed its handshake.
     established: AtomicBool,
     evicted: CancellationToken,
 }
@@ -230,13 +231,14 @@ impl Connection {
         Self { stream, permit, handshake: Some(handshake) }
     }
 
-    // Asked at every turn, not only when there is nothing to read: a server may be waiting to write, or for its answer.
+    // Fails once the handshake has timed out or the connection is evicted. Writes and flushes check this too,
+    // because a server that is blocked on writing a response does not read.
     fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut TcpStream> {
         let expired = self.handshake.as_mut().is_some_and(|handshake| {
             handshake.timeout.as_mut().poll(cx).is_ready() || handshake.evicted.as_mut().poll(cx).is_ready()
         });
         if expired {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "its time is over"))
+            Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out or was evicted"))
         } else {
             Ok(&mut self.stream)
         }
@@ -306,8 +308,8 @@ mod tests {
 
     async fn pair(acceptor: &mut Acceptor) -> (TcpStream, Connection) {
         let address = acceptor.socket.local_addr().expect("bound");
-        let client = TcpStream::connect(address).await.expect("it listens");
-        (client, acceptor.next().await.expect("never ends").expect("no errors"))
+        let client = TcpStream::connect(address).await.expect("connect");
+        (client, acceptor.next().await.expect("the stream never ends").expect("accept"))
     }
 
     async fn acceptor(limits: ConnectionLimits) -> Acceptor {
@@ -318,19 +320,19 @@ mod tests {
     async fn evicts_oldest_connection_without_handshake() {
         let mut acceptor = acceptor(GRPC_LIMITS).await;
         let (mut established, mut first) = pair(&mut acceptor).await;
-        established.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("open");
-        first.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("it spoke");
+        established.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("write");
+        first.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("read the preface");
         let (_idle, mut second) = pair(&mut acceptor).await;
         let (_also_idle, mut third) = pair(&mut acceptor).await;
         assert_eq!(acceptor.open.load(Ordering::Relaxed), 3);
 
-        assert!(acceptor.evict(), "one has sent nothing");
-        assert_eq!(acceptor.open.load(Ordering::Relaxed), 2, "its place is free at once");
+        assert!(acceptor.evict(), "an idle connection is evictable");
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 2, "eviction releases the permit at once");
         assert_eq!(second.read_u8().await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
         assert!(acceptor.evict() && third.read_u8().await.is_err());
-        assert!(!acceptor.evict(), "only one is left, and it spoke");
-        established.write_all(b"x").await.expect("open");
-        assert_eq!(first.read_u8().await.expect("it goes on"), b'x');
+        assert!(!acceptor.evict(), "an established connection is not evictable");
+        established.write_all(b"x").await.expect("write");
+        assert_eq!(first.read_u8().await.expect("the connection is still open"), b'x');
         drop((first, second, third));
         assert_eq!(acceptor.open.load(Ordering::Relaxed), 0);
     }
@@ -339,21 +341,21 @@ mod tests {
     async fn incomplete_handshake_times_out() {
         let mut acceptor = acceptor(GRPC_LIMITS).await;
         let (mut client, mut connection) = pair(&mut acceptor).await;
-        client.write_all(&[7; GRPC_LIMITS.handshake_bytes - 1]).await.expect("open");
-        connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes - 1]).await.expect("these came");
+        client.write_all(&[7; GRPC_LIMITS.handshake_bytes - 1]).await.expect("write");
+        connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes - 1]).await.expect("read");
         tokio::time::pause();
         tokio::time::advance(GRPC_LIMITS.handshake_timeout).await;
-        assert_eq!(connection.read_u8().await.expect_err("late").kind(), io::ErrorKind::TimedOut);
+        assert_eq!(connection.read_u8().await.expect_err("timed out").kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
     async fn http_connection_stays_evictable() {
         let mut acceptor = acceptor(HTTP_LIMITS).await;
         let (mut client, mut connection) = pair(&mut acceptor).await;
-        client.write_all(&[7; 1000]).await.expect("open");
-        connection.read_exact(&mut [0; 1000]).await.expect("these came");
-        connection.write_all(b"an answer").await.expect("it has its time");
-        assert!(acceptor.evict(), "it makes room for others");
+        client.write_all(&[7; 1000]).await.expect("write");
+        connection.read_exact(&mut [0; 1000]).await.expect("read");
+        connection.write_all(b"response").await.expect("write before the timeout");
+        assert!(acceptor.evict(), "an HTTP connection is always evictable");
         assert_eq!(connection.write_u8(1).await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! if env.faults.fires(failpoint::LOST_WAKE_UP) { return; }
-//! env.faults.seen(probe::MOVE_SEALED);
+//! env.faults.hit(probe::MOVE_SEALED);
 //! ```
 //!
 //! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A failpoint
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::rng::{Rng, mix};
 
-/// Declares names, each with a sentence, and the list of them all.
+/// Declares one documented constant per name, and a constant that lists all the names.
 macro_rules! names {
     ($(#[$list_doc:meta])* $list:ident; $($(#[$doc:meta])* $name:ident = $text:literal;)*) => {
         $(#[$list_doc])*
@@ -31,49 +31,52 @@ macro_rules! names {
 }
 
 /// The names of the failpoints.
+///
+/// Each string seeds its failpoint's random numbers, so changing one changes what recorded seeds do. That is
+/// why a few strings differ from the names of their constants.
 pub mod failpoint {
     names! {
         /// Every failpoint.
         ALL;
-        /// A chunk of a moving shard is asked for with a few bytes as its bound: one row a chunk.
+        /// The target of a move requests a chunk of at most one byte, which yields one row per chunk.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
         /// A move pipelines the chunks of its base copy although there is client traffic.
         FORCED_MOVE_PIPELINING = "hasty_move";
-        /// A log entry takes one proposal only.
+        /// A log entry holds only one proposal.
         TINY_ENTRY = "tiny_entry";
-        /// A read of the log for a follower returns one entry.
+        /// A log read for replication returns only one entry.
         TINY_LOG_READ = "tiny_log_read";
-        /// A chunk of a snapshot has a few bytes.
+        /// A snapshot chunk holds only a few bytes.
         TINY_SNAPSHOT_CHUNK = "tiny_snapshot_chunk";
-        /// A snapshot's sender pauses before a chunk.
+        /// The sender of a snapshot sleeps before it sends a chunk.
         SLOW_SNAPSHOT_CHUNK = "slow_snapshot_chunk";
         /// A snapshot is built although few entries were applied since the last one.
         EARLY_SNAPSHOT = "early_snapshot";
-        /// A purge keeps nothing that the snapshot covers.
+        /// A log purge keeps none of the entries that the snapshot covers.
         FULL_LOG_PURGE = "greedy_purge";
-        /// A stream of appends is given up long before its time.
+        /// An append stream times out much earlier than configured.
         EARLY_APPEND_TIMEOUT = "early_append_timeout";
         /// A proposal is refused as overloaded before it is queued.
         REFUSED_PROPOSAL = "refused_proposal";
-        /// The answer to a proposal that was applied is replaced by "unknown".
+        /// A proposal is applied, but its caller is told that the outcome is unknown.
         LOST_PROPOSAL_RESPONSE = "lost_proposal_answer";
-        /// A leader's reconciler hands its leadership to another voter.
+        /// The leader transfers its leadership to another voter.
         FORCED_LEADER_TRANSFER = "forced_hand_over";
-        /// The reconciler sleeps through a wake-up: its timer must save it.
+        /// The reconciler misses a wake-up and has to rely on its timer.
         LOST_WAKE_UP = "lost_wake_up";
-        /// The reconciler forgets what it is doing and begins anew.
+        /// The reconciler drops its running actions and derives them from the state again.
         RECONCILER_RESTART = "reconciler_restart";
-        /// What the reconciler learnt is proposed twice: a config adopted, a chunk installed, a debt settled again.
+        /// The reconciler proposes the outcome of an action twice, such as a new config or a chunk.
         DOUBLE_PROPOSAL = "double_proposal";
-        /// The reconciler pauses between an outcome (the last chunk after the seal, say) and its proposal.
+        /// The reconciler sleeps between finishing an action and proposing its outcome.
         SLOW_PROPOSAL = "slow_proposal";
-        /// A group's freeze arrives once more, after its thaw.
+        /// The owner of a cloud migration sends a group its freeze again, after the thaw.
         LATE_FREEZE = "late_freeze";
-        /// A watch of the controller breaks just when it brings news.
+        /// A `WatchConfig` stream breaks and loses the update that it has just received.
         BROKEN_WATCH = "broken_watch";
-        /// A dumped file is sent in many parts.
+        /// A dump file is uploaded in many small parts.
         TINY_PARTS = "tiny_parts";
-        /// A replica of another group is given a few milliseconds to answer.
+        /// An RPC to a replica of another group times out after a few milliseconds.
         EARLY_PEER_TIMEOUT = "early_peer_timeout";
     }
 }
@@ -85,53 +88,55 @@ pub mod probe {
         ALL;
         /// A replica became leader.
         ELECTION_WON = "election_won";
-        /// A leader asked another voter to lead, and it does.
-        LEADER_TRANSFERRED = "leader_handed_over";
+        /// A leader transfer succeeded.
+        LEADER_TRANSFERRED = "leader_transferred";
         /// A snapshot was built.
         SNAPSHOT_BUILT = "snapshot_built";
         /// A snapshot from a leader was installed.
         SNAPSHOT_INSTALLED = "snapshot_installed";
-        /// A replica applied an entry whose rows came as a table.
-        SST_INGESTED = "table_taken";
+        /// A replica applied a log entry that carried a sideloaded SST.
+        SST_INGESTED = "sst_ingested";
         /// The log was purged.
         LOG_PURGED = "log_purged";
         /// The voters of a group were changed.
         REPLICA_REPLACED = "replica_replaced";
-        /// A group's leader recorded a new configuration.
-        CONFIG_APPLIED = "move_adopted";
-        /// A step of some work, such as a chunk of a copy, was proposed while the one before it was being recorded.
-        STEP_PIPELINED = "step_ahead";
-        /// The first chunk of a moving shard was recorded at the new owner.
+        /// A shard group committed the next config.
+        CONFIG_APPLIED = "config_applied";
+        /// The reconciler proposed a step, such as a chunk, while the previous step was still being
+        /// committed.
+        STEP_PIPELINED = "step_pipelined";
+        /// The target of a move committed the first chunk.
         MOVE_FIRST_CHUNK = "move_first_chunk";
-        /// A further chunk of the base copy was recorded.
+        /// The target committed a later chunk of the base phase.
         MOVE_MID_COPY = "move_mid_copy";
-        /// A chunk of what changed meanwhile was recorded.
+        /// The target committed a chunk of the delta phase.
         MOVE_DELTA = "move_delta";
-        /// The old owner was sealed.
+        /// The source sealed the shard.
         MOVE_SEALED = "move_sealed";
-        /// The last chunk was recorded: the new owner serves.
+        /// The target committed the final chunk and now serves the shard.
         MOVE_INSTALLED = "move_installed";
-        /// The old owner deleted.
+        /// The source deleted the shard.
         MOVE_DELETED = "move_deleted";
-        /// The new owner recorded that the old one deleted.
+        /// The target recorded that the source has deleted the shard.
         MOVE_ACKNOWLEDGED = "move_acknowledged";
-        /// A write was answered from the memory of retries.
+        /// A retried write received the reply stored in its session.
         DEDUP_HIT = "dedup_hit";
-        /// A request of a configuration that is over was refused.
+        /// The source refused a request for a move that has already ended.
         STALE_CONFIG_REFUSED = "stale_config_refused";
-        /// An operation was sent to another group.
-        WRONG_GROUP_RETURNED = "wrong_group_answered";
+        /// An operation was refused with `WrongGroup`.
+        WRONG_GROUP_RETURNED = "wrong_group_returned";
         /// A group became read-only for a cloud migration.
         GROUP_FROZEN = "group_frozen";
-        /// An upload that had been begun earlier was gone on with.
+        /// An interrupted multipart upload was resumed.
         UPLOAD_RESUMED = "upload_resumed";
-        /// A write older than the memory of retries was refused.
+        /// A write was refused with `SessionExpired`.
         SESSION_EXPIRED_REFUSED = "session_expired_refused";
     }
 }
 
-/// How the seeded faults are drawn.
+/// A seed enables one in this many failpoints.
 const ENABLE_ONE_IN: u64 = 4;
+/// An enabled failpoint fires on one in this many calls.
 const FIRE_ONE_IN: u64 = 20;
 
 /// The failpoints and code probes of an environment. Cheap to clone.
@@ -147,10 +152,11 @@ struct SeededState {
     hook: Option<Hook>,
 }
 
-/// Called at every probe with its name.
+/// A callback that receives the name of every probe that is hit.
 type Hook = Arc<dyn Fn(&'static str) + Send + Sync>;
 
-/// One failpoint's own random numbers: another failpoint, or another call of one, does not change what this one does.
+/// The state of one failpoint. Each has its own RNG, so calls to other failpoints do not affect when it
+/// fires.
 struct FailpointState {
     active: bool,
     random: Rng,
@@ -164,12 +170,12 @@ impl fmt::Debug for Failpoints {
 }
 
 impl Failpoints {
-    /// No faults, and nothing is counted: production.
+    /// Returns the production instance, which never fires and counts nothing.
     pub fn none() -> Self {
         Self(None)
     }
 
-    /// Failpoints that follow from `seed`.
+    /// Returns failpoints whose firing is determined by `seed`.
     pub fn seeded(seed: u64) -> Self {
         let seeded = SeededState {
             seed,
@@ -182,47 +188,47 @@ impl Failpoints {
         Self(Some(Arc::new(Mutex::new(seeded))))
     }
 
-    /// Probes are counted and nothing ever fires.
+    /// Returns an instance that counts probes. Its failpoints fire only if they are forced.
     pub fn probes_only() -> Self {
         let faults = Self::seeded(0);
         faults.set_quiet(true);
         faults
     }
 
-    /// From now on this failpoint fires every other time, whatever the seed says, and when all else is quiet too: what it makes happen
-    /// would otherwise be too rare to be tested.
+    /// Makes `failpoint` fire on half of its calls, regardless of the seed and of [`Failpoints::set_quiet`].
+    /// Use it for behaviour that would otherwise be too rare to test.
     pub fn force(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
             seeded.lock().forced.insert(failpoint);
         }
     }
 
-    /// Ends what [`Failpoints::force`] began.
+    /// Undoes [`Failpoints::force`].
     pub fn unforce(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
             seeded.lock().forced.remove(failpoint);
         }
     }
 
-    /// Whether anybody counts: what only a probe needs to know need not be found out otherwise.
+    /// Returns whether probes are counted. If not, callers can skip work that only a probe needs.
     #[inline]
     pub fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether the fault at `failpoint` is to happen now.
+    /// Returns whether `failpoint` fires on this call.
     #[inline]
     pub fn fires(&self, failpoint: &'static str) -> bool {
         self.0.as_ref().is_some_and(|seeded| seeded.lock().fires(failpoint))
     }
 
-    /// `injected` if the fault at `failpoint` is to happen now, else `normal`.
+    /// Returns `injected` if `failpoint` fires on this call, and `normal` otherwise.
     #[inline]
     pub fn choose<T>(&self, failpoint: &'static str, normal: T, injected: T) -> T {
         if self.fires(failpoint) { injected } else { normal }
     }
 
-    /// Counts that `probe` was passed.
+    /// Counts a hit of `probe` and calls the registered hooks.
     #[inline]
     pub fn hit(&self, probe: &'static str) {
         let Some(seeded) = &self.0 else { return };
@@ -231,20 +237,21 @@ impl Failpoints {
             *seeded.probes.entry(probe).or_default() += 1;
             seeded.hook.clone()
         };
-        // Outside the lock: the hook may ask for faults itself.
+        // The hook runs outside the lock, because it may call these failpoints itself.
         if let Some(hook) = hook {
             hook(probe);
         }
     }
 
-    /// From now on nothing fires (or may again): a cluster is healed before it is asked to converge.
+    /// Disables or re-enables all failpoints that are not forced. The simulator disables them before it
+    /// checks that the cluster converges.
     pub fn set_quiet(&self, quiet: bool) {
         if let Some(seeded) = &self.0 {
             seeded.lock().quiet = quiet;
         }
     }
 
-    /// Calls `hook` at every probe, in the task that passes it, after the hooks that are there already.
+    /// Registers `hook` to run on every probe hit, in the task that hits it. Hooks run in registration order.
     pub fn on_probe(&self, hook: impl Fn(&'static str) + Send + Sync + 'static) {
         let Some(seeded) = &self.0 else { return };
         let mut seeded = seeded.lock();
@@ -257,7 +264,7 @@ impl Failpoints {
         }));
     }
 
-    /// How often each failpoint has fired; those that never did are left out.
+    /// Returns how often each failpoint has fired, omitting those that never did.
     pub fn fired(&self) -> BTreeMap<&'static str, u64> {
         let Some(seeded) = &self.0 else { return BTreeMap::new() };
         let seeded = seeded.lock();
@@ -269,7 +276,7 @@ impl Failpoints {
             .collect()
     }
 
-    /// How often each probe was passed; those that never were are left out.
+    /// Returns how often each probe was hit, omitting those that never were.
     pub fn probes(&self) -> BTreeMap<&'static str, u64> {
         self.0.as_ref().map_or_else(BTreeMap::new, |seeded| seeded.lock().probes.clone())
     }

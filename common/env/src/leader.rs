@@ -10,19 +10,19 @@ const HINTS_MAX: usize = 16;
 pub struct FailedAttempt<A, E> {
     /// Why the attempt failed.
     pub error: E,
-    /// The replica that the answer named as the leader, if any.
+    /// The replica that the response named as the leader, if any.
     pub hint: Option<A>,
 }
 
 impl<A, E> FailedAttempt<A, E> {
-    /// Returns a miss without a hint.
+    /// Returns a failed attempt without a hint.
     pub fn new(error: E) -> Self {
         Self { error, hint: None }
     }
 }
 
 impl<E> FailedAttempt<String, E> {
-    /// Returns a miss that names the leader's address. On the wire an empty address means "unknown".
+    /// Returns a failed attempt whose hint is `address`. An empty address means that the leader is unknown.
     pub fn redirect(error: E, address: &str) -> Self {
         Self { error, hint: (!address.is_empty()).then(|| address.to_owned()) }
     }

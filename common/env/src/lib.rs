@@ -4,7 +4,13 @@
 //! the simulator supplies seeded implementations, which makes a run reproducible. Timers are not part of the
 //! environment: all code uses `tokio::time`, which the simulator pauses and advances.
 //!
-//! The crate also holds the workspace's one [`Backoff`] and one [`RateLimiter`].
+//! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
+//! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
+//! * [`process`] lets the simulator pause all tasks of one simulated process.
+//! * [`rng`] is the seeded random number generator of the test harnesses.
+//!
+//! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
+//! [`leader::find_leader`].
 
 mod accept;
 mod backoff;
@@ -32,22 +38,22 @@ pub use crate::rng::Rng;
 
 /// A wall clock.
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since 1970-01-01 UTC as this machine believes it. May jump.
+    /// Returns this host's Unix time in milliseconds. It may jump in either direction.
     fn now_ms(&self) -> u64;
 }
 
 /// A source of random numbers.
 pub trait Random: Send + Sync + 'static {
-    /// 64 random bits.
+    /// Returns 64 random bits.
     fn next_u64(&self) -> u64;
 
-    /// A number in `0..bound` (0 if `bound` is 0).
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     fn below(&self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.next_u64() % bound }
     }
 }
 
-/// Starts tasks and can wait for, or stop, all of them. Cheap to clone.
+/// Spawns tasks and stops them together. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Spawner {
     tracker: TaskTracker,
@@ -55,7 +61,7 @@ pub struct Spawner {
 }
 
 impl Spawner {
-    /// Starts a task that ends by itself when [`Spawner::stop`] is called: at its next await.
+    /// Spawns a task. [`Spawner::stop`] cancels it at its next await point.
     pub fn spawn<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -70,17 +76,18 @@ impl Spawner {
         Process::current().spawn(self.tracker.track_future(task));
     }
 
-    /// A token that is cancelled when the spawner stops.
+    /// Returns a token that is cancelled when the spawner stops.
     pub fn token(&self) -> &CancellationToken {
         &self.token
     }
 
-    /// A spawner whose tasks stop with this one's, and which can be stopped alone.
+    /// Returns a spawner that can be stopped on its own. Stopping `self` cancels the child's tasks too, but
+    /// does not wait for them.
     pub fn child(&self) -> Self {
         Self { tracker: TaskTracker::new(), token: self.token.child_token() }
     }
 
-    /// Asks every task to end and waits until they have.
+    /// Cancels all tasks and waits until they have ended.
     pub async fn stop(&self) {
         self.token.cancel();
         self.tracker.close();
@@ -88,23 +95,23 @@ impl Spawner {
     }
 }
 
-/// What a node or a client is started with. Cheap to clone.
+/// The clock, randomness, network, tasks and failpoints of one node or client. Cheap to clone.
 #[derive(Clone)]
 pub struct Environment {
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
+    /// The source of random numbers.
     pub random: Arc<dyn Random>,
-    /// Other processes.
+    /// The connections to other processes.
     pub network: Arc<dyn Network>,
-    /// Tasks.
+    /// The spawner of background tasks.
     pub spawner: Spawner,
     /// Failpoints and code probes. They are disabled in production.
     pub faults: Failpoints,
 }
 
 impl Environment {
-    /// The real world.
+    /// Returns the production environment, backed by the operating system.
     pub fn real() -> Self {
         Self {
             clock: Arc::new(SystemClock),
@@ -115,7 +122,7 @@ impl Environment {
         }
     }
 
-    /// The same world with a spawner of its own, stopped with this one's.
+    /// Returns a copy of this environment with a child spawner (see [`Spawner::child`]).
     pub fn child(&self) -> Self {
         Self { spawner: self.spawner.child(), ..self.clone() }
     }
@@ -138,7 +145,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// The operating system's randomness, through the thread's generator.
+/// The thread-local generator of the `rand` crate, which the operating system seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct ThreadRandom;
 

@@ -21,16 +21,16 @@ use tower::util::BoxCloneSyncService;
 
 use crate::accept::{self, Acceptor};
 
-/// Any error below a gRPC call.
+/// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a call did not reach its service. A type of its own, since a bare box does not pass for `'static` in
-/// generated code.
+/// The transport error of a gRPC call. It wraps [`BoxError`] because the compiler cannot prove a bare boxed
+/// error `'static` in tonic's generated code.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct CallError(#[source] pub BoxError);
 
-/// Whether an error, or one behind it, says that nobody listens at the address.
+/// Returns whether `error` or one of its sources is a refused TCP connection.
 pub fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |cause| cause.source());
     causes.any(|cause| {
@@ -39,80 +39,92 @@ pub fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool 
     })
 }
 
-/// A connection to one address: what tonic's generated clients are built over. Cheap to clone.
+/// A connection to one address, on which tonic's generated clients are built. Cheap to clone.
 pub type GrpcService = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, CallError>;
 
-/// Whoever stands for the object stores of the world: a request in, an answer out. Cheap to clone.
+/// An in-process service that handles HTTP requests in place of an object store. Cheap to clone.
 pub type ObjectStoreService =
     BoxCloneSyncService<http::Request<bytes::Bytes>, http::Response<bytes::Bytes>, std::io::Error>;
 
 /// A class of traffic. Each class has its own connection to a peer, which avoids head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ConnectionClass {
-    /// Heartbeats and votes: tiny, and a leader's life depends on them.
+    /// Raft heartbeats and votes. They are small, and delaying them causes elections.
     Heartbeat,
-    /// Replication streams.
+    /// Raft log replication.
     Append,
-    /// Snapshots and moving shards: bulk.
+    /// Snapshots and the chunks of shard moves.
     Bulk,
-    /// Clients' requests and everything else.
+    /// Client requests and all other calls.
     Client,
 }
 
-/// An address that cannot be used.
+/// A failure to parse an address, bind it or serve on it.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// The text is not `host:port`.
+    /// The address is not of the form `host:port`.
     #[error("address {address:?} is not host:port")]
     Address {
-        /// The text.
+        /// The invalid address.
         address: String,
-        /// What the parser said.
+        /// The parser's error.
         #[source]
         source: BoxError,
     },
-    /// Nobody may listen there, or somebody already does.
+    /// Binding failed, usually because the port is in use or permission was denied.
     #[error("cannot listen on {address}: {source} (is another process using this port?)")]
     Listen {
-        /// Where.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why not.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
     /// The server ended with an error.
     #[error("the gRPC server on {address} failed")]
     Serve {
-        /// Where.
+        /// The server's address.
         address: SocketAddr,
-        /// Why.
+        /// The server's error.
         #[source]
         source: BoxError,
     },
 }
 
-/// A bound address that does not serve yet: bind first, learn the port, then build the node, then serve.
+/// A bound socket that does not serve yet. Binding is a separate step so that a node can learn its port
+/// before it builds its services.
 #[async_trait]
 pub trait Listener: Send {
-    /// Where it listens, with the port that was really given.
+    /// Returns the bound address. If port 0 was requested, it holds the assigned port.
     fn address(&self) -> SocketAddr;
 
-    /// Serves until `stop` is cancelled, then lets requests in flight finish.
+    /// Serves `routes` until `stop` is cancelled, then lets requests in flight finish.
+    ///
+    /// # Errors
+    /// Returns [`NetworkError::Serve`] if the server fails.
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError>;
 }
 
 /// Connects to other processes and listens for them.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
-    /// The service at `address` (`host:port`) for one class of traffic. Connects when first used, reconnects
-    /// by itself; every caller of one address and class shares a connection. A deadline per call is the
-    /// caller's duty.
+    /// Returns the connection to `address` (`host:port`) for one class of traffic.
+    ///
+    /// The connection is opened on first use and reopened automatically. All callers with the same address
+    /// and class share it. Calls have no timeout unless the caller sets one.
+    ///
+    /// # Errors
+    /// Returns [`NetworkError::Address`] if `address` is malformed. An unreachable peer fails the calls
+    /// instead.
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError>;
 
-    /// Binds `address`; port 0 asks for any free one.
+    /// Binds `address`. Port 0 selects any free port.
+    ///
+    /// # Errors
+    /// Returns [`NetworkError::Listen`] if the address cannot be bound.
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError>;
 
-    /// What answers for object stores; none: they are reached over HTTP, as they are.
+    /// Returns a simulated object store, or `None` if object stores are reached over real HTTP.
     fn object_store_service(&self) -> Option<ObjectStoreService> {
         None
     }
@@ -124,24 +136,24 @@ pub struct TcpNetwork {
     services: Mutex<HashMap<(String, ConnectionClass), GrpcService>>,
 }
 
-/// How long a connect may take.
+/// The timeout for opening a TCP connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a connection is probed on which calls wait in silence. One without calls is probed with the next
-/// one.
+/// How long a client connection with calls in flight may be silent before it sends an HTTP/2 ping. Idle
+/// connections are not pinged.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the answer to a probe may take: a dead server is noticed in 4 s.
+/// The timeout for the reply to a ping. With [`KEEPALIVE_INTERVAL`], a client detects a dead server in 4 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a server probes its clients. Dead ones take room; and a snapshot that a dead leader has half
-/// sent holds up the next one's.
+/// How often a server pings its clients. A dead client counts against the connection limit, and a dead
+/// leader's half-sent snapshot blocks the next leader's snapshot.
 pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
-/// HTTP/2 windows: the defaults (64 KiB) stall large values.
+/// The HTTP/2 flow control windows. The default of 64 KiB stalls large values.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// HTTP/2's 16 KiB would cut a chunk of a moving shard into dozens of frames, each with system calls of its
-/// own.
+/// The maximum HTTP/2 frame size. The default of 16 KiB would split a chunk of a shard move into dozens of
+/// frames, each with its own system calls.
 const FRAME_BYTES: u32 = 256 * 1024;
-/// The most calls at a time on one connection; further ones wait. A node has a few with another one for each
-/// group that both host, and of groups there are 1024 at most.
+/// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
+/// open for each group that both host, and a cluster has at most 1024 groups.
 const CONCURRENT_STREAMS_MAX: u32 = 8192;
 
 #[async_trait]
@@ -205,9 +217,13 @@ impl Listener for TcpGrpcListener {
     }
 }
 
-/// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port. Ends only with an error.
+/// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port.
 ///
-/// A connection is for one question: answers must say that it closes, and it is cut when its time is over.
+/// Each connection carries one request and is closed after 30 s at the latest, so handlers must respond with
+/// `Connection: close`.
+///
+/// # Errors
+/// Returns the server's error if it fails. Otherwise the function never returns.
 pub async fn serve_http(socket: TcpListener, routes: Routes) -> Result<(), BoxError> {
     let acceptor = Acceptor::new(socket, accept::HTTP_LIMITS);
     Ok(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(acceptor).await?)

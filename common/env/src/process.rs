@@ -18,30 +18,32 @@ thread_local! {
     static CURRENT: Cell<Process> = const { Cell::new(Process(None)) };
 }
 
-/// The real process, or one of a simulation's, all of whose tasks run on one thread.
+/// The process that a task belongs to: the real one, or a simulated one. All tasks of a simulation run on one
+/// thread.
 #[derive(Clone, Copy)]
 pub struct Process(Option<&'static PauseState>);
 
 #[derive(Default)]
 struct PauseState {
     paused: AtomicBool,
-    /// Tasks that would have run since.
+    /// The wakers of the tasks that were polled during the pause.
     wakers: Mutex<Vec<Waker>>,
 }
 
 impl Process {
-    /// One for a simulation, which has a few, and keeps them until it ends: this memory is never given back.
+    /// Creates a simulated process. Its state is leaked, which is harmless because a simulation creates only
+    /// a few.
     pub fn simulated() -> Self {
         let state: &'static PauseState = Box::leak(Box::default());
         Self(Some(state))
     }
 
-    /// That of the running task.
+    /// Returns the process of the running task.
     pub fn current() -> Self {
         CURRENT.get()
     }
 
-    /// Starts a task of this process.
+    /// Spawns a task that belongs to this process.
     pub fn spawn<F>(self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -53,8 +55,9 @@ impl Process {
         }
     }
 
-    /// Lets no task go on beyond its next await, or all of them, in the order in which they would have run. A
-    /// simulation's only.
+    /// Pauses or resumes all tasks of a simulated process. Does nothing for the real process.
+    ///
+    /// Tasks pause at their next await point, and resume in the order in which they became ready.
     pub fn set_paused(self, paused: bool) {
         let Some(state) = self.0 else { return };
         state.paused.store(paused, Ordering::Relaxed);
@@ -98,24 +101,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn paused_process_runs_no_tasks_until_resumed() {
         let (process, started) = (Process::simulated(), Instant::now());
-        // The second task is the first one's, and of its process therefore.
+        // The inner task inherits the process of the outer task.
         let outer = process.spawn(async move {
             let inner = Process::current().spawn(async move {
                 sleep(Duration::from_secs(2)).await;
                 started.elapsed().as_secs()
             });
             sleep(Duration::from_secs(1)).await;
-            (started.elapsed().as_secs(), inner.await.expect("it ends"))
+            (started.elapsed().as_secs(), inner.await.expect("inner task"))
         });
         sleep(Duration::from_millis(500)).await;
         process.set_paused(true);
         let aborted = process.spawn(std::future::pending::<()>());
         aborted.abort();
-        assert!(aborted.await.is_err_and(|error| error.is_cancelled()), "also a paused task can be ended");
+        assert!(aborted.await.is_err_and(|error| error.is_cancelled()), "a paused task can be aborted");
         sleep(Duration::from_secs(9)).await;
         assert!(!outer.is_finished());
         process.set_paused(false);
-        assert_eq!(outer.await.expect("it ends"), (9, 9));
-        assert!(Process::current().0.is_none(), "whoever pauses is none of them");
+        assert_eq!(outer.await.expect("outer task"), (9, 9));
+        assert!(Process::current().0.is_none(), "the test's own task belongs to the real process");
     }
 }

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// How much unused time is saved up. It absorbs late wake-ups, which would otherwise lower the rate.
+/// The most idle time that is credited to later calls. It makes up for late wake-ups, which would otherwise
+/// lower the rate.
 const BURST: Duration = Duration::from_millis(90);
 
 /// A limit on bytes per second, on tokio's clock. Clones share the budget, and callers are served in order of arrival.
@@ -66,7 +67,8 @@ impl RateLimiter {
         }
     }
 
-    /// Returns a chunk size of at most `max_bytes` that takes several chunks a second, so that the rate is even.
+    /// Returns a chunk size that spreads the rate evenly: 1/16 s worth of bytes, but at least 1 KiB and at
+    /// most `max_bytes`.
     pub fn chunk_bytes(&self, max_bytes: usize) -> usize {
         match self.shared.state.lock().bytes_per_second {
             0 => max_bytes,
@@ -112,7 +114,7 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(60)).await;
         let started = Instant::now();
         limiter.acquire(1_000_000).await;
-        assert!(started.elapsed() >= Duration::from_millis(900), "an idle minute was saved up");
+        assert!(started.elapsed() >= Duration::from_millis(900), "idle time must not accumulate as credit");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! The seeded pseudo-random number generator of the simulator, the failpoints and the other harnesses.
 //!
 //! It is SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). We keep our own
-//! copy because a recorded seed must give the same numbers on every machine and after every dependency upgrade.
+//! copy because a recorded seed must give the same numbers on every host and after every dependency upgrade.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};

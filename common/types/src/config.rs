@@ -1,33 +1,34 @@
-//! A numbered shard configuration: who owns each shard. Who the members of a group are stands in the controller's
-//! directory, not here.
+//! A config: a numbered assignment of shards to groups. The members of each group are in the controller's
+//! registry, not here.
 
 use serde::Serialize;
 
 use crate::ids::{ConfigNum, GroupId, ShardId};
 
-/// A shard configuration. Immutable once numbered; numbers grow by one.
+/// An assignment of every shard to a group. A config is immutable; each change creates the next number.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, Serialize)]
 pub struct ShardConfig {
-    /// This configuration's number.
+    /// The config number. Config 0 assigns no shards.
     #[prost(uint64, tag = "1")]
     pub num: u64,
-    /// The owner of each shard, by shard number; 0 is nobody (only before the first Join).
+    /// The gid of each shard's owner, indexed by shard. 0 means unassigned, which occurs only before the
+    /// first Join.
     #[prost(uint64, repeated, tag = "2")]
     pub shards: Vec<u64>,
 }
 
 impl ShardConfig {
-    /// This configuration's number.
+    /// Returns the config number.
     pub fn number(&self) -> ConfigNum {
         ConfigNum(self.num)
     }
 
-    /// Who owns `shard`; [`GroupId::UNASSIGNED`] for a shard that does not exist.
+    /// Returns the owner of `shard`, or [`GroupId::UNASSIGNED`] if the shard does not exist.
     pub fn owner(&self, shard: ShardId) -> GroupId {
         self.shards.get(shard.get() as usize).map_or(GroupId::UNASSIGNED, |gid| GroupId(*gid))
     }
 
-    /// Every shard with its owner, in order.
+    /// Returns every shard with its owner, in shard order.
     pub fn owners(&self) -> impl Iterator<Item = (ShardId, GroupId)> + '_ {
         (0u32..).zip(&self.shards).map(|(shard, gid)| (ShardId(shard), GroupId(*gid)))
     }

@@ -1,4 +1,5 @@
-//! The small ordered store a machine keeps its data in: RocksDB in production, memory in simulation.
+//! The ordered key-value store that holds a state machine's data: RocksDB in production, and [`MemEngine`] in
+//! simulation and tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,19 +7,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// The storage below a machine failed. Never a response: it stops the replica (design, section 4).
+/// An I/O error or corruption in the storage engine. It stops the replica and is never a command's response.
 #[derive(Debug, thiserror::Error)]
 #[error("storage engine: {context}")]
 pub struct EngineError {
-    /// What was being done.
+    /// The operation that failed, or a description of the corruption.
     pub context: String,
-    /// What went wrong below.
+    /// The underlying error, if any.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
 impl EngineError {
-    /// A failure with its cause.
+    /// Returns an error caused by `source`.
     pub fn new(
         context: impl Into<String>,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -26,7 +27,7 @@ impl EngineError {
         Self { context: context.into(), source: Some(source.into()) }
     }
 
-    /// Stored bytes that break the store's own format.
+    /// Returns an error for stored data that is malformed or inconsistent.
     pub fn corrupt(context: impl Into<String>) -> Self {
         Self { context: context.into(), source: None }
     }
@@ -34,40 +35,52 @@ impl EngineError {
 
 impl From<crate::wire::WireError> for EngineError {
     fn from(error: crate::wire::WireError) -> Self {
-        Self::new("a stored row does not decode", error)
+        Self::new("cannot decode a stored value", error)
     }
 }
 
-/// One step of [`Reader::scan`]: a row, or the end.
+/// A key and its value.
 pub type KvPair = (Bytes, Bytes);
 
-/// Rows in ascending key order.
+/// An iterator over key-value pairs in ascending key order.
 pub type KvPairs<'a> = Box<dyn Iterator<Item = Result<KvPair, EngineError>> + 'a>;
 
-/// One consistent view of the rows. Reads through one view see one moment.
+/// A read snapshot: all reads through one reader see the same state.
 pub trait Reader {
-    /// The value stored under `key`.
+    /// Returns the value stored under `key`.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the engine cannot read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Shows the value stored under `key`, if there is one, to `visit`, which must read no rows itself. For whoever keeps nothing of it that
-    /// is cheaper than [`Reader::get`]: the first handle to a value in memory is an allocation.
+    /// Calls `visit` with the value stored under `key`, if there is one. `visit` must not read from the
+    /// engine.
+    ///
+    /// This is cheaper than [`Reader::get`] if the caller does not keep the value, because the first clone of
+    /// an in-memory `Bytes` allocates.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the engine cannot read.
     fn get_with(&self, key: &[u8], visit: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
         self.get(key)?.iter().for_each(visit);
         Ok(())
     }
 
-    /// The rows with `start <= key < end`, ascending. `end` empty means: to the end.
+    /// Returns the pairs with `start <= key < end` in ascending order. An empty `end` means unbounded.
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a>;
 }
 
-/// An ordered store. `write` is atomic; what it wrote is visible to every later `snapshot`.
+/// An ordered key-value store. A write is atomic and visible to every later read snapshot.
 ///
-/// Durability is not the engine's business: in a replica the Raft log is the write-ahead log.
+/// Writes need not be durable: the Raft log serves as the replica's WAL.
 pub trait Engine: Send + Sync + 'static {
-    /// A view of this moment, independent of later writes.
+    /// Returns a read snapshot, which later writes do not affect.
     fn snapshot(&self) -> Box<dyn Reader + '_>;
 
-    /// Applies the operations in order, all or none.
+    /// Applies the operations of `batch` atomically and in order.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the engine cannot write.
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError>;
 }
 
@@ -76,29 +89,29 @@ pub trait Engine: Send + Sync + 'static {
 pub enum WriteOp {
     /// Stores `value` under `key`.
     Put {
-        /// Where.
+        /// The key to write.
         key: Bytes,
-        /// What.
+        /// The new value.
         value: Bytes,
     },
-    /// Removes `key`, if it is there.
+    /// Deletes `key`, if it exists.
     Delete {
-        /// Which.
+        /// The key to delete.
         key: Bytes,
     },
-    /// Removes the rows with `start <= key < end`.
+    /// Deletes the keys with `start <= key < end`.
     DeleteRange {
-        /// The first key that goes.
+        /// The inclusive lower bound.
         start: Bytes,
-        /// The first key that stays; never empty.
+        /// The exclusive upper bound. Must not be empty.
         end: Bytes,
     },
 }
 
-/// Operations applied together, in order.
+/// Operations that are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
-    /// The operations.
+    /// The operations, in the order in which they are applied.
     pub ops: Vec<WriteOp>,
 }
 
@@ -118,13 +131,14 @@ impl WriteBatch {
         self.ops.push(WriteOp::DeleteRange { start: start.into(), end: end.into() });
     }
 
-    /// Whether there is nothing to do.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 }
 
-/// The first key after every key that starts with `prefix`; empty (no bound) if there is none.
+/// Returns the exclusive upper bound of the keys that start with `prefix`. The result is empty, meaning
+/// unbounded, if `prefix` is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -136,21 +150,21 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// An engine in memory, for simulation and for the tests of pure machines. A snapshot is a cheap clone of
-/// a shared map that is copied on the next write.
+/// An in-memory engine for simulation and for tests of state machines. Read snapshots share a copy-on-write
+/// map.
 #[derive(Debug, Default)]
 pub struct MemEngine {
     pairs: std::sync::RwLock<Arc<BTreeMap<Bytes, Bytes>>>,
 }
 
-/// A view of a [`MemEngine`].
+/// A read snapshot of a [`MemEngine`].
 #[derive(Clone, Debug)]
 pub struct MemReader(Arc<BTreeMap<Bytes, Bytes>>);
 
 impl MemEngine {
-    /// A view of this moment.
+    /// Returns a read snapshot that does not borrow the engine.
     pub fn view(&self) -> MemReader {
-        MemReader(self.pairs.read().expect("no panic holds this lock").clone())
+        MemReader(self.pairs.read().expect("the lock is not poisoned").clone())
     }
 }
 
@@ -175,7 +189,7 @@ impl Engine for MemEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        let mut guard = self.pairs.write().expect("no panic holds this lock");
+        let mut guard = self.pairs.write().expect("the lock is not poisoned");
         let pairs = Arc::make_mut(&mut *guard);
         for op in batch.ops {
             match op {

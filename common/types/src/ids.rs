@@ -1,4 +1,5 @@
-//! Identifiers. Each is its own type, parsed at the edge; past a handler nothing is a bare integer.
+//! Typed identifiers. Request handlers convert the integers on the wire to these types, so that ids of
+//! different kinds cannot be mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +16,7 @@ macro_rules! id {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The bare number, for the wire.
+            /// Returns the raw number.
             pub const fn get(self) -> $inner {
                 self.0
             }
@@ -50,68 +51,71 @@ macro_rules! id {
 }
 
 id!(
-    /// One process with a data directory and one gRPC port. Chosen by the operator, starts at 1.
+    /// Identifies a node: one process with a data directory and a gRPC port. The operator chooses it, from 1
+    /// up.
     NodeId, u64, "n"
 );
 id!(
-    /// One Raft group. 0 is the controller; groups from 1 own shards.
+    /// Identifies a Raft group (a gid). Group 0 is the controller; groups from 1 up own shards.
     GroupId, u64, "g"
 );
 id!(
-    /// One of the `S` partitions of the key space, `0..S`.
+    /// Identifies a shard, a partition of the key space. Shards are numbered from 0.
     ShardId, u32, "s"
 );
 id!(
-    /// The number of a shard configuration. Configuration 0 gives every shard to nobody.
+    /// The number of a config. Config 0 assigns no shards.
     ConfigNum, u64, "c"
 );
 id!(
-    /// One Raft member: issued once by the controller for (group, node, disk incarnation), never reused.
+    /// Identifies a Raft member. The controller issues it for one replica on one disk and never reuses it.
     MemberId, u64, "m"
 );
 id!(
-    /// One client's exactly-once context: 64 random bits, drawn by the client.
+    /// Identifies a client for write deduplication: 64 random bits that the client generates.
     ClientId, u64, "client-"
 );
 id!(
-    /// A shard's write counter at some write. Only grows, whatever group's log the writes went through.
+    /// The value of a shard's write counter after a write. It only increases, also across shard moves.
     Version, u64, "v"
 );
 id!(
-    /// One life of a data directory: 64 random bits drawn when it was made. A wiped disk has another.
+    /// Identifies a data directory: 64 random bits generated when it is created. Wiping the directory changes
+    /// it.
     DiskId, u64, "disk-"
 );
 
-/// One life of a group: the number of the configuration whose Join created it.
+/// The incarnation of a group: the number of the config that its Join created. It distinguishes groups that
+/// reuse a gid.
 pub type Incarnation = ConfigNum;
 
 impl GroupId {
-    /// The controller's own group, and in a configuration "nobody yet".
+    /// The controller's Raft group.
     pub const CONTROLLER: GroupId = GroupId(0);
-    /// In a configuration: nobody owns this shard yet (only before the first Join).
+    /// The owner of a shard that is not assigned, which occurs only before the first Join.
     pub const UNASSIGNED: GroupId = GroupId(0);
 }
 
 impl ConfigNum {
-    /// The configuration after this one.
+    /// Returns the next config number.
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The configuration before this one; 0 stays 0.
+    /// Returns the previous config number, or 0 for config 0.
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 }
 
 impl Version {
-    /// The counter after one more write.
+    /// Returns the version after one more write.
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// A cluster's name: 128 random bits, drawn once when the cluster is created. Shown as 32 hex digits.
+/// Identifies a cluster: 128 random bits generated at bootstrap. Displayed as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub u128);
 
@@ -127,7 +131,7 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// A cluster id is 32 hexadecimal digits.
+/// The error for a string that is not a valid [`ClusterId`].
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("cluster id {0:?} is not 32 hexadecimal digits")]
 pub struct ClusterIdError(String);

@@ -1,17 +1,22 @@
-//! Flotilla's vocabulary, shared by every room of the house.
+//! The types and traits that all Flotilla crates share.
 //!
-//! * [`ids`]: what things are called (nodes, groups, shards, configurations, members).
-//! * [`slot`]: how a key finds its shard.
-//! * [`config`]: who owns each shard.
-//! * [`limits`]: the bounds that every door checks (law 9).
-//! * [`engine`]: the small ordered store a machine keeps its data in, and [`txn`], the overlay through
-//!   which `apply` reads its own writes.
-//! * [`state_machine`]: state in, actions out, commands back: the one trait a Raft group replicates.
-//! * [`wire`]: how a replicated value becomes bytes.
-//! * [`mutants`]: mistakes to be found; none, unless the program was built for that.
+//! Flotilla hashes each key to a *slot*, and a *shard* is a contiguous range of slots. A numbered *config*
+//! assigns every shard to a *group*, which is a Raft group that replicates one state machine. Group 0, the
+//! *controller*, stores the configs.
 //!
-//! Absent on purpose: clocks, randomness, I/O, hash-ordered collections. Time, ids and randomness
-//! arrive inside commands, so that every replica decides alike.
+//! * [`ids`]: typed identifiers of nodes, groups, shards, configs and Raft members.
+//! * [`slot`]: the mapping from keys to shards.
+//! * [`config`]: the mapping from shards to groups.
+//! * [`limits`]: the size limits that clients and nodes enforce.
+//! * [`state_machine`]: the trait that a Raft group replicates.
+//! * [`engine`]: the ordered key-value store that holds a state machine's data.
+//! * [`txn`]: the write buffer through which `apply` reads its own writes.
+//! * [`wire`]: the encoding of replicated values.
+//! * [`mutants`]: deliberate bugs for mutation testing, compiled out of production builds.
+//!
+//! This crate and the state machines built on it use no clock, randomness, I/O or hash-ordered collection,
+//! and `clippy.toml` enforces that. Timestamps and random ids arrive inside commands, so every replica
+//! computes the same result.
 
 pub mod config;
 pub mod engine;

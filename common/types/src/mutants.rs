@@ -1,81 +1,88 @@
-//! Planted bugs: mistakes that were thought of, each put at its place in the code, to see how long the simulation takes
-//! to find it. A checker that was never seen to fail proves nothing.
+//! Mutants: deliberate bugs for mutation testing. The simulator injects one at a time and must detect it,
+//! which shows that its checkers can fail.
+//!
+//! Production code marks the place of each mutant with one condition:
 //!
 //! ```text
-//!   if mutants::is(Bug::StaleRead) { return Ok(()); }      always false, and gone from the program, unless it was
-//!                                                        built with the feature `mutants`; then one bug may be planted
+//! if mutants::is_injected(Mutant::StaleRead) { return Ok(()); }
 //! ```
 //!
-//! Only `flotilla-sim` has that feature. What a bug does when it is planted stands here as far as it can, so that the
-//! code beside it stays readable. The table of how fast each is found is in `wiki/Testing.md`.
+//! Without the `mutants` feature the condition is a constant `false`, and the compiler removes the branch.
+//! Only `flotilla-sim` enables the feature. Where possible the faulty behaviour is implemented in this
+//! module, which keeps the production code readable. `wiki/Bugs-found.md` has the results.
 
 use crate::Engine;
 
-/// A mistake.
+/// A deliberate bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Mutant {
-    /// A follower answers an append before it has taken it: the leader counts a quorum that is not there.
+    /// A follower acknowledges entries before it has appended them, so the leader commits without a quorum.
     AckBeforeQuorum = 1,
-    /// A vote is given before it is on disk, and reaches it with whatever is written next.
+    /// A member grants a vote before it is fsynced. The vote becomes durable only with the next log write.
     VoteNotSynced,
-    /// A member votes for whoever asks, also a second time in a term.
+    /// A member grants its vote to a second candidate in the same term.
     VotesTwice,
-    /// An append is reported as flushed before it is written.
+    /// The log reports an append as fsynced before it is written.
     LogNotSynced,
-    /// A failed write of the log is taken for done.
+    /// The log treats a failed write as successful.
     FsyncErrorSwallowed,
-    /// A leader reads without asking whether it still is one.
+    /// A leader serves reads without confirming its leadership (no ReadIndex).
     StaleRead,
-    /// A leader takes a late answer to an append for an answer to what it sent afterwards, and so for a proof that it still leads.
+    /// A leader accepts a delayed reply to an earlier append as confirmation of its leadership for a later
+    /// read.
     LateAckConfirmsRead,
-    /// The task that answered some reads never ends.
+    /// The task that served a batch of reads never ends.
     ReadTasksLeak,
     /// A snapshot is installed without its session rows.
     SessionsNotInSnapshot,
-    /// An installed snapshot's rows are served with the machine from before: its counters, and its idea of what stands.
+    /// After installing a snapshot, a replica keeps its old in-memory state machine on top of the new data.
     StaleAfterSnapshot,
-    /// The log is purged up to what was applied, not up to what a snapshot holds.
+    /// The log is purged up to the applied index instead of the snapshot's index.
     PurgeBeforeSnapshot,
-    /// A snapshot stays on disk when there is a newer one, until the next start.
+    /// A superseded snapshot stays on disk until the next restart.
     OldSnapshotsLeak,
-    /// Writes are compared with the sessions where they are proposed, by the node's memory, not where they are applied.
+    /// Writes are deduplicated in the leader's memory when they are proposed, instead of by the sessions when
+    /// they are applied.
     DedupAtPropose,
-    /// The order in which a write's changes are noted depends on the order of a hash table.
+    /// The order of a write's change-log entries depends on a randomly seeded hash, so replicas diverge.
     HashOrder,
-    /// A shard that is leaving applies a write, forgets to remember it, and answers that it is served elsewhere.
+    /// The source of a move applies a write without recording its session, and replies `WrongGroup`.
     WrongGroupAfterApplying,
-    /// A group goes on serving a shard that a configuration gives to another one.
+    /// A group keeps serving a shard that a config has assigned to another group.
     KeepsLostShard,
-    /// A group serves nobody while any of its shards comes or goes, as if a configuration were one step.
+    /// A group refuses requests for all of its shards while any one of them is moving.
     WaitsForMoves,
-    /// A sealed shard goes on serving.
+    /// The source of a move keeps serving the shard after the seal.
     ServesAfterSeal,
-    /// A moving shard's session rows stay behind.
+    /// A move does not copy the shard's session rows.
     SessionsNotMoved,
-    /// The rows that a moving shard has deleted stay at its new owner.
+    /// A move does not copy tombstones, so keys deleted during the move survive at the target.
     TombstonesNotMoved,
-    /// A shard's write counter stays behind when it moves.
+    /// A move does not copy the shard's write counter.
     CounterNotMoved,
-    /// A piece of a moving shard is installed as often as it comes.
+    /// The target of a move installs a duplicate chunk again.
     InstallTwice,
-    /// The old owner is told to delete when the last piece has been received, before it is installed.
+    /// The target tells the source to delete the shard as soon as it receives the final chunk, before that
+    /// chunk is committed.
     DeleteBeforeInstall,
-    /// A shard that is leaving answers with the configuration that takes it away, as its new owner does.
+    /// The source's replies carry the config of the move, so both groups appear to serve the shard in that
+    /// config.
     NewConfigInReply,
-    /// A command, or a cancellation, is carried out on a cloud migration that is over.
+    /// A command or a cancellation changes a cloud migration that is in a terminal state.
     TerminalOverwritten,
-    /// Writes are refused by a freeze where they are proposed only, by a leader that hears of it as late as of its first
-    /// renewal, and not where they are applied.
+    /// A freeze is enforced only when writes are proposed, not when they are applied, and the leader enforces
+    /// it only after its first renewal.
     FreezeAtProposeOnly,
-    /// A freeze that was thawed before it arrived is put in force.
+    /// A freeze that arrives after its own thaw takes effect.
     LateFreezeSticks,
-    /// A group is dumped as it is when each file is written, not as it was pinned.
+    /// Each dump file is read from the group's current state instead of the checkpoint taken during the
+    /// freeze.
     DumpReadsLate,
 }
 
 impl Mutant {
-    /// Every bug, in the order of the table.
+    /// All mutants, in declaration order.
     pub const ALL: [Mutant; 28] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
@@ -107,7 +114,7 @@ impl Mutant {
         Mutant::DumpReadsLate,
     ];
 
-    /// Its name on a command line.
+    /// Returns the mutant's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Mutant::AckBeforeQuorum => "ack-before-quorum",
@@ -116,12 +123,12 @@ impl Mutant {
             Mutant::LogNotSynced => "log-not-synced",
             Mutant::FsyncErrorSwallowed => "fsync-error-swallowed",
             Mutant::StaleRead => "stale-read",
-            Mutant::LateAckConfirmsRead => "late-answer-confirms",
-            Mutant::ReadTasksLeak => "read-tasks-stay",
+            Mutant::LateAckConfirmsRead => "late-ack-confirms-read",
+            Mutant::ReadTasksLeak => "read-tasks-leak",
             Mutant::SessionsNotInSnapshot => "sessions-not-in-snapshot",
             Mutant::StaleAfterSnapshot => "stale-after-snapshot",
             Mutant::PurgeBeforeSnapshot => "purge-before-snapshot",
-            Mutant::OldSnapshotsLeak => "old-snapshots-stay",
+            Mutant::OldSnapshotsLeak => "old-snapshots-leak",
             Mutant::DedupAtPropose => "dedup-at-propose",
             Mutant::HashOrder => "hash-order",
             Mutant::WrongGroupAfterApplying => "wrong-group-after-applying",
@@ -133,40 +140,40 @@ impl Mutant {
             Mutant::CounterNotMoved => "counter-not-moved",
             Mutant::InstallTwice => "install-twice",
             Mutant::DeleteBeforeInstall => "delete-before-install",
-            Mutant::NewConfigInReply => "new-config-in-answer",
+            Mutant::NewConfigInReply => "new-config-in-reply",
             Mutant::TerminalOverwritten => "terminal-overwritten",
-            Mutant::FreezeAtProposeOnly => "freeze-at-edge-only",
+            Mutant::FreezeAtProposeOnly => "freeze-at-propose-only",
             Mutant::LateFreezeSticks => "late-freeze-sticks",
             Mutant::DumpReadsLate => "dump-reads-late",
         }
     }
 
-    /// The bug of that name.
+    /// Returns the mutant with the given command-line name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mutant| mutant.name() == name)
     }
 }
 
-/// Which write is meant, at which node: node, client, lane, sequence number.
+/// Identifies a write at a node: node id, client id, lane and sequence number.
 pub type DedupKey = [u64; 4];
 
 #[cfg(not(feature = "mutants"))]
 mod imp {
     use super::*;
 
-    /// Whether this bug is planted. It is not.
+    /// Returns whether the mutant is injected, which is never the case without the `mutants` feature.
     #[inline(always)]
     pub const fn is_injected(_mutant: Mutant) -> bool {
         false
     }
 
-    /// What a node remembers of a write under [`Mutant::DedupAtPropose`].
+    /// Returns the reply that a node cached for a write under [`Mutant::DedupAtPropose`].
     #[inline(always)]
     pub fn cached_reply(_write: DedupKey) -> Option<Vec<u8>> {
         None
     }
 
-    /// Lets a node remember its answer to a write under [`Mutant::DedupAtPropose`].
+    /// Caches a node's reply to a write under [`Mutant::DedupAtPropose`].
     #[inline(always)]
     pub fn cache_reply(_write: DedupKey, _reply: impl FnOnce() -> Vec<u8>) {}
 
@@ -174,7 +181,7 @@ mod imp {
     #[inline(always)]
     pub fn drop_sessions(_engine: &dyn Engine) {}
 
-    /// Heads or tails by a hash table's order under [`Mutant::HashOrder`].
+    /// Returns a nondeterministic boolean under [`Mutant::HashOrder`], and `false` otherwise.
     #[inline(always)]
     pub const fn hash_order() -> bool {
         false
@@ -191,27 +198,27 @@ mod imp {
     use super::*;
     use crate::WriteBatch;
 
-    /// The bug of this process; 0: none.
+    /// The discriminant of the injected mutant, or 0 if there is none.
     static INJECTED: AtomicU8 = AtomicU8::new(0);
     static DEDUP_CACHE: Mutex<BTreeMap<DedupKey, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-    /// Plants one bug, for the rest of the process.
+    /// Injects `mutant` into the whole process, replacing any earlier one.
     pub fn inject(mutant: Mutant) {
         INJECTED.store(mutant as u8, Ordering::Relaxed);
     }
 
-    /// Whether this bug is planted.
+    /// Returns whether `mutant` is injected.
     pub fn is_injected(mutant: Mutant) -> bool {
         INJECTED.load(Ordering::Relaxed) == mutant as u8
     }
 
-    /// What a node remembers of a write under [`Mutant::DedupAtPropose`].
+    /// Returns the reply that a node cached for a write under [`Mutant::DedupAtPropose`].
     pub fn cached_reply(write: DedupKey) -> Option<Vec<u8>> {
         let injected = is_injected(Mutant::DedupAtPropose);
         injected.then(|| DEDUP_CACHE.lock().ok()?.get(&write).cloned()).flatten()
     }
 
-    /// Lets a node remember its answer to a write under [`Mutant::DedupAtPropose`].
+    /// Caches a node's reply to a write under [`Mutant::DedupAtPropose`].
     pub fn cache_reply(write: DedupKey, reply: impl FnOnce() -> Vec<u8>) {
         if is_injected(Mutant::DedupAtPropose)
             && let Ok(mut cache) = DEDUP_CACHE.lock()
@@ -220,8 +227,8 @@ mod imp {
         }
     }
 
-    /// Removes the session rows of a shard group (tables 1 and 2 of each home: `shardkv/src/rows.rs`) under
-    /// [`Mutant::SessionsNotInSnapshot`].
+    /// Removes a shard group's session rows under [`Mutant::SessionsNotInSnapshot`]. They are key spaces 1
+    /// and 2 of each shard prefix; see `shardkv/src/rows.rs`.
     pub fn drop_sessions(engine: &dyn Engine) {
         if !is_injected(Mutant::SessionsNotInSnapshot) {
             return;
@@ -235,8 +242,8 @@ mod imp {
         drop(engine.write(batch));
     }
 
-    /// Heads or tails by a hash table's order under [`Mutant::HashOrder`].
-    #[expect(clippy::disallowed_types, reason = "to be different on every replica is what it is for")]
+    /// Returns a nondeterministic boolean under [`Mutant::HashOrder`], and `false` otherwise.
+    #[expect(clippy::disallowed_types, reason = "this mutant must differ between replicas")]
     pub fn hash_order() -> bool {
         is_injected(Mutant::HashOrder) && std::hash::RandomState::new().hash_one(0) % 2 == 0
     }

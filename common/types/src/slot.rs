@@ -1,11 +1,18 @@
-//! How a key finds its shard: CRC16 of the key, or of its `{hashtag}`, modulo 16384, as in Redis Cluster.
-//! A shard is a contiguous range of slots. Source: the Redis Cluster specification, "Key distribution model".
+//! Maps keys to shards.
+//!
+//! ```text
+//! slot  = CRC16(hashtag(key)) mod 16384
+//! shard = slot * shard_count / 16384       (integer division)
+//! ```
+//!
+//! Slots are those of the Redis Cluster specification ("Key distribution model"), and a shard is a contiguous
+//! range of slots. Keys with the same `{hashtag}` share a shard, so one atomic batch can write them all.
 
 use std::fmt;
 
 use crate::ids::ShardId;
 
-/// How many slots there are.
+/// The number of slots.
 pub const SLOTS: u32 = 16_384;
 
 /// One of the 16384 slots of the key space.
@@ -13,12 +20,15 @@ pub const SLOTS: u32 = 16_384;
 pub struct Slot(u16);
 
 impl Slot {
-    /// The bare number, `0..16384`.
+    /// Returns the slot number, in `0..16384`.
     pub const fn get(self) -> u16 {
         self.0
     }
 
-    /// The shard that holds this slot when the key space is cut into `shards` (1..=16384) parts.
+    /// Returns the shard that holds this slot in a cluster of `shards` shards.
+    ///
+    /// # Panics
+    /// If `shards` is not in `1..=16384`.
     pub fn shard(self, shards: u32) -> ShardId {
         assert!((1..=SLOTS).contains(&shards), "a cluster has 1 to {SLOTS} shards, not {shards}");
         ShardId(u32::from(self.0) * shards / SLOTS)
@@ -31,12 +41,13 @@ impl fmt::Display for Slot {
     }
 }
 
-/// The slot of a key. If the key holds a non-empty `{...}`, only what is inside the first one counts.
+/// Returns the slot of `key`. If there is at least one byte between the first `{` and the next `}`, only
+/// those bytes are hashed.
 pub fn slot_of_key(key: &[u8]) -> Slot {
     Slot(crc16(hashtag(key)) % SLOTS as u16)
 }
 
-/// The shard of a key in a cluster of `shards` shards.
+/// Returns the shard of `key` in a cluster of `shards` shards.
 pub fn shard_of_key(key: &[u8], shards: u32) -> ShardId {
     slot_of_key(key).shard(shards)
 }

@@ -14,7 +14,7 @@
 //! again. The leader's reconciler performs it and proposes the command that [`StateMachine::resolve`]
 //! returns.
 //!
-//! [`StateMachine`] is what correctness needs. [`Hints`] holds the optional performance hooks.
+//! Correctness depends only on [`StateMachine`]. [`Hints`] holds the optional performance hooks.
 
 use std::fmt::Debug;
 
@@ -24,7 +24,7 @@ use crate::engine::{EngineError, KvPair, Reader};
 use crate::txn::Txn;
 use crate::wire::Wire;
 
-/// What a Raft group replicates.
+/// The state machine that a Raft group replicates.
 ///
 /// An implementation must keep these rules, or replicas diverge:
 ///
@@ -41,7 +41,7 @@ pub trait StateMachine:
 {
     /// Settings that `open` needs. They must be the same on every replica.
     type Options: Clone + Send + Sync + 'static;
-    /// What goes through the log.
+    /// The payload of the Raft log.
     type Command: Wire + Clone + Debug + Send + Sync + 'static;
     /// The result of applying a command.
     type Response: Wire + Clone + Debug + Send + Sync + 'static;
@@ -55,15 +55,25 @@ pub trait StateMachine:
     type Outcome: Send + 'static;
 
     /// Builds the state machine from its stored data, which is empty for a new replica.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the stored data cannot be read or is corrupt.
     fn open(options: &Self::Options, reader: &dyn Reader) -> Result<Self, EngineError>;
 
     /// Applies one command, changing `self` and the stored data together.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the stored data cannot be read or is corrupt. The replica then stops. A
+    /// refused command is not an error.
     fn apply(&mut self, txn: &mut Txn<'_>, command: Self::Command) -> Result<Self::Response, EngineError>;
 
     /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
     fn finish_batch(&mut self, _txn: &mut Txn<'_>) {}
 
-    /// Answers a query from `self` and a view of the data at the same applied index.
+    /// Answers a query from `self` and a read snapshot at the same applied index.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the stored data cannot be read or is corrupt.
     fn query(&self, reader: &dyn Reader, query: Self::Query) -> Result<Self::QueryResult, EngineError>;
 
     /// Returns the I/O that the current state calls for, in the order in which it should start.
@@ -74,8 +84,11 @@ pub trait StateMachine:
 
     /// Returns the key ranges `start <= key < end` that no live state refers to.
     ///
-    /// Each replica deletes them on its own, off the write path. Deleting them must change no answer and no
-    /// digest. After an interrupted deletion, the next call must report what is left.
+    /// Each replica deletes them on its own, off the write path. Deleting them must change no query result
+    /// and no digest. After an interrupted deletion, the next call must report what is left.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the stored data cannot be read or is corrupt.
     fn garbage(&self, _reader: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         Ok(Vec::new())
     }
@@ -117,7 +130,7 @@ pub trait Hints<Command, Query> {
         false
     }
 
-    /// Whether `query` needs only `self` and a few point lookups. It then runs without an engine snapshot,
+    /// Whether `query` needs only `self` and a few point lookups. It then runs without a read snapshot,
     /// and apply waits for it.
     fn is_point_read(&self, _query: &Query) -> bool {
         false

@@ -1,5 +1,8 @@
-//! The overlay through which `apply` works: writes gather in memory, reads see them over the view below, and
-//! the whole round becomes one atomic batch.
+//! The write buffer of an apply batch.
+//!
+//! `apply` writes to an in-memory overlay, and its reads see the overlay on top of a read snapshot, as with
+//! RocksDB's `WriteBatchWithIndex`. At the end of the apply batch the overlay becomes one atomic
+//! [`WriteBatch`].
 
 use std::iter::Peekable;
 
@@ -9,57 +12,69 @@ use indexmap::IndexMap;
 
 use crate::engine::{EngineError, KvPair, KvPairs, Reader, WriteBatch};
 
-/// One round of applies over one view. Point writes only: range deletes go to [`Txn::defer_delete_range`].
+/// The pending writes of one apply batch, on top of a read snapshot. Reads see pending point writes, but not
+/// pending range deletes.
 pub struct Txn<'a> {
     base: &'a dyn Reader,
-    /// In the order in which the keys came. The hash finds them and decides nothing, so it may differ between replicas.
+    /// The pending point writes in insertion order; `None` is a delete. The hash is used only for lookups, so
+    /// its random seed cannot make replicas diverge.
     writes: IndexMap<Bytes, Option<Bytes>, RandomState>,
     range_deletes: Vec<(Bytes, Bytes)>,
     sideload: SideloadState,
 }
 
-/// Whether rows came beside the command that is being applied ([`crate::state_machine::SideloadState`]).
+/// Whether the command being applied came with a sideloaded SST (see [`crate::state_machine::Sideloaded`]).
 #[derive(Clone, PartialEq, Eq, Default)]
 enum SideloadState {
     #[default]
     None,
     Offered,
-    /// With what all their keys begin with.
+    /// The command accepted the SST. Holds the common prefix of its keys.
     Accepted(Bytes),
 }
 
 impl<'a> Txn<'a> {
-    /// An empty overlay over `base`.
+    /// Returns an empty overlay on top of `base`.
     pub fn new(base: &'a dyn Reader) -> Self {
         Self { base, writes: IndexMap::default(), range_deletes: Vec::new(), sideload: SideloadState::None }
     }
 
-    /// Rows come beside the next command, the last of this overlay.
+    /// Declares that the next command comes with a sideloaded SST. That command must be the last of the
+    /// batch.
     pub fn offer_sideloaded(&mut self) {
         self.sideload = SideloadState::Offered;
     }
 
-    /// Takes the rows that came beside this command, whose keys all begin with `prefix`. This overlay never shows them.
+    /// Accepts the current command's sideloaded SST, whose keys all start with `prefix`. The replica ingests
+    /// the SST later, so reads through this overlay do not see its pairs.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the command came without an SST, or has already accepted it.
     pub fn accept_sideloaded(&mut self, prefix: impl Into<Bytes>) -> Result<(), EngineError> {
         if self.sideload != SideloadState::Offered {
-            return Err(EngineError::corrupt("the rows that belong to a command did not come with it"));
+            return Err(EngineError::corrupt("the command's sideloaded SST is missing"));
         }
         self.sideload = SideloadState::Accepted(prefix.into());
         Ok(())
     }
 
-    /// Their prefix, if they were taken.
+    /// Returns the key prefix of the sideloaded SST, if the command accepted it.
     pub fn accepted_sideload_prefix(&self) -> Option<&Bytes> {
         if let SideloadState::Accepted(prefix) = &self.sideload { Some(prefix) } else { None }
     }
 
-    /// Waits for rows that earlier rounds took with `prefix`. An engine may put work on them off until one is read: this is for whoever
-    /// knows that then would be a worse moment.
+    /// Waits until the SSTs that earlier batches accepted under `prefix` are ingested.
+    ///
+    /// An engine may defer ingestion until one of the keys is read. Call this to take that delay now if it
+    /// would hurt more later, for example during a cutover.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the ingestion or the read fails.
     pub fn wait_for_ingest(&self, prefix: &[u8]) -> Result<(), EngineError> {
         self.base.get_with(prefix, &mut |_| {})
     }
 
-    /// Makes room for so many more point writes: growing step by step moves all that are there.
+    /// Reserves capacity for `writes` more point writes, to avoid repeated reallocation.
     pub fn reserve(&mut self, writes: usize) {
         self.writes.reserve(writes);
     }
@@ -69,38 +84,41 @@ impl<'a> Txn<'a> {
         self.writes.insert(key.into(), Some(value.into()));
     }
 
-    /// Removes `key`.
+    /// Deletes `key`.
     pub fn delete(&mut self, key: impl Into<Bytes>) {
         self.writes.insert(key.into(), None);
     }
 
-    /// Removes the rows with `start <= key < end` when the round is written, before the round's own puts.
-    /// Until then this overlay still shows them: only for rows that no later command of the round reads.
+    /// Deletes the keys with `start <= key < end` when the batch is written, before its point writes are
+    /// applied.
+    ///
+    /// Reads through this overlay still see those keys, so no later command of the batch may read them.
     pub fn defer_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         self.range_deletes.push((start.into(), end.into()));
     }
 
-    /// Removes the rows with `start <= key < end`, this round's own included. The overlay may still show what is below:
-    /// only for rows that no later command of the round reads or writes.
+    /// Like [`Txn::defer_delete_range`], but also discards the pending point writes in the range. No later
+    /// command of the batch may read or write those keys.
     pub fn discard_and_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let (start, end) = (start.into(), end.into());
         self.writes.retain(|key, _| *key < start || *key >= end);
         self.defer_delete_range(start, end);
     }
 
-    /// How many point writes are waiting.
+    /// Returns the number of pending point writes.
     pub fn len(&self) -> usize {
         self.writes.len()
     }
 
-    /// Whether nothing is waiting.
+    /// Returns whether there are no pending point writes or range deletes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty() && self.range_deletes.is_empty()
     }
 
-    /// The round as one batch: the ranges, then each key once, in the order in which they came.
+    /// Returns the pending writes as one batch: first the range deletes, then each key once, in insertion
+    /// order.
     pub fn into_batch(self) -> WriteBatch {
-        // With room for the row that the replica adds.
+        // The extra capacity is for the applied state, which the replica adds to the batch.
         let ops = Vec::with_capacity(self.range_deletes.len() + self.writes.len() + 1);
         let mut batch = WriteBatch { ops };
         for (start, end) in self.range_deletes {
@@ -116,7 +134,7 @@ impl<'a> Txn<'a> {
     }
 }
 
-// The overlay is itself a view, so that reads written once serve `apply` and `query` alike.
+// A `Txn` is a `Reader`, so `apply` and `query` can share their read code.
 impl Reader for Txn<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         match self.writes.get(key) {
@@ -135,7 +153,7 @@ impl Reader for Txn<'_> {
         if !end.is_empty() && start >= end {
             return Box::new(std::iter::empty());
         }
-        // Sorted only here: most rounds read single rows.
+        // The overlay is sorted on demand, because most apply batches do only point reads.
         let within = |key: &[u8]| key >= start && (end.is_empty() || key < end);
         let mut overlay: Vec<_> = self.writes.iter().filter(|(key, _)| within(key)).collect();
         overlay.sort_unstable_by_key(|(key, _)| *key);
@@ -186,18 +204,18 @@ mod tests {
         for key in ["a", "c", "e"] {
             first.put(key, "old");
         }
-        engine.write(first).expect("memory");
+        engine.write(first).expect("MemEngine cannot fail");
         let view = engine.view();
         let mut txn = Txn::new(&view);
         txn.put("b", "new");
         txn.put("c", "new");
         txn.delete("e");
         txn.put("f", "new");
-        let rows: Vec<_> = txn.scan(b"a", b"").map(|row| row.expect("memory").0).collect();
+        let rows: Vec<_> = txn.scan(b"a", b"").map(|row| row.expect("MemEngine cannot fail").0).collect();
         assert_eq!(rows, ["a", "b", "c", "f"]);
-        assert_eq!(txn.get(b"c").expect("memory").expect("present"), "new");
-        assert_eq!(txn.get(b"e").expect("memory"), None);
-        engine.write(txn.into_batch()).expect("memory");
+        assert_eq!(txn.get(b"c").expect("MemEngine cannot fail").expect("present"), "new");
+        assert_eq!(txn.get(b"e").expect("MemEngine cannot fail"), None);
+        engine.write(txn.into_batch()).expect("MemEngine cannot fail");
         assert_eq!(engine.view().scan(b"", b"").count(), 4);
     }
 

@@ -1,35 +1,40 @@
-//! How a replicated value becomes bytes. Everything replicated or durable is a protobuf message (prost), so
-//! that it can grow fields; the pure crates derive those messages by hand, without a compiler.
+//! The encoding of replicated values.
+//!
+//! Commands and responses are protobuf messages, so fields can be added later. The state machine crates
+//! derive `prost::Message` on handwritten structs and need no `.proto` compiler.
 
 use bytes::Bytes;
 use prost::Message;
 
-/// Bytes that do not decode: corruption or a newer format, never a client's fault.
+/// A decoding failure, caused by corruption or by a newer format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode {type_name}: {detail}")]
 pub struct WireError {
     /// The type that was expected.
     pub type_name: &'static str,
-    /// What the decoder said.
+    /// The decoder's error message.
     pub detail: String,
 }
 
-/// A value that can be replicated. Encoding then decoding gives back an equal value.
+/// A value that can be replicated. Decoding its encoding must yield an equal value.
 pub trait Wire: Sized {
-    /// Appends this value's bytes to `buffer`.
+    /// Appends the encoding of this value to `buffer`.
     fn encode_to(&self, buffer: &mut Vec<u8>);
 
-    /// Reads a value that fills `bytes` exactly. Byte fields share `bytes`' memory.
+    /// Decodes a value from all of `bytes`. Its `Bytes` fields share the memory of the input.
+    ///
+    /// # Errors
+    /// Returns a [`WireError`] if `bytes` is not a valid encoding.
     fn decode_from(bytes: Bytes) -> Result<Self, WireError>;
 
-    /// This value's bytes.
+    /// Returns the encoding of this value.
     fn to_bytes(&self) -> Bytes {
         let mut buffer = Vec::new();
         self.encode_to(&mut buffer);
         buffer.into()
     }
 
-    /// How many these are.
+    /// Returns the length of the encoding in bytes.
     fn bytes_len(&self) -> usize {
         self.to_bytes().len()
     }

@@ -18,10 +18,10 @@ use super::dumper::{DumpError, run_blocking, to_row_ref};
 use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 
-/// How many bytes of rows are written between two looks at the cancellation and at the rate.
+/// Bytes of rows written between two checks of the cancellation token and the rate limiter.
 const STEP_BYTES: usize = 4 << 20;
 
-/// A file being written: between two steps nothing is held but the writer and where it is.
+/// A dump file that is being written. Between steps it keeps only its position, and no RocksDB iterator.
 pub(super) struct DumpFileWriter {
     checkpoint: Arc<ExportCheckpoint<ShardKv>>,
     shard: ShardId,
@@ -30,15 +30,18 @@ pub(super) struct DumpFileWriter {
     end_position: Vec<u8>,
 }
 
-/// What one step came to.
+/// The result of one step. The `u64` is the number of uncompressed row bytes that the step wrote.
 enum StepOutcome {
     More(Box<DumpFileWriter>, u64),
-    /// Every row is written, and the file not synced yet.
+    /// All rows are written. The file has not been fsynced yet.
     Finished(Box<dyn DiskFile>, FileMeta, u64),
 }
 
 impl DumpFileWriter {
-    /// Begins a file of the plan, in place of what is left of an earlier try.
+    /// Creates the partial file for `file`, replacing any left by an earlier attempt, and writes its header.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint does not contain the shard, or if the file cannot be created or written.
     pub fn create(
         staging: &StagingArea,
         job: &Job,
@@ -60,7 +63,11 @@ impl DumpFileWriter {
         })
     }
 
-    /// Writes all of it. Answers when it is on the disk, under the name of what is unfinished.
+    /// Writes and fsyncs the whole file, and returns its metadata. The file keeps its partial name.
+    ///
+    /// # Errors
+    /// Returns [`DumpError::Cancelled`] if `stop` is cancelled, [`DumpError::NoSpace`] if the disk is full,
+    /// and [`DumpError::Failed`] for other I/O or storage engine errors.
     pub async fn run(
         mut self,
         rate_limiter: &RateLimiter,
@@ -76,7 +83,7 @@ impl DumpFileWriter {
             let step = run_blocking(move || with_cpu_permit(|| self.step(bytes_max))).await;
             match step.map_err(|error| DumpError::from_cause(gid, &error))? {
                 StepOutcome::Finished(file, dumped, bytes) => {
-                    // Out of turn: another file is packed while the disk is waited for.
+                    // The fsync holds no CPU permit, so another file can be compressed meanwhile.
                     let synced = run_blocking(move || file.sync()).await;
                     synced.map_err(|error| DumpError::from_cause(gid, &StepError::from(error)))?;
                     metrics.add_dumped_bytes(bytes);
@@ -92,7 +99,7 @@ impl DumpFileWriter {
         }
     }
 
-    // Some megabytes, from where the last step ended.
+    // Writes about `bytes_max` bytes of rows, starting where the previous step ended.
     fn step(mut self, bytes_max: u64) -> Result<StepOutcome, StepError> {
         let bytes_before = self.writer.raw_bytes();
         let checkpoint = self.checkpoint.clone();
@@ -126,7 +133,7 @@ impl DumpFileWriter {
     }
 }
 
-/// A file that is written from its beginning on.
+/// Adapts a file with positional writes to `io::Write`.
 struct AppendWriter {
     file: Box<dyn DiskFile>,
     offset: u64,
@@ -144,7 +151,7 @@ impl io::Write for AppendWriter {
     }
 }
 
-/// Why a file was not written.
+/// An error while writing a dump file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StepError {
     #[error("shard {0} is not served by this group")]
@@ -153,7 +160,7 @@ pub(super) enum StepError {
     Dump(#[from] flotilla_dump::DumpError),
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("write the file")]
+    #[error("cannot write the dump file")]
     Io(#[from] io::Error),
 }
 

@@ -1,8 +1,8 @@
 //! Dumps a frozen group to local files.
 //!
-//! The dumper takes a checkpoint ("pin") of a replica that has applied the freeze, splits its shards into a
-//! plan of files, and writes those files. Every replica produces the same bytes, because the files depend
-//! only on the replicated state at the freeze.
+//! The dumper takes a checkpoint of a replica that has applied the freeze, splits its shards into a plan of
+//! files, and writes those files. Every replica produces the same bytes, because the files depend only on the
+//! replicated state at the freeze.
 
 use std::io;
 use std::sync::Arc;
@@ -30,61 +30,63 @@ use super::staging::StagingArea;
 use crate::error::error_chain;
 use crate::replica::Replicas;
 
-/// How long a replica that lags, or is being opened, may take to apply the freeze.
+/// How long to wait for a lagging or reopening replica to apply the freeze.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is looked at meanwhile.
+/// How often the replica is polled during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why a group cannot be dumped here.
+/// An error while dumping a group on this node.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
-    /// No replica here, or it did not apply the freeze in time: another node may do it.
-    #[error("group {gid} cannot be pinned here: {reason}")]
+    /// This node has no running replica that applied the freeze in time. Another node may be able to dump the
+    /// group.
+    #[error("cannot take a checkpoint of group {gid} on this node: {reason}")]
     CheckpointLost {
         /// The group.
         gid: GroupId,
-        /// Why.
+        /// A description of the cause.
         reason: String,
     },
-    /// The group was thawed before it was pinned, or written to: there is no cut any more.
+    /// The group was written to, or thawed before the checkpoint was taken, so this replica no longer has the
+    /// state at the freeze.
     #[error("group {gid} did not stay read-only: {reason}")]
     FreezeBroken {
         /// The group.
         gid: GroupId,
-        /// What was seen.
+        /// A description of the violation.
         reason: String,
     },
-    /// The file was made before, and is another one now.
-    #[error("file {index} came out differently from the first time: {field}")]
+    /// A file that was dumped a second time does not match the metadata recorded the first time.
+    #[error("file {index} was dumped again and differs from the first copy in its {field}")]
     FileMismatch {
-        /// The file.
+        /// The file's index in the job.
         index: u32,
-        /// In what.
+        /// The property that differs.
         field: &'static str,
     },
     /// The disk is full.
-    #[error("no room here for the dump of group {gid}: {reason}; make room on this node, then retry")]
+    #[error("not enough disk space to dump group {gid}: {reason}; free some space on this node, then retry")]
     NoSpace {
         /// The group.
         gid: GroupId,
-        /// What was refused.
+        /// The underlying error.
         reason: String,
     },
-    /// The disk or the database failed.
+    /// The disk or the storage engine failed.
     #[error("cannot dump group {gid}: {reason}")]
     Failed {
         /// The group.
         gid: GroupId,
-        /// Why.
+        /// The underlying error.
         reason: String,
     },
-    /// The migration is over, or the file is somebody else's now.
-    #[error("called off")]
+    /// The migration has ended, or the group was reassigned to another node.
+    #[error("the dump was cancelled")]
     Cancelled,
 }
 
 impl DumpError {
-    /// The word that a record's failure has for it.
+    /// Returns the machine-readable code that is stored in the job's failure.
     pub fn code(&self) -> &'static str {
         match self {
             Self::CheckpointLost { .. } => "pin_lost",
@@ -96,7 +98,7 @@ impl DumpError {
         }
     }
 
-    /// Whether a retry makes sense without changing anything.
+    /// Returns whether a retry can succeed without operator intervention.
     pub fn is_retryable(&self) -> bool {
         !matches!(self, Self::FileMismatch { .. } | Self::NoSpace { .. })
     }
@@ -121,7 +123,13 @@ pub struct Dumper {
 }
 
 impl Dumper {
-    /// Pins the replica of a group here, once for a migration. One that is just being opened is waited for, like one that lags.
+    /// Returns this node's checkpoint of group `gid` for the job, taking it on the first call. Waits up to
+    /// [`CATCH_UP_TIMEOUT`] for a replica that lags or is being opened.
+    ///
+    /// # Errors
+    /// - [`DumpError::CheckpointLost`] if no local replica applies the freeze in time.
+    /// - [`DumpError::FreezeBroken`] if the group was thawed, or differs from what it acknowledged.
+    /// - [`DumpError::NoSpace`] or [`DumpError::Failed`] if the storage engine cannot take the checkpoint.
     pub async fn get_or_create_checkpoint(
         &self,
         job: &Job,
@@ -137,7 +145,7 @@ impl Dumper {
         let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
         let started = Instant::now();
         let checkpoint = loop {
-            // Looked up each time: a replica that stopped is opened again as another one.
+            // Look the replica up on every poll: a stopped replica is reopened under a new handle.
             match replicas.shard_group(gid).filter(is_alive) {
                 Some(group) if group.machine().freeze_proof(freeze.id).is_some() => {
                     match group.export_checkpoint() {
@@ -147,12 +155,13 @@ impl Dumper {
                     }
                 }
                 Some(group) if group.machine().is_thawed(freeze.id) => {
-                    // Whether it may have been by then, the record's next command says.
-                    let reason = "it was thawed before it was pinned here".to_owned();
+                    // The thaw may be legitimate. If the freeze had already been verified, the controller
+                    // treats this failure as a lost checkpoint and reassigns the group.
+                    let reason = "it was thawed before this node took a checkpoint".to_owned();
                     return Err(DumpError::FreezeBroken { gid, reason });
                 }
                 _ if started.elapsed() > CATCH_UP_TIMEOUT => {
-                    let reason = "no replica of it here came to the freeze in time".to_owned();
+                    let reason = format!("no local replica applied the freeze within {CATCH_UP_TIMEOUT:?}");
                     return Err(DumpError::CheckpointLost { gid, reason });
                 }
                 _ => {}
@@ -163,7 +172,11 @@ impl Dumper {
         Ok(staging.insert_checkpoint(job.dump_id(), gid, checkpoint))
     }
 
-    /// Cuts the shards of a group into files; the answer does not depend on the replica.
+    /// Splits the shards of group `gid` into files. Every replica computes the same plan.
+    ///
+    /// # Errors
+    /// Fails like [`Self::get_or_create_checkpoint`], if the checkpoint cannot be read, or with
+    /// [`DumpError::Cancelled`] if `stop` is cancelled.
     pub async fn plan_files(
         &self,
         job: &Job,
@@ -172,7 +185,7 @@ impl Dumper {
     ) -> Result<Vec<FilePlan>, DumpError> {
         let checkpoint = self.get_or_create_checkpoint(job, gid).await?;
         let file_bytes = job.options.clone().unwrap_or_default().with_defaults().file_bytes.max(1);
-        // Of each shard: however large some are, all together must fit into the record.
+        // Limit the files per shard, so that the job stays within `FILES_MAX` however large the shards are.
         let files_max = (FILES_MAX / job.shards.max(1)).max(1);
         let mut files = Vec::new();
         for exported in checkpoint.machine().exportable_shards() {
@@ -189,7 +202,11 @@ impl Dumper {
         Ok(files)
     }
 
-    /// Writes one file of the plan, or takes the one that is here. If it was made before, by anybody, it must be the same.
+    /// Writes one planned file to the staging area, unless it is already there, and returns its metadata.
+    ///
+    /// # Errors
+    /// Returns [`DumpError::FileMismatch`] if any node dumped the file before and this copy differs. Also
+    /// fails like [`Self::get_or_create_checkpoint`] and [`DumpFileWriter::run`].
     pub async fn dump_file(
         &self,
         job: &Job,
@@ -215,7 +232,7 @@ impl Dumper {
         });
         let (staging, index) = (staging.clone(), file.index);
         if written.is_err() {
-            // What is left of it now goes with the migration's folder at the latest.
+            // Best effort: a leftover partial file is removed later with the job's directory.
             let _ = run_blocking(move || staging.files().remove_file(&staging.partial_path(id, index))).await;
             return written;
         }
@@ -225,18 +242,18 @@ impl Dumper {
     }
 }
 
-// What was pinned must be what the group acknowledged.
+// Checks that the checkpoint has the config and write counters with which the group acknowledged the freeze.
 fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) -> Result<(), DumpError> {
     let broken = |reason: String| DumpError::FreezeBroken { gid, reason };
     let Some(proof) = machine.freeze_proof(freeze.id) else {
-        return Err(broken("it was thawed while it was being pinned".to_owned()));
+        return Err(broken("it was thawed while the checkpoint was being taken".to_owned()));
     };
     let Some(ack) = job.group(gid.get()).and_then(|group| group.ack) else {
         return Err(broken("it has not acknowledged the freeze".to_owned()));
     };
     if proof.writes != ack.write_counter_sum || proof.config != freeze.config {
         let reason = format!(
-            "{} writes at configuration {} were acknowledged, {} at {} are here",
+            "it acknowledged the freeze with {} writes at config {}, but the checkpoint has {} writes at config {}",
             ack.write_counter_sum, freeze.config, proof.writes, proof.config
         );
         return Err(broken(reason));
@@ -244,7 +261,8 @@ fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) 
     Ok(())
 }
 
-// Equal pieces, cut between rows. The last one is what is left: nobody reads it to cut it, nor a shard that is one piece.
+// Splits a shard at row boundaries into files of about equal size. The last file takes the remaining rows, so
+// those are not scanned, and a shard that fits into one file is not scanned at all.
 fn split_shard(
     checkpoint: &ExportCheckpoint<ShardKv>,
     exported: ShardExportInfo,
@@ -263,13 +281,13 @@ fn split_shard(
         for row in machine.export(rows, shard, b"", b"") {
             let row = row?;
             if current_bytes >= bytes_per_file {
-                let last = files.last_mut().expect("there is always one");
-                let (begin, segment) = (bytes::Bytes::from(row.position()), last.file_number + 1);
+                let last = files.last_mut().expect("the plan starts with one file");
+                let (begin, file_number) = (bytes::Bytes::from(row.position()), last.file_number + 1);
                 let remaining = last.bytes.saturating_sub(current_bytes);
                 (last.end, last.bytes) = (begin.clone(), current_bytes);
                 files.push(FilePlan {
                     shard: shard.get(),
-                    file_number: segment,
+                    file_number,
                     begin,
                     bytes: remaining,
                     ..FilePlan::default()
@@ -289,7 +307,7 @@ fn verify_identical(index: u32, first: &FileMeta, second: &FileMeta) -> Result<(
     let mismatch = |field| Err(DumpError::FileMismatch { index, field });
     match () {
         () if first.length != second.length => mismatch("length"),
-        () if first.rows != second.rows => mismatch("rows"),
+        () if first.rows != second.rows => mismatch("row count"),
         () if first.blake3 != second.blake3 => mismatch("digest"),
         () => Ok(()),
     }
@@ -304,8 +322,8 @@ pub(crate) fn to_row_ref(row: &ExportRow) -> RowRef<'_> {
     RowRef { kind, key, version: *version, expires_at_ms: *expires_at_ms, value }
 }
 
-/// Runs work that waits for the disk on a thread of its own; on a runtime of one thread (a simulation) here, so that the
-/// order of events stays determined.
+/// Runs `work` on Tokio's blocking pool. On a current-thread runtime, as in the simulator, runs it inline so
+/// that the order of events stays deterministic.
 pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return work();

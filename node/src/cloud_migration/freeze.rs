@@ -12,18 +12,21 @@ use flotilla_types::{ConfigNum, GroupId};
 use crate::replica::peers::{GroupClient, PeerResponse};
 use crate::replica::reconciler::ActionError;
 
-/// A freeze, as the record has it.
+/// The parameters of a freeze.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FreezeSpec {
-    /// Its id.
+    /// The id of the freeze.
     pub freeze: u64,
-    /// The migration it is for.
+    /// The id of the migration that holds it.
     pub migration: u64,
-    /// How long a group stays frozen when it hears nothing.
+    /// How long a group stays frozen without a renewal.
     pub lease_ms: u64,
 }
 
-/// Makes a group read-only at `config`; answers once it is.
+/// Makes group `gid` read-only at `config`. Returns once the freeze is committed and applied.
+///
+/// # Errors
+/// Fails if no leader responds, the group refuses the freeze, or it was thawed again before it replied.
 pub async fn freeze(
     peers: &GroupClient,
     gid: GroupId,
@@ -38,7 +41,10 @@ pub async fn freeze(
     Ok(FreezeAck { index, term, write_counter_sum: proof.writes })
 }
 
-/// Lets the group's lease begin anew.
+/// Restarts the lease of the group's freeze.
+///
+/// # Errors
+/// Fails if no leader responds, or the freeze has already ended.
 pub async fn renew(
     peers: &GroupClient,
     gid: GroupId,
@@ -49,7 +55,10 @@ pub async fn renew(
     extract_proof(gid, response).map(drop)
 }
 
-/// Ends a freeze, and refuses it for good should it come late.
+/// Ends a freeze. The group also refuses any delayed request for this freeze from then on.
+///
+/// # Errors
+/// Fails if no leader responds, or the group refuses the command.
 pub async fn thaw(
     peers: &GroupClient,
     gid: GroupId,
@@ -60,8 +69,13 @@ pub async fn thaw(
     check_ok(gid, &response)
 }
 
-/// Whether nothing was written in a group since it acknowledged: it is in this freeze, which never begins twice, and its
-/// write counters are the same. False: the cut is broken.
+/// Returns whether the group has accepted no write since it acknowledged the freeze with `ack`.
+///
+/// That is the case if the group is still in this freeze, which cannot restart once it has ended, and its
+/// config and write counters are unchanged. `false` means that the dump may not be a consistent cut.
+///
+/// # Errors
+/// Fails if no leader responds, or the leader cannot serve a linearizable read.
 pub async fn prove(
     peers: &GroupClient,
     gid: GroupId,
@@ -105,7 +119,7 @@ impl PeerResponse for FreezeResponse {
         (self.code(), self.hint.as_ref(), &self.message)
     }
 
-    // A leader that is not ready has the last word: the others only know who leads.
+    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
     fn should_try_other_replica(&self) -> bool {
         self.code() == Code::WrongLeader
     }

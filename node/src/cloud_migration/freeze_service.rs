@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::kv::reply::{commit, read_refusal};
 use crate::replica::Replicas;
 
-/// The service.
+/// The server side of `FreezeService`.
 pub struct FreezeHandler {
     pub faults: Failpoints,
     pub replicas: Replicas,
@@ -26,13 +26,13 @@ impl FreezeService for FreezeHandler {
     async fn step(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
         let FreezeRequest { gid, step } = request.into_inner();
         let Some(group) = self.replicas.shard_group(GroupId(gid)) else {
-            let message = "this node hosts no replica of the group: ask another";
+            let message = "this node hosts no replica of the group: retry on another node";
             return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
         };
         let Some(step) = step else {
             return Ok(Response::new(refusal_response(Reply::refused(
                 Code::Invalid,
-                "a request without a step",
+                "the request has no step",
             ))));
         };
         Ok(Response::new(self.apply_step(&group, step).await.unwrap_or_else(refusal_response)))
@@ -61,13 +61,17 @@ impl FreezeHandler {
     }
 }
 
-// What is true now, and at which index: what this replica has applied when it is asked is at least as new.
+// Returns the group's current freeze proof with the applied index at which it holds. The linearizable read
+// comes first, so the local read that follows is at least as recent.
 async fn read_proof(group: &Group<ShardKv>, freeze: u64) -> Result<FreezeResponse, Reply> {
     let refusal = |error| read_refusal(group.id().gid, error);
     group.read(Query::Freeze(freeze)).await.map_err(refusal)?;
     let (index, response) = group.read_local_at(Query::Freeze(freeze)).map_err(refusal)?;
     let QueryResult::Freeze(proof) = response else {
-        return Err(Reply::refused(Code::NotReady, "the replica does not say: ask again"));
+        return Err(Reply::refused(
+            Code::NotReady,
+            "the replica returned an unexpected result for the freeze query: retry",
+        ));
     };
     let term = group.watch().borrow().term;
     Ok(FreezeResponse { code: Code::Ok.into(), proof, index, term, ..FreezeResponse::default() })

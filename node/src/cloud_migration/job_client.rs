@@ -27,7 +27,7 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 
-/// How long one attempt may take.
+/// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to report the status of its worker.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,31 +36,33 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Grpc = MigrationServiceClient<GrpcService>;
 
-/// Why a command was not carried out.
+/// A failed request to the controller about a job.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JobRpcError {
-    /// The record says no. Repeating does not help.
-    #[error("refused ({verdict:?}): {message}")]
+    /// The controller rejected the command in the job's current state.
+    #[error("refused ({code:?}): {message}")]
     Refused {
-        /// For programs.
-        verdict: ChangeCode,
-        /// For people.
+        /// The machine-readable reason.
+        code: ChangeCode,
+        /// The human-readable reason.
         message: String,
     },
-    /// Nobody answered, or there is no leader: repeat.
-    #[error("the controller does not answer: {0}")]
+    /// No controller replica responded, or there is no leader. The command may have been applied; retrying is
+    /// safe.
+    #[error("the controller is unreachable: {0}")]
     Unreachable(String),
 }
 
 impl JobRpcError {
-    /// Whether the speaker's time is over: the migration ended, or somebody else does its work now.
+    /// Returns whether the caller must stop: the job has ended or was deleted, or the caller was fenced
+    /// because its work now belongs to another owner or worker.
     pub fn is_terminal_or_fenced(&self) -> bool {
-        let final_verdicts = [ChangeCode::Terminal, ChangeCode::Fenced, ChangeCode::NotFound];
-        matches!(self, Self::Refused { verdict, .. } if final_verdicts.contains(verdict))
+        let final_codes = [ChangeCode::Terminal, ChangeCode::Fenced, ChangeCode::NotFound];
+        matches!(self, Self::Refused { code, .. } if final_codes.contains(code))
     }
 }
 
-/// The client. Cheap to clone.
+/// A client for `MigrationService`. Cheap to clone.
 #[derive(Clone)]
 pub struct JobClient {
     env: Environment,
@@ -81,7 +83,11 @@ impl JobClient {
         Self { env, cluster, controller, topology, replicas }
     }
 
-    /// One command. Repeating it does no harm: every command is a compare-and-set.
+    /// Proposes a command to the controller. Retrying is safe, because every command is a compare-and-set.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Refused`] if the controller rejects the command, and
+    /// [`JobRpcError::Unreachable`] if no leader gives a valid response.
     pub async fn propose(&self, command: Command) -> Result<ChangeResponse, JobRpcError> {
         let bytes = command.to_bytes();
         let response: ChangeResponse = self
@@ -93,13 +99,16 @@ impl JobClient {
         match response.code() {
             ChangeCode::Accepted => Ok(response),
             ChangeCode::Unspecified => {
-                Err(JobRpcError::Unreachable("its reply has an unknown verdict".to_owned()))
+                Err(JobRpcError::Unreachable("its response has an unknown status code".to_owned()))
             }
-            verdict => Err(JobRpcError::Refused { verdict, message: response.message }),
+            code => Err(JobRpcError::Refused { code, message: response.message }),
         }
     }
 
-    /// All files of a migration, in order.
+    /// Returns all files of migration `id`, in index order.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn files(&self, id: u64) -> Result<Vec<DumpFile>, JobRpcError> {
         let mut files: Vec<DumpFile> = Vec::new();
         loop {
@@ -116,7 +125,10 @@ impl JobClient {
         }
     }
 
-    /// The parts that are recorded of one file.
+    /// Returns the uploaded parts that the job has recorded for one file.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn parts(&self, id: u64, file: u32) -> Result<Vec<UploadedPart>, JobRpcError> {
         let request = PartsRequest { id, file };
         let response: PartsResponse = self
@@ -127,7 +139,10 @@ impl JobClient {
         Ok(response.parts)
     }
 
-    /// A new migration, as a client would ask for it.
+    /// Forwards a client's request to start a migration. A refusal is returned in the response's code.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn start(&self, request: StartRequest) -> Result<ChangeResponse, JobRpcError> {
         self.call_leader(|mut grpc, cluster| {
             let request = request.clone();
@@ -136,7 +151,10 @@ impl JobClient {
         .await
     }
 
-    /// Calls off one migration, or all with id 0.
+    /// Cancels migration `id`, or all active migrations if `id` is 0.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn cancel(&self, id: u64) -> Result<ChangeResponse, JobRpcError> {
         self.call_leader(|mut grpc, cluster| async move {
             grpc.cancel(with_identity(CancelRequest { id }, Some(cluster))).await
@@ -144,7 +162,10 @@ impl JobClient {
         .await
     }
 
-    /// The newest migration.
+    /// Returns the newest job, if there is one.
+    ///
+    /// # Errors
+    /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn latest_job(&self) -> Result<Option<Job>, JobRpcError> {
         let request = GetRequest { id: 0, stale: false };
         let response: GetResponse = self
@@ -155,7 +176,8 @@ impl JobClient {
         Ok(response.job)
     }
 
-    /// Lists the jobs as the first controller replica that answers knows them. Skips the address `own_address`.
+    /// Lists the jobs with a stale read from the first controller replica that responds, skipping
+    /// `own_address`.
     pub async fn list_stale(&self, request: ListRequest, own_address: &str) -> Option<ListResponse> {
         for address in self.controller.addresses().into_iter().filter(|address| address != own_address) {
             let call = |mut grpc: Grpc, cluster| async move {
@@ -215,7 +237,7 @@ impl JobClient {
         join_all(nodes.into_iter().map(query)).await.into_iter().flatten().collect()
     }
 
-    /// Calls the leader of the controller.
+    /// Calls the leader of the controller, following redirects.
     async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, JobRpcError>
     where
         T: Redirect,
@@ -234,11 +256,13 @@ impl JobClient {
             Err(FailedAttempt::redirect("it has no leader at the moment".to_owned(), &leader.address))
         };
         find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|mut errors| {
-            JobRpcError::Unreachable(errors.pop().unwrap_or_else(|| "no controller is known".to_owned()))
+            JobRpcError::Unreachable(
+                errors.pop().unwrap_or_else(|| "no controller address is known".to_owned()),
+            )
         })
     }
 
-    /// Asks one node.
+    /// Calls the node at `address`, with a timeout of [`ATTEMPT_TIMEOUT`].
     async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
     where
         F: FnOnce(Grpc, ClusterId) -> Fut,
@@ -251,7 +275,9 @@ impl JobClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         match timeout(ATTEMPT_TIMEOUT, call(grpc, self.cluster)).await {
             Ok(response) => response.map(Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded("no answer within 5 s")),
+            Err(_) => {
+                Err(Status::deadline_exceeded(format!("no response within {} s", ATTEMPT_TIMEOUT.as_secs())))
+            }
         }
     }
 }

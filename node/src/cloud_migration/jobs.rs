@@ -17,45 +17,49 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::job_client::JobClient;
 use crate::replica::Replicas;
 
-/// The least time between two questions.
+/// The minimum time between two polls of a remote controller replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The same until every group is pinned: writers wait for whoever hears late, and who hears too late can pin no more.
+/// Replaces [`REMOTE_POLL_INTERVAL`] until every group has a checkpoint. A node that learns of the freeze
+/// late keeps writes blocked for longer, and one that learns of it after the thaw can no longer take a
+/// checkpoint.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a controller waits for news before it answers: so a node without a replica hears of a cancellation at once, and
-/// asks seldom while nothing happens.
+/// How long the remote replica may hold a poll while the jobs do not change. Long polling lets a node without
+/// a controller replica see a cancellation at once, yet send few requests while idle.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a local replica may be silent before the node looks whether it still hosts one.
+/// How long to wait for the local replica to change before rechecking that it still has a leader.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// All migrations at one moment.
+/// All migration jobs at one revision of the controller's state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JobsSnapshot {
-    /// Of two moments the greater one is later; 0: nothing was heard yet.
+    /// Increases with every change to the jobs. 0 before the first update.
     pub revision: u64,
-    /// Whether anything was ever heard.
+    /// Whether the cache has received its first update.
     pub is_loaded: bool,
-    /// The greatest id that any migration had by then.
+    /// The highest migration id allocated as of this revision.
     pub last_id: u64,
-    /// By id.
+    /// The jobs by id.
     pub jobs: Arc<BTreeMap<u64, Job>>,
     /// The latest restore into this cluster.
     pub latest_restore: Option<Arc<RestoreRecord>>,
 }
 
-/// What is known; cheap to clone.
+/// The latest [`JobsSnapshot`] that this node has seen. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct JobCache(Arc<watch::Sender<JobsSnapshot>>);
 
 impl JobsSnapshot {
-    /// Whether nobody will ask for anything of this migration again. A node that starts knows what it knew long ago: that
-    /// a migration is not among the records means nothing unless its id had been given out by then.
+    /// Returns whether the local files and checkpoints of migration `id` are no longer needed.
+    ///
+    /// The snapshot can be stale, especially just after a restart. A missing job therefore counts as deleted
+    /// only if its id had already been allocated at this revision.
     pub fn can_discard(&self, id: u64) -> bool {
-        // A retry may go on with the files of an earlier one.
+        // A retry may reuse the files of an earlier migration.
         let is_needed = self.jobs.values().any(|job| job.dump_id() == id && !tasks::can_discard(job));
         id <= self.last_id && !is_needed
     }
 
-    /// How soon to ask again.
+    /// Returns the minimum time until the next remote poll.
     fn poll_interval(&self) -> Duration {
         let is_starting = |job: &Job| match job.state() {
             JobState::Init | JobState::Setup => true,
@@ -67,12 +71,12 @@ impl JobsSnapshot {
 }
 
 impl JobCache {
-    /// What is known now.
+    /// Returns the latest snapshot.
     pub fn current(&self) -> JobsSnapshot {
         self.0.borrow().clone()
     }
 
-    /// Follows what is known.
+    /// Subscribes to new snapshots.
     pub fn watch(&self) -> watch::Receiver<JobsSnapshot> {
         self.0.subscribe()
     }
@@ -88,7 +92,7 @@ impl JobCache {
     }
 }
 
-/// Runs until the node stops.
+/// Keeps `jobs` up to date until the node stops.
 pub async fn watch_jobs(jobs: JobCache, replicas: Replicas, job_client: JobClient, own_address: String) {
     let wait_ms = u64::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
     loop {
@@ -151,7 +155,7 @@ mod tests {
         let cached = jobs.current();
         assert_eq!([1, 2, 3, 4].map(|id| cached.can_discard(id)), [true, true, false, false]);
         jobs.update(8, JobsSnapshot::default);
-        assert_eq!(jobs.current(), cached, "older news changes nothing");
+        assert_eq!(jobs.current(), cached, "an older revision is ignored");
     }
 
     #[test]

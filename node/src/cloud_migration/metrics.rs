@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::jobs::JobsSnapshot;
 
-/// Counters of this node; cheap to clone.
+/// This node's migration counters. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct MigrationMetrics(Arc<Inner>);
 
@@ -25,7 +25,7 @@ struct Inner {
     errors: AtomicU64,
     last_duration_ms: AtomicU64,
     last_error: Mutex<String>,
-    /// Dumped and sent bytes a while ago, and the speeds since.
+    /// The byte counters at the start of the current window, and the throughput over the previous window.
     throughput: Mutex<Option<ThroughputSample>>,
 }
 
@@ -38,46 +38,46 @@ struct ThroughputSample {
     send_speed: u64,
 }
 
-/// How long speeds are averaged over, at least.
+/// The minimum length of the window over which throughput is averaged.
 const THROUGHPUT_WINDOW_SECONDS: f64 = 1.0;
 
 impl MigrationMetrics {
-    /// So many bytes of rows were dumped.
+    /// Counts uncompressed row bytes written to dump files.
     pub fn add_dumped_bytes(&self, bytes: u64) {
         self.0.bytes_dumped.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many bytes went out.
+    /// Counts bytes sent to the object store.
     pub fn add_sent_bytes(&self, bytes: u64) {
         self.0.bytes_sent.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many requests with data are under way.
+    /// Sets the number of upload requests in flight.
     pub fn set_in_flight(&self, requests: usize) {
         self.0.in_flight.store(requests as u64, Ordering::Relaxed);
     }
 
-    /// A request is tried again.
+    /// Counts a retried upload request.
     pub fn inc_retries(&self) {
         self.0.retries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// An upload that was begun earlier goes on.
+    /// Counts a multipart upload that was resumed.
     pub fn inc_resumes(&self) {
         self.0.resumes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So many uploads were aborted at the store.
+    /// Counts multipart uploads aborted in the object store.
     pub fn add_aborted_uploads(&self, uploads: u64) {
         self.0.aborted.fetch_add(uploads, Ordering::Relaxed);
     }
 
-    /// What this node's work failed on last; empty: nothing.
+    /// Sets the worker's most recent transient error. An empty string clears it.
     pub fn set_last_error(&self, problem: &str) {
         problem.clone_into(&mut self.0.last_error.lock());
     }
 
-    /// A migration that this node owned is over.
+    /// Records the outcome and duration of a finished migration that this node owned.
     pub fn record_finished_job(&self, job: &Job) {
         if job.state() == JobState::Error {
             self.0.errors.fetch_add(1, Ordering::Relaxed);
@@ -86,7 +86,8 @@ impl MigrationMetrics {
         self.0.last_duration_ms.store(duration_ms, Ordering::Relaxed);
     }
 
-    /// For status: what a node says of its own work.
+    /// Returns the worker's counters and throughput. The caller fills in the hosted groups and free disk
+    /// space.
     pub fn worker_status(&self, node: u64) -> GetWorkerStatusResponse {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (dump_speed, send_speed) = self.speeds();
@@ -103,7 +104,8 @@ impl MigrationMetrics {
         }
     }
 
-    /// Bytes per second dumped and sent, averaged since the question before the last second.
+    /// Returns the dump and upload throughput in bytes per second. A call starts a new averaging window if
+    /// the current one is at least [`THROUGHPUT_WINDOW_SECONDS`] old.
     fn speeds(&self) -> (u64, u64) {
         let dumped = self.0.bytes_dumped.load(Ordering::Relaxed);
         let sent = self.0.bytes_sent.load(Ordering::Relaxed);
@@ -119,7 +121,7 @@ impl MigrationMetrics {
         sample.map_or((0, 0), |sample| (sample.dump_speed, sample.send_speed))
     }
 
-    /// Every metric: name, kind, help, and its samples as labels and value.
+    /// Returns the name, Prometheus type, help text and `(labels, value)` samples of every metric.
     pub fn samples(
         &self,
         cached: &JobsSnapshot,
@@ -136,17 +138,17 @@ impl MigrationMetrics {
         let read_only = latest.map_or(0, |job| read_only_ms(job, now_ms));
         let progress = unlabeled(latest.map_or(0, |job| job.progress.into()));
         vec![
-            ("migration_progress", "gauge", "The newest migration, 0 to 100.", progress),
+            ("migration_progress", "gauge", "Progress of the newest migration, in percent.", progress),
             (
                 "migration_state",
                 "gauge",
-                "1 for the state of the newest migration.",
+                "1 for the current state of the newest migration, 0 for the other states.",
                 JobState::ALL.map(in_state).to_vec(),
             ),
             (
                 "migration_cleanup_pending",
                 "gauge",
-                "Things that migrations have still to tidy up.",
+                "Pending cleanup steps of all migrations: thawing groups, deleting objects, removing local files.",
                 unlabeled(pending_cleanups(cached)),
             ),
             (
@@ -158,33 +160,48 @@ impl MigrationMetrics {
             (
                 "migration_read_only_milliseconds",
                 "gauge",
-                "How long the newest migration has kept writes away.",
+                "Time for which the newest migration has kept the cluster read-only.",
                 unlabeled(read_only),
             ),
             (
                 "backup_duration_milliseconds",
                 "gauge",
-                "How long the last migration of this owner took.",
+                "Duration of the last migration that finished while this node owned it.",
                 load(&self.0.last_duration_ms),
             ),
-            ("dump_bytes", "counter", "Bytes of rows that this node dumped.", load(&self.0.bytes_dumped)),
-            ("dump_speed_bytes_per_second", "gauge", "How fast this node dumps.", unlabeled(dump_speed)),
+            (
+                "dump_bytes",
+                "counter",
+                "Uncompressed row bytes dumped by this node.",
+                load(&self.0.bytes_dumped),
+            ),
+            ("dump_speed_bytes_per_second", "gauge", "Dump throughput of this node.", unlabeled(dump_speed)),
             (
                 "upload_bytes",
                 "counter",
                 "Bytes that this node sent to object stores.",
                 load(&self.0.bytes_sent),
             ),
-            ("upload_speed_bytes_per_second", "gauge", "How fast this node sends.", unlabeled(send_speed)),
-            ("upload_parts_in_flight", "gauge", "Requests with data under way.", load(&self.0.in_flight)),
-            ("upload_part_retries", "counter", "Requests that were tried again.", load(&self.0.retries)),
+            (
+                "upload_speed_bytes_per_second",
+                "gauge",
+                "Upload throughput of this node.",
+                unlabeled(send_speed),
+            ),
+            ("upload_parts_in_flight", "gauge", "Upload requests in flight.", load(&self.0.in_flight)),
+            ("upload_part_retries", "counter", "Upload requests that were retried.", load(&self.0.retries)),
             (
                 "upload_resumes",
                 "counter",
-                "Uploads that went on where another process had left them.",
+                "Multipart uploads resumed from an earlier attempt.",
                 load(&self.0.resumes),
             ),
-            ("uploads_aborted", "counter", "Uploads that were aborted at the store.", load(&self.0.aborted)),
+            (
+                "uploads_aborted",
+                "counter",
+                "Multipart uploads aborted in the object store.",
+                load(&self.0.aborted),
+            ),
         ]
     }
 }
@@ -193,7 +210,8 @@ fn pending_cleanups(cached: &JobsSnapshot) -> u64 {
     cached.jobs.values().map(|job| job.compensations.len() as u64).sum()
 }
 
-/// Also while the freeze lasts, which is when an alarm needs it.
+/// Returns the duration of the job's freeze. The value grows while the freeze lasts, so that an alert can
+/// fire on it.
 fn read_only_ms(job: &Job, now_ms: u64) -> u64 {
     let Some(freeze) = job.freeze else { return 0 };
     let end_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };

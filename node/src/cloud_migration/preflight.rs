@@ -17,14 +17,14 @@ use super::target;
 use crate::controller::topology::Topology;
 use crate::shard_move::{MoveKey, MoveTracker, STEP_DELETING};
 
-/// How long the target may take, all looks together.
+/// The timeout for all requests of the target check together.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
-/// A move is stuck if so many attempts in a row came to nothing.
+/// The number of consecutive failed attempts from which a shard move counts as stuck.
 const STUCK_MOVE_FAILURES_MIN: u32 = 8;
-/// What a core dumps and sends in a second, for the estimate only.
+/// The dump and upload throughput of one CPU core. It is used only to estimate the duration.
 const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;
 
-/// Looks at everything and says what it found.
+/// Runs the checks, and returns their results with an estimate of the dump's size and duration.
 pub async fn run(
     env: &Environment,
     topology: &Topology,
@@ -42,7 +42,13 @@ pub async fn run(
     if checks[0].ok {
         let job = Job { target: Some(target), ..Job::default() };
         let result = timeout(TARGET_TIMEOUT, check_target(env, &job)).await;
-        let timed_out = |_| Err(init_failure("target_unreachable", true, "it did not answer within 20 s"));
+        let timed_out = |_| {
+            Err(init_failure(
+                "target_unreachable",
+                true,
+                format!("the object store did not respond within {} s", TARGET_TIMEOUT.as_secs()),
+            ))
+        };
         checks.push(check_result("target", result.unwrap_or_else(timed_out)));
     }
     let nodes = job_client.all_worker_statuses().await;
@@ -69,7 +75,7 @@ async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
     result.await.map_err(|error| target::job_failure(&error, JobState::Init))
 }
 
-/// The bytes of each group, and whether somebody leads it.
+/// Returns, for each gid, the size in bytes of its largest replica and whether it has a leader.
 fn summarize_groups(nodes: &[GetWorkerStatusResponse]) -> BTreeMap<u64, (u64, bool)> {
     let mut summaries: BTreeMap<u64, (u64, bool)> = BTreeMap::new();
     for HostedGroup { gid, is_leader, bytes, .. } in nodes.iter().flat_map(|node| &node.groups) {
@@ -88,7 +94,7 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
         return Err(init_failure(
             "no_group",
             false,
-            "no group has joined: there is nothing to carry; join one first",
+            "no group has joined, so there is nothing to back up; add one with `flotilla ctl join`",
         ));
     }
     let has_leader = |gid: &u64| summaries.get(gid).is_some_and(|(_, has_leader)| *has_leader);
@@ -97,21 +103,24 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
         return Ok(());
     }
     let leaderless = leaderless.join(", ");
-    let message = format!("no leader answers for groups {leaderless}; bring a majority of their nodes back");
+    let message =
+        format!("groups {leaderless} have no reachable leader; bring a quorum of their nodes back online");
     Err(init_failure("no_leader", true, message))
 }
 
-/// Moves that go on are waited for; one that fails and fails would only use up the time for that.
+/// Fails if a shard move is stuck. The migration waits for moves to finish, so it would only run into its
+/// drain timeout.
 fn check_moves(nodes: &[GetWorkerStatusResponse]) -> Result<(), JobFailure> {
     match nodes.iter().flat_map(|node| &node.groups).find(|group| !group.stuck_move.is_empty()) {
         Some(HostedGroup { stuck_move, .. }) => {
-            Err(init_failure("moves_stuck", true, format!("{stuck_move}; see flotilla status")))
+            Err(init_failure("moves_stuck", true, format!("{stuck_move}; see `flotilla status`")))
         }
         None => Ok(()),
     }
 }
 
-/// Each node must have room for all that it may be given: in the worst case every group that it hosts, uncompressed.
+/// Checks that each node has disk space for the worst case: an uncompressed dump of every group that it
+/// hosts.
 fn check_disks(
     nodes: &[GetWorkerStatusResponse],
     summaries: &BTreeMap<u64, (u64, bool)>,
@@ -128,11 +137,12 @@ fn check_disks(
     Err(init_failure(
         "no_space",
         false,
-        format!("{}, until the dump is sent: make room", shortages.join(", ")),
+        format!("{} to stage the dump until it is uploaded: free some disk space", shortages.join(", ")),
     ))
 }
 
-/// What preflight wants to know of a replica; none: it has no shards to speak of.
+/// Summarizes a replica for the preflight checks. Returns `None` if its status has no shard state, as for the
+/// controller.
 pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<HostedGroup> {
     let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
     let is_stuck = |progress: &&MoveProgress| {
@@ -143,8 +153,8 @@ pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<
     let stuck = replica.moves.iter().find(is_stuck).map(|progress| {
         let MoveProgress { shard, from, retries, last_error, .. } = progress;
         let what = match progress.step.as_str() {
-            STEP_DELETING => format!("is not deleted by group {from}"),
-            _ => format!("does not get to group {gid}"),
+            STEP_DELETING => format!("has not been deleted by group {from}"),
+            _ => format!("has not arrived at group {gid}"),
         };
         format!("shard {shard} {what} after {retries} attempts: {last_error}")
     });
@@ -183,7 +193,7 @@ mod tests {
             check_disks(&nodes, &summarize_groups(&nodes))
         };
         assert_eq!(check_with_free(200), Ok(()));
-        let expected = "node 2 has 199 bytes free and may need 200, until the dump is sent: make room";
+        let expected = "node 2 has 199 bytes free and may need 200 to stage the dump until it is uploaded: free some disk space";
         assert_eq!(check_with_free(199), Err(init_failure("no_space", false, expected)));
     }
 }

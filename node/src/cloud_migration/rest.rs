@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::job_client::{JobClient, JobRpcError};
 
-/// What `POST` takes. Everything but the target has a default.
+/// The JSON body of the `POST` request. Only `target` is required.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct StartBody {
@@ -46,7 +46,7 @@ struct ApiState {
     random: Arc<dyn Random>,
 }
 
-/// The resource's routes.
+/// Returns the routes of the REST API.
 pub fn routes(job_client: JobClient, random: Arc<dyn Random>) -> Router {
     Router::new()
         .route("/api/cloud-migration", post(start).get(get_latest))
@@ -69,13 +69,13 @@ async fn start(
         Ok(response) => match (response.code(), &response.job) {
             (ChangeCode::Accepted, Some(job)) => Json(JobView::from_job(job)).into_response(),
             (ChangeCode::Accepted, None) => Json(json!({ "id": response.id })).into_response(),
-            (verdict, _) => {
+            (code, _) => {
                 let mut body = json!({ "error": response.message, "id": response.id });
                 if let Some(failure) = response.failure {
                     body["phase"] = failure.phase().name().into();
                     (body["code"], body["retryable"]) = (failure.code.into(), failure.retryable.into());
                 }
-                (http_status(verdict), Json(body)).into_response()
+                (http_status(code), Json(body)).into_response()
             }
         },
         Err(error) => unavailable(&error),
@@ -100,8 +100,9 @@ async fn cancel(State(api): State<ApiState>) -> Response {
 fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String> {
     let freeze_until = match body.freeze_until.as_str() {
         "" => FreezeUntil::Dumped,
-        name => FreezeUntil::from_name(name)
-            .ok_or_else(|| format!("freeze_until: {name:?} is none of pinned, dumped, uploaded, done"))?,
+        name => FreezeUntil::from_name(name).ok_or_else(|| {
+            format!("invalid freeze_until {name:?}: expected pinned, dumped, uploaded or done")
+        })?,
     };
     let options = JobOptions {
         freeze_until: freeze_until.into(),
@@ -126,8 +127,8 @@ fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequ
     })
 }
 
-fn http_status(verdict: ChangeCode) -> StatusCode {
-    match verdict {
+fn http_status(code: ChangeCode) -> StatusCode {
+    match code {
         ChangeCode::Unspecified => StatusCode::BAD_GATEWAY,
         ChangeCode::Accepted => StatusCode::OK,
         ChangeCode::Invalid => StatusCode::BAD_REQUEST,

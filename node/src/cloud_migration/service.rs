@@ -34,18 +34,19 @@ use crate::replica::{HostedReplica, Replicas};
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveTracker;
 
-/// Files in one page.
+/// The maximum number of files in one page of the `Files` RPC.
 const PAGE_FILES_MAX: u32 = 1000;
-/// How often a watcher is told of speeds, when nothing else changes.
+/// How often a watcher receives an update, with current throughput, while the jobs do not change.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest that a node which asks for news is kept waiting.
+/// The longest time for which a `List` long poll is held.
 const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// How many targets are looked at at a time: each by its own way to a store, and anybody may ask for it.
+/// The maximum number of concurrent preflight checks. Any client can request one, and each opens its own
+/// object store client.
 pub const PREFLIGHTS_MAX: usize = 64;
 
-/// The service.
+/// The server side of `MigrationService`.
 pub struct MigrationHandler {
     pub env: Environment,
     pub replicas: Replicas,
@@ -57,7 +58,7 @@ pub struct MigrationHandler {
     pub preflights: Semaphore,
 }
 
-/// Answers the `Work` RPC: what this node's worker does, and which groups it could dump.
+/// Serves the `GetWorkerStatus` RPC: the progress of this node's worker, and the groups that it could dump.
 pub struct WorkerStatusSource {
     pub status: NodeStatus,
     pub moves: MoveTracker,
@@ -95,7 +96,7 @@ impl MigrationHandler {
     ) -> Result<PreflightResponse, Status> {
         let _permit = self.preflights.try_acquire().map_err(|_| {
             let message =
-                format!("this node looks at {PREFLIGHTS_MAX} targets already: retry in some seconds");
+                format!("this node is already running the maximum of {PREFLIGHTS_MAX} preflight checks: retry in a few seconds");
             Status::resource_exhausted(message)
         })?;
         Ok(preflight::run(&self.env, &self.topology, &self.job_client, target, options).await)
@@ -113,7 +114,7 @@ impl MigrationHandler {
         ChangeResponse { leader: Some(self.leader_hint()), ..ChangeResponse::default() }
     }
 
-    /// One command through the controller's log.
+    /// Proposes a command to the controller's Raft log. Returns a redirect if this node is not the leader.
     async fn propose_command(&self, request_id: u64, command: Command) -> Result<ChangeResponse, Status> {
         let Some(group) = self.replicas.controller() else { return Ok(self.redirect_response()) };
         let now_ms = group.command_timestamp().await;
@@ -122,7 +123,7 @@ impl MigrationHandler {
             Ok(response) => Ok(change_response(&group, response)),
             Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => Ok(self.redirect_response()),
             Err(ProposeError::Unknown(reason)) => Err(Status::deadline_exceeded(format!(
-                "outcome unknown, repeat with the same request id: {reason}"
+                "outcome unknown, retry with the same request id: {reason}"
             ))),
             Err(error @ ProposeError::Overloaded { .. }) => {
                 Err(Status::resource_exhausted(error.to_string()))
@@ -131,7 +132,8 @@ impl MigrationHandler {
         }
     }
 
-    /// A read; none: asked the wrong node.
+    /// Reads from the local controller replica. Returns `None` if the caller must be redirected to the
+    /// leader.
     async fn read(&self, query: Query, stale: bool) -> Result<Option<QueryResult>, Status> {
         let Some(group) = self.replicas.controller() else { return Ok(None) };
         let result = if stale { group.read_local(query) } else { group.read(query).await };
@@ -143,7 +145,8 @@ impl MigrationHandler {
         }
     }
 
-    /// All records.
+    /// Reads all jobs, like [`Self::read`]. The snapshot's `revision`, `last_id` and `latest_restore` are not
+    /// set.
     async fn read_jobs(&self, stale: bool) -> Result<Option<JobsSnapshot>, Status> {
         let Some(QueryResult::Migrations(jobs)) = self.read(Query::Migrations, stale).await? else {
             return Ok(None);
@@ -151,7 +154,7 @@ impl MigrationHandler {
         Ok(Some(JobsSnapshot { is_loaded: true, jobs, ..JobsSnapshot::default() }))
     }
 
-    /// Waits until there is something after this revision, for so long at most.
+    /// Waits up to `wait` for a revision newer than `after`. Returns early if the node shuts down.
     async fn wait_for_revision(&self, after: u64, wait: Duration) {
         let mut jobs_rx = self.jobs.watch();
         let stop = self.replicas.shutdown_token().clone();
@@ -166,9 +169,9 @@ impl MigrationHandler {
     }
 }
 
-/// What became of a command, with the record after it.
+/// Converts the controller's response to a command, and attaches the job's current state.
 fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> ChangeResponse {
-    let verdict = match response.code() {
+    let code = match response.code() {
         Code::Unspecified => ChangeCode::Unspecified,
         Code::Ok => ChangeCode::Accepted,
         Code::Invalid | Code::WrongCluster => ChangeCode::Invalid,
@@ -181,7 +184,7 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
     };
     ChangeResponse {
         leader: None,
-        code: verdict.into(),
+        code: code.into(),
         message: response.message,
         id: response.migration,
         token: response.token,
@@ -215,7 +218,8 @@ impl MigrationService for MigrationHandler {
         if !self.is_leader() {
             return Ok(Response::new(self.redirect_response()));
         }
-        // While one is going on that is the answer, whatever the target looks like.
+        // Skip the preflight checks while a migration is active: the controller's response about that
+        // migration takes precedence over any problem with the target.
         let active = self
             .read_jobs(true)
             .await?
@@ -223,10 +227,10 @@ impl MigrationService for MigrationHandler {
         if !skip_preflight && active.is_none() {
             let report = self.run_preflight(target.clone(), options.clone()).await?;
             if let Some(check) = report.checks.into_iter().find(|check| !check.ok) {
-                let verdict = if check.name == "options" { ChangeCode::Invalid } else { ChangeCode::Refused };
+                let code = if check.name == "options" { ChangeCode::Invalid } else { ChangeCode::Refused };
                 let message = format!("{}: {}", check.name, check.message);
                 return Ok(Response::new(ChangeResponse {
-                    code: verdict.into(),
+                    code: code.into(),
                     message,
                     failure: check.failure,
                     ..ChangeResponse::default()
@@ -280,7 +284,7 @@ impl MigrationService for MigrationHandler {
         }
         let machine = self.replicas.controller().map(|group| group.machine());
         if stale && let Some(machine) = machine {
-            // Of one moment, number and records.
+            // Take the revision and the jobs from the same version of the state machine.
             let jobs = machine.migrations().values().cloned().collect();
             let (revision, last_id) = (machine.migrations_revision(), machine.last_migration_id());
             let restore = machine.latest_restore().map(|restoring| (**restoring).clone());
@@ -357,7 +361,7 @@ impl MigrationService for MigrationHandler {
     }
 }
 
-/// Ends a stream after the first update that nothing can follow.
+/// Ends the stream after the first update in which the job has ended and has no cleanup pending.
 fn take_until_finished(
     updates: impl Stream<Item = Result<WatchResponse, Status>> + Send,
 ) -> impl Stream<Item = Result<WatchResponse, Status>> + Send {

@@ -1,9 +1,9 @@
-//! The staging area: the checkpoints ("pins") and the dump files that this node has not uploaded yet.
+//! The staging area: this node's checkpoints, and the dump files that it has not uploaded yet.
 //!
 //! ```text
 //!   DIR/migration/m7/          mode 0700
-//!     f00012.kvd               file 12 of migration 7, whole; mode 0600
-//!     f00013.part              being written; removed at the next start
+//!     f000012.kvd              file 12 of migration 7, complete and fsynced; mode 0600
+//!     f000013.part             being written; removed at the next start
 //! ```
 //!
 //! Checkpoints do not survive a restart. After a crash, everything that is left of a migration is therefore
@@ -22,7 +22,7 @@ use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 
-/// A node's part in migrations; cheap to clone.
+/// This node's checkpoints and dump files, for all migrations. Cheap to clone.
 #[derive(Clone)]
 pub struct StagingArea(Arc<Inner>);
 
@@ -30,17 +30,22 @@ struct Inner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     checkpoints: Mutex<BTreeMap<(u64, GroupId), Arc<ExportCheckpoint<ShardKv>>>>,
-    /// Held while a folder is made: whoever finds it there relies on it. Inside, the migrations that get none any more.
+    /// The migrations whose directory must not be created again. The lock is also held while a directory is
+    /// created, so that a caller who finds the directory can rely on it being fsynced.
     closed_jobs: Mutex<BTreeSet<u64>>,
-    /// The rate of the newest migration that was dumped.
+    /// The id of the migration that was dumped last, and its rate limiter.
     rate_limiter: Mutex<(u64, RateLimiter)>,
 }
 
-/// The end of the name of a file that is being written.
+/// The extension of a file that is still being written.
 const PARTIAL_EXTENSION: &str = "part";
 
 impl StagingArea {
-    /// The part of the node whose data is in `dir` of this disk. Removes what a crash left unfinished.
+    /// Opens the staging area under the node's data directory `dir`, and removes partial files left by a
+    /// crash.
+    ///
+    /// # Errors
+    /// Fails if a directory cannot be listed, or a partial file cannot be removed.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let dir = dir.join("migration");
         let rate_limiter = Mutex::new((0, RateLimiter::new(0)));
@@ -57,15 +62,17 @@ impl StagingArea {
         Ok(staging)
     }
 
-    /// The files of the disk.
     pub(super) fn files(&self) -> &dyn FileSystem {
         self.0.disk.files()
     }
 
-    /// The migrations of which there are files or pins here.
+    /// Returns the sorted ids of the migrations that have a directory or a checkpoint on this node.
+    ///
+    /// # Errors
+    /// Fails if the staging directory exists but cannot be listed.
     pub fn job_ids(&self) -> io::Result<Vec<u64>> {
         let entries = match self.files().list(&self.0.dir) {
-            // There may be pins all the same: this node has made no file yet.
+            // This node has not written a file yet, but it may still hold checkpoints.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?,
         };
@@ -77,33 +84,38 @@ impl StagingArea {
         Ok(ids)
     }
 
-    /// The folder of a migration's files.
+    /// Returns the directory that holds the files of migration `id`.
     pub fn job_dir(&self, id: u64) -> PathBuf {
         self.0.dir.join(format!("m{id}"))
     }
 
-    /// Where a file is, once it is whole.
+    /// Returns the path of a complete file.
     pub fn path(&self, id: u64, index: u32) -> PathBuf {
         self.job_dir(id).join(format!("f{index:06}.kvd"))
     }
 
-    /// Where a file is while it is being written.
+    /// Returns the path of a file while it is being written.
     pub(super) fn partial_path(&self, id: u64, index: u32) -> PathBuf {
         self.path(id, index).with_extension(PARTIAL_EXTENSION)
     }
 
-    /// A migration is over: work that has yet to notice must not make its folder again, when that is said to be gone.
+    /// Forbids creating the directory of migration `id` from now on. Otherwise a task that has not noticed
+    /// the end of the migration could recreate it after its removal was reported.
     pub(super) fn close(&self, id: u64) {
         blocking(|| self.0.closed_jobs.lock().insert(id));
     }
 
-    /// Makes the folder of a migration, for this user alone, so that a power cut does not take it back.
+    /// Creates the directory of migration `id` with mode 0700, and fsyncs its parents so that it survives a
+    /// power failure.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or after [`Self::close`].
     pub(super) fn create_job_dir(&self, id: u64) -> io::Result<()> {
         let (files, dir) = (self.files(), self.job_dir(id));
         blocking(|| {
             let closed = self.0.closed_jobs.lock();
             if closed.contains(&id) {
-                return Err(io::Error::other("the migration is over"));
+                return Err(io::Error::other("the migration has ended"));
             }
             if files.is_dir(&dir) {
                 return Ok(());
@@ -113,19 +125,26 @@ impl StagingArea {
         })
     }
 
-    /// Gives a file that is whole and synced its name, durably: the groups are thawed because it is here.
+    /// Renames a complete, fsynced file to its final name and fsyncs the directory. The file must be durable
+    /// before it is reported, because the groups may then be thawed.
+    ///
+    /// # Errors
+    /// Fails if the rename or the fsync fails.
     pub(super) fn finish(&self, id: u64, index: u32) -> io::Result<()> {
         self.files().rename(&self.partial_path(id, index), &self.path(id, index))?;
         self.files().sync_dir(&self.job_dir(id))
     }
 
-    /// Whether a whole file of this length is here.
+    /// Returns whether the complete file exists and has the given length.
     pub fn has_file(&self, id: u64, index: u32, length: u64) -> bool {
         let size = self.files().open(&self.path(id, index), OpenMode::Read).and_then(|file| file.size());
         size.is_ok_and(|size| size == length)
     }
 
-    /// Removes one file: it has been sent.
+    /// Removes one complete file, if it exists.
+    ///
+    /// # Errors
+    /// Fails if the file exists but cannot be removed.
     pub fn remove(&self, id: u64, index: u32) -> io::Result<()> {
         match self.files().remove_file(&self.path(id, index)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -133,7 +152,11 @@ impl StagingArea {
         }
     }
 
-    /// Removes everything of a migration: its pins and its files. Whoever still reads one of them keeps it until the end.
+    /// Removes all checkpoints and files of migration `id`. A task that is still reading one keeps it alive
+    /// until it finishes.
+    ///
+    /// # Errors
+    /// Fails if the directory exists but cannot be removed.
     pub fn discard(&self, id: u64) -> io::Result<()> {
         let checkpoints = {
             let mut checkpoints = self.0.checkpoints.lock();
@@ -149,7 +172,7 @@ impl StagingArea {
         }
     }
 
-    /// The rate at which this node dumps, all its groups together.
+    /// Returns the job's dump rate limiter, which all groups on this node share.
     pub(super) fn rate_limiter(&self, job: &Job) -> RateLimiter {
         let mut current = self.0.rate_limiter.lock();
         if current.0 != job.id {
@@ -163,7 +186,7 @@ impl StagingArea {
         self.0.checkpoints.lock().get(&(id, gid)).cloned()
     }
 
-    /// Keeps a pin, unless there is one: the first one counts.
+    /// Stores `checkpoint` unless the group already has one for this migration, and returns the stored one.
     pub(super) fn insert_checkpoint(
         &self,
         id: u64,
@@ -180,7 +203,7 @@ impl LocalFiles for StagingArea {
     }
 }
 
-/// A whole file, to be sent.
+/// A complete dump file, opened for upload.
 struct StagedFile(Box<dyn File>);
 
 impl LocalFile for StagedFile {
@@ -204,7 +227,8 @@ mod tests {
 
     use super::*;
 
-    /// A disk that knows which directories hold names that a power cut would take back.
+    /// A disk that tracks the directories with entries that are not fsynced, which a power failure would
+    /// lose.
     #[derive(Default)]
     struct DirSyncTracker(Mutex<BTreeSet<PathBuf>>);
 
@@ -233,8 +257,8 @@ mod tests {
     }
 
     macro_rules! delegate_to_system_files {
-        ($($name:ident($($argument:ident: $of:ty),*) -> $answer:ty;)*) => {$(
-            fn $name(&self, $($argument: $of),*) -> $answer {
+        ($($name:ident($($argument:ident: $of:ty),*) -> $output:ty;)*) => {$(
+            fn $name(&self, $($argument: $of),*) -> $output {
                 OsFileSystem.$name($($argument),*)
             }
         )*};
@@ -275,31 +299,31 @@ mod tests {
 
     #[test]
     fn finish_syncs_all_directory_entries() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let tracker = Arc::new(DirSyncTracker::default());
-        let staging = StagingArea::open(tracker.clone(), dir.path()).expect("opens");
-        staging.create_job_dir(7).expect("makes");
-        fs::write(staging.partial_path(7, 1), b"whole").expect("writes");
-        staging.finish(7, 1).expect("finishes");
+        let staging = StagingArea::open(tracker.clone(), dir.path()).expect("open the staging area");
+        staging.create_job_dir(7).expect("create the job directory");
+        fs::write(staging.partial_path(7, 1), b"whole").expect("write the file");
+        staging.finish(7, 1).expect("finish the file");
         assert!(staging.has_file(7, 1, 5));
-        assert_eq!(*tracker.0.lock(), BTreeSet::new(), "directories with names that are not synced");
+        assert_eq!(*tracker.0.lock(), BTreeSet::new(), "some directories were not fsynced");
     }
 
     #[test]
     fn open_removes_partial_files_and_keeps_complete_ones() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let staging = StagingArea::open(disk.clone(), dir.path()).expect("opens");
-        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
-        staging.create_job_dir(7).expect("makes");
-        fs::write(staging.path(7, 1), b"whole").expect("writes");
-        fs::write(staging.partial_path(7, 2), b"torn").expect("writes");
-        let staging = StagingArea::open(disk, dir.path()).expect("opens");
+        let staging = StagingArea::open(disk.clone(), dir.path()).expect("open the staging area");
+        assert_eq!(staging.job_ids().expect("list the jobs"), Vec::<u64>::new());
+        staging.create_job_dir(7).expect("create the job directory");
+        fs::write(staging.path(7, 1), b"whole").expect("write the file");
+        fs::write(staging.partial_path(7, 2), b"torn").expect("write the file");
+        let staging = StagingArea::open(disk, dir.path()).expect("open the staging area");
         assert!(staging.has_file(7, 1, 5) && !staging.has_file(7, 1, 6) && !staging.has_file(7, 2, 4));
         assert!(!staging.partial_path(7, 2).exists());
-        assert_eq!(staging.job_ids().expect("lists"), vec![7]);
-        staging.discard(7).expect("discards");
-        staging.discard(7).expect("again");
-        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
+        assert_eq!(staging.job_ids().expect("list the jobs"), vec![7]);
+        staging.discard(7).expect("discard the job");
+        staging.discard(7).expect("discarding is idempotent");
+        assert_eq!(staging.job_ids().expect("list the jobs"), Vec::<u64>::new());
     }
 }

@@ -7,7 +7,7 @@ use flotilla_cloud_migration::{Job, JobFailure, JobState};
 use flotilla_env::Environment;
 use flotilla_objstore::{Location, ObjstoreError, RequestOptions, RetryPolicy, Target};
 
-/// For somebody who waits for a word: one more try, and soon.
+/// Request options with a single quick retry, for callers that have a user waiting or a fallback.
 pub const FAIL_FAST: RequestOptions = RequestOptions {
     idle_timeout: Duration::from_secs(10),
     retries: RetryPolicy {
@@ -17,12 +17,18 @@ pub const FAIL_FAST: RequestOptions = RequestOptions {
     },
 };
 
-/// Opens the target that a record names, with this node's credentials.
+/// Opens the job's target with this node's credentials and the default retry policy.
+///
+/// # Errors
+/// Fails like [`open_location`].
 pub fn open(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
     open_location(env, &location(job), RequestOptions::default())
 }
 
-/// The same, to see whether it is there.
+/// Opens the job's target with the [`FAIL_FAST`] options.
+///
+/// # Errors
+/// Fails like [`open_location`].
 pub fn open_fail_fast(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
     open_location(env, &location(job), FAIL_FAST)
 }
@@ -37,7 +43,11 @@ fn location(job: &Job) -> Location {
     }
 }
 
-/// Opens a target by the way that this node's environment has to stores.
+/// Opens the target at `location`, without sending a request. Uses the environment's in-process object store
+/// if it has one, as the simulator does.
+///
+/// # Errors
+/// Fails if the URL is invalid, or the credentials are missing or cannot be read.
 pub fn open_location(
     env: &Environment,
     location: &Location,
@@ -49,7 +59,7 @@ pub fn open_location(
     }
 }
 
-/// What a record is to say of a failure at the target.
+/// Converts an error from the target into a job failure in `phase`.
 pub fn job_failure(error: &ObjstoreError, phase: JobState) -> JobFailure {
     JobFailure {
         code: error.code().to_owned(),
@@ -59,13 +69,16 @@ pub fn job_failure(error: &ObjstoreError, phase: JobState) -> JobFailure {
     }
 }
 
-/// The same of a target that might have come back, but was waited for long enough: `limit` says how long.
+/// Returns the job failure for a retryable error that has persisted too long. `limit` describes the limit
+/// that was reached.
 pub fn timeout_failure(error: &ObjstoreError, phase: JobState, limit: &str) -> JobFailure {
-    JobFailure { message: format!("{error}; given up after {limit}"), ..job_failure(error, phase) }
+    JobFailure { message: format!("{error}; stopped retrying after {limit}"), ..job_failure(error, phase) }
 }
 
-/// The same after so many milliseconds in which groups took no writes.
+/// Returns the job failure for a retryable error that has persisted for `timeout_ms` while groups were
+/// frozen.
 pub fn frozen_timeout_failure(error: &ObjstoreError, phase: JobState, timeout_ms: u64) -> JobFailure {
-    let limit = format!("{timeout_ms} ms, since writers wait (a longer --freeze-timeout-ms gives it more)");
+    let limit =
+        format!("{timeout_ms} ms because writes are blocked (raise --freeze-timeout-ms to wait longer)");
     timeout_failure(error, phase, &limit)
 }

@@ -27,19 +27,19 @@ use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 use super::target;
 
-/// Parts are recorded together, this often.
+/// How often finished parts are recorded in the job, as one batch.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Into how many parts a simulation cuts a file at most.
+/// The maximum number of parts per file when the `TINY_PARTS` failpoint fires.
 const TINY_PARTS_MAX: u64 = 20;
 
-/// Why a file was not sent.
+/// An error while uploading a file.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// The store, or the way to it.
+    /// The object store, the network or the local file failed.
     #[error(transparent)]
     Store(#[from] ObjstoreError),
-    /// The record.
+    /// The job could not be read or updated.
     #[error(transparent)]
     JobRpc(#[from] JobRpcError),
     /// The job has no length or no valid digest for the file.
@@ -47,7 +47,7 @@ pub enum UploadError {
     NotDumped(u32),
 }
 
-/// Sends the files of one migration from this node; clones share its limits.
+/// Uploads the files of one migration from this node. Clones share its concurrency and rate limits.
 #[derive(Clone)]
 pub struct FileUploader {
     faults: Failpoints,
@@ -55,13 +55,16 @@ pub struct FileUploader {
     metrics: MigrationMetrics,
     job_client: JobClient,
     uploader: Uploader,
-    /// For files that are read and sent. One that has arrived gives its place back before the record has heard of it: a store is
-    /// not to stand idle while the controller waits for its disks.
+    /// Limits the files that are being read or sent. A file releases its permit before its completion is
+    /// recorded in the job, so that uploads do not stall while the controller fsyncs its log.
     permits: Arc<Semaphore>,
 }
 
 impl FileUploader {
-    /// Opens the record's target with this node's credentials.
+    /// Opens the job's target with this node's credentials.
+    ///
+    /// # Errors
+    /// Fails like [`target::open`].
     pub fn open(
         env: &Environment,
         job_client: &JobClient,
@@ -79,7 +82,7 @@ impl FileUploader {
             ..UploadLimits::default()
         };
         let files = Arc::new(staging.clone());
-        // While some are sent, as many are read.
+        // Allow twice the upload concurrency, so that the next files are read while others are sent.
         let permits = Arc::new(Semaphore::new(2 * limits.parallel_parts.max(1)));
         let uploader = Uploader::new(target, limits).with_files(files);
         Ok(Self {
@@ -92,7 +95,13 @@ impl FileUploader {
         })
     }
 
-    /// Sends one file, in the name of an assignment. What arrived is recorded, whatever the end.
+    /// Uploads one file, resuming its multipart upload if the job has one. Commands are fenced by
+    /// `assignment`. Finished parts are recorded in the job even if the upload fails.
+    ///
+    /// # Errors
+    /// - [`UploadError::NotDumped`] if the job has no metadata for the file.
+    /// - [`UploadError::Store`] if the upload fails or `stop` is cancelled.
+    /// - [`UploadError::JobRpc`] if the progress cannot be read from the job or recorded in it.
     pub async fn upload(
         &self,
         job: &Job,
@@ -149,7 +158,7 @@ impl FileUploader {
     }
 }
 
-/// Keeps the record of one file's upload.
+/// Records the progress of one file's upload in the job.
 struct UploadCheckpoint {
     job_client: JobClient,
     metrics: MigrationMetrics,
@@ -169,9 +178,10 @@ impl UploadCheckpoint {
     async fn flush_periodically(&self) -> std::convert::Infallible {
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
-            // What could not be recorded is known to the store; a later batch, or whoever resumes, brings it in.
+            // A failure loses nothing, because the object store has the parts. A later flush records them, or
+            // the worker that resumes the upload does.
             if let Err(error) = self.flush().await {
-                tracing::debug!(migration = self.id, file = self.file, %error, "parts not recorded yet");
+                tracing::debug!(migration = self.id, file = self.file, %error, "cannot record the uploaded parts in the job; will retry");
             }
         }
     }

@@ -29,18 +29,21 @@ use super::jobs::{JobCache, JobsSnapshot};
 use super::target;
 use super::uploader::{FileUploader, UploadError};
 
-/// How often the node looks when no record changes.
+/// How often the worker rechecks the jobs while they do not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long work that came to nothing waits.
+/// The delay before a failed step is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Before a long dump the other replicas have so long to pin, too. Nobody waits for their word: one of them may be dead.
+/// Time for the other replicas to take their checkpoints before this node reports its own, which allows the
+/// thaw. The worker does not wait for their confirmation, because one of them may be down.
 const PEER_CHECKPOINT_DELAY: Duration = Duration::from_millis(100);
-/// Files of a group that are made at a time: while one reaches the disk and the record, the next is read and packed.
+/// Files of one group that are dumped concurrently. While one is fsynced and recorded in the job, the next is
+/// read and compressed.
 const CONCURRENT_DUMPS_MAX: usize = 2;
-/// How often a store that fails is tried again, with a pause between, while nothing arrives: beyond what each request tries by itself.
+/// The number of object store failures without upload progress after which the job fails. Each failure is a
+/// request that has used up its own retries.
 const TARGET_FAILURES_MAX: u32 = 240;
 
-/// One piece of work: a group of a migration, under one assignment.
+/// Identifies an assignment: the migration id, the gid and the assignment number.
 type AssignmentKey = (u64, u64, u32);
 
 /// The worker of one node.
@@ -84,8 +87,8 @@ impl MigrationWorker {
         }
     }
 
-    /// Pins every frozen group that has a replica here, where writes are to go on before the files are made: so that any replica can
-    /// make them, whichever dies.
+    /// Takes a checkpoint of every frozen group with a local replica, for jobs that thaw before the files are
+    /// dumped ([`FreezeUntil::Pinned`]). Any replica can then take over if the assigned node fails.
     fn checkpoint_frozen_groups(&self, cached: &JobsSnapshot, checkpointed: &mut BTreeSet<(u64, u64)>) {
         let node = self.node;
         checkpointed.retain(|(id, _)| !cached.can_discard(*id));
@@ -98,14 +101,15 @@ impl MigrationWorker {
                 let (dumper, job) = (self.dumper.clone(), job.clone());
                 self.env.spawner.spawn(async move {
                 if let Err(error) = dumper.get_or_create_checkpoint(&job, GroupId(gid)).await {
-                    info!(migration = job.id, gid, %error, "not pinned here: this node cannot stand in for another");
+                    info!(migration = job.id, gid, %error, "no checkpoint taken; this node cannot take over the group's dump");
                 }
             });
             }
         }
     }
 
-    /// Starts what is this node's, and stops what no longer is.
+    /// Starts a task for each new assignment of this node, and cancels the tasks of assignments that have
+    /// ended.
     fn sync_assignments(
         self: &Arc<Self>,
         cached: &JobsSnapshot,
@@ -134,7 +138,7 @@ impl MigrationWorker {
         }
     }
 
-    /// Removes what this node holds of migrations that are over, and says so.
+    /// Removes the local files and checkpoints of finished migrations, and records that in their jobs.
     async fn clean_up(&self, cached: &JobsSnapshot) {
         let (node, staging) = (self.node, &self.dumper.staging);
         let pending_cleanup =
@@ -149,9 +153,9 @@ impl MigrationWorker {
         };
         for id in staged.into_iter().filter(|id| cached.can_discard(*id)) {
             let staging = staging.clone();
-            // Gigabytes may go, just when groups are thawed: not on a thread that serves others.
+            // This may delete gigabytes just as writes resume, so keep it off the async worker threads.
             if let Err(error) = dumper::run_blocking(move || staging.discard(id)).await {
-                warn!(migration = id, %error, "local files of the migration not removed");
+                warn!(migration = id, %error, "cannot remove the migration's local files; will retry");
                 return;
             }
         }
@@ -167,7 +171,7 @@ impl MigrationWorker {
             };
             let command = Command { id: job.id, epoch: 0, kind: Some(Kind::CompensationDone(done)) };
             if let Err(error) = self.job_client.propose(command).await {
-                tracing::debug!(migration = job.id, %error, "removal of local files not recorded yet");
+                tracing::debug!(migration = job.id, %error, "cannot record the removal of local files in the job; will retry");
             }
         }
     }
@@ -197,19 +201,19 @@ struct Assignment {
     target_health: Mutex<TargetHealth>,
 }
 
-/// What is known of the store.
+/// Tracks the object store failures since an assignment last made upload progress.
 #[derive(Default)]
 struct TargetHealth {
-    /// The most of the group's files and parts that were there.
+    /// The highest number of uploaded files and parts seen for the group.
     uploaded: u64,
-    /// How often it has failed since.
+    /// The number of failures since `uploaded` last grew.
     failures: u32,
-    /// When it did so first.
+    /// The time of the first of those failures.
     failing_since: Option<Instant>,
 }
 
 impl TargetHealth {
-    /// These are the group's files.
+    /// Resets the failure count if more of the group's `files` or their parts are uploaded than ever before.
     fn observe_progress(&mut self, files: &[DumpFile]) {
         let parts = |file: &DumpFile| file.upload.as_ref().map_or(0, |upload| u64::from(upload.parts_done));
         let uploaded_count = |file: &DumpFile| parts(file) + u64::from(file.stage() == FileStage::Done);
@@ -219,7 +223,8 @@ impl TargetHealth {
         }
     }
 
-    /// A store that may come back is waited for, though not for long by writers; one that says no is believed.
+    /// Counts and classifies a failure. A retryable error becomes permanent after [`TARGET_FAILURES_MAX`]
+    /// failures without progress, or after the job's timeout while groups are frozen.
     fn on_error(&mut self, job: &Job, error: &ObjstoreError) -> WorkerError {
         self.failures += 1;
         let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
@@ -227,7 +232,7 @@ impl TargetHealth {
             return WorkerError::Permanent(target::job_failure(error, JobState::Upload));
         }
         if self.failures >= TARGET_FAILURES_MAX {
-            let limit = format!("{TARGET_FAILURES_MAX} tries in which nothing arrived");
+            let limit = format!("{TARGET_FAILURES_MAX} attempts without progress");
             return WorkerError::Permanent(target::timeout_failure(error, JobState::Upload, &limit));
         }
         match job.frozen_timeout_ms().filter(|ms| failing_for >= Duration::from_millis(*ms)) {
@@ -237,13 +242,13 @@ impl TargetHealth {
     }
 }
 
-/// Why a piece of work stands still.
+/// The reason why a step of an assignment did not complete.
 enum WorkerError {
-    /// The migration is over, or somebody else does it.
+    /// The migration has ended, or the group was reassigned.
     Cancelled,
-    /// Tried again after a pause.
+    /// The step is retried after [`RETRY_DELAY`].
     Transient(String),
-    /// This node cannot do it.
+    /// This node cannot complete the assignment. The controller reassigns the group or fails the job.
     Permanent(JobFailure),
 }
 
@@ -251,8 +256,8 @@ impl From<JobRpcError> for WorkerError {
     fn from(error: JobRpcError) -> Self {
         match error {
             _ if error.is_terminal_or_fenced() => WorkerError::Cancelled,
-            // It would be the same the next time.
-            JobRpcError::Refused { verdict: ChangeCode::Invalid | ChangeCode::TooMany, message } => {
+            // A retry would be refused for the same reason.
+            JobRpcError::Refused { code: ChangeCode::Invalid | ChangeCode::TooMany, message } => {
                 let code = "record_refused".to_owned();
                 WorkerError::Permanent(JobFailure { code, message, ..JobFailure::default() })
             }
@@ -262,7 +267,7 @@ impl From<JobRpcError> for WorkerError {
 }
 
 impl Assignment {
-    /// Until the group's files are all there, or the record says that this is no longer this node's.
+    /// Runs until the group's files are all uploaded, the group is reassigned, or the migration ends.
     async fn run(self) {
         let cancel_guard = self.stop.clone().drop_guard();
         while !self.stop.is_cancelled() {
@@ -274,7 +279,12 @@ impl Assignment {
                 Ok(()) => {}
                 Err(WorkerError::Cancelled) => break,
                 Err(WorkerError::Transient(reason)) => {
-                    tracing::debug!(migration = self.key.0, gid = self.key.1, reason, "not yet");
+                    tracing::debug!(
+                        migration = self.key.0,
+                        gid = self.key.1,
+                        reason,
+                        "worker step did not complete; will retry"
+                    );
                     self.worker.dumper.metrics.set_last_error(&reason);
                     sleep(RETRY_DELAY).await;
                 }
@@ -285,7 +295,7 @@ impl Assignment {
                         gid,
                         code = failure.code,
                         message = failure.message,
-                        "this node cannot carry the group"
+                        "this node cannot dump or upload the group; reporting the failure to the controller"
                     );
                     let failed = GroupFailed { gid, failure: Some(failure) };
                     let _ = self.propose(Kind::GroupFailed(failed)).await;
@@ -316,7 +326,7 @@ impl Assignment {
         self.worker.job_client.propose(command).await.map(drop)
     }
 
-    /// As far as the present state goes; then waits for the record to change.
+    /// Does the work that the job's current state allows, then waits briefly for the job to change.
     async fn step(&self) -> Result<(), WorkerError> {
         let (id, gid, _) = self.key;
         let mut jobs_rx = self.worker.jobs.watch();
@@ -337,7 +347,8 @@ impl Assignment {
         }
     }
 
-    /// The group's files, as the record has them now. What has arrived speaks for the store.
+    /// Fetches the group's files from the controller, and updates the target's health with their upload
+    /// progress.
     async fn fetch_files(&self) -> Result<Vec<DumpFile>, WorkerError> {
         let (id, gid, _) = self.key;
         let mut files = self.worker.job_client.files(id).await?;
@@ -382,8 +393,9 @@ impl Assignment {
         Ok(())
     }
 
-    /// Makes the group's files as far as they are not here. Also those that another node had made, or this one on another disk: once
-    /// the group is thawed it is too late.
+    /// Dumps every file of the group that is not in the staging area. That includes files that the job lists
+    /// as dumped, by another node or on a disk since replaced: after the thaw it may be too late to dump
+    /// them.
     async fn dump(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
         let staging = &self.worker.dumper.staging;
         let is_staged = |file: &DumpFile| {
@@ -397,12 +409,13 @@ impl Assignment {
             .map(|file| -> BoxFuture<'_, Result<(), WorkerError>> { Box::pin(self.dump_file(job, file)) })
             .collect();
         stream::iter(dumps).buffer_unordered(CONCURRENT_DUMPS_MAX).try_collect::<()>().await?;
-        // Others may take hours yet, and to ask for the files again is to ask the controller for those of all groups.
+        // Other groups may take hours. Wait here instead of starting another step, which would fetch the
+        // files of all groups from the controller again.
         while !self.wait_for_job(|job| job.state() != JobState::Dump).await && files.iter().all(is_staged) {}
         Ok(())
     }
 
-    /// Makes one file, or makes it again, and says what it holds.
+    /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
         let dumped = self.worker.dumper.dump_file(job, file, &self.stop).await;
         let dumped = dumped.map_err(|error| self.classify_dump_error(&error, job))?;
@@ -411,8 +424,10 @@ impl Assignment {
         Ok(())
     }
 
-    /// Sends the group's files, several at a time: the sender bounds what is under way on this node. Beside those the record hears
-    /// of as many that have arrived.
+    /// Uploads the group's remaining files concurrently.
+    ///
+    /// The uploader admits `2 * parallel_parts` files per node. The concurrency here is twice that, so that
+    /// the same number of finished files can wait to be recorded in the job.
     async fn upload(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), WorkerError> {
         let gid = self.key.1;
         let uploader = self.worker.uploader(job);
@@ -450,24 +465,27 @@ impl Assignment {
             Err(error @ UploadError::NotDumped(_)) => return Err(WorkerError::Transient(error.to_string())),
             Err(UploadError::Store(error)) => {
                 if matches!(error, ObjstoreError::LocalCorrupt { .. }) {
-                    warn!(migration = id, file = file.index, %error, "a local file is made again");
+                    warn!(migration = id, file = file.index, %error, "local dump file is corrupt; dumping it again");
                     let _ = staging.remove(id, file.index);
                 }
-                // Much may have arrived since it failed last.
+                // Refresh the progress first: uploads that succeeded since the last failure reset the failure
+                // count.
                 self.fetch_files().await?;
                 return Err(self.target_health.lock().on_error(job, &error));
             }
         }
         self.worker.dumper.metrics.set_last_error("");
         if !job.options.as_ref().is_some_and(|options| options.keep_files) {
-            // It is there; the disk is better used for something else. A busy one takes its time even for that.
+            // Free the disk space now that the file is uploaded. Even an unlink can block on a busy disk.
             let (staging, index) = (staging.clone(), file.index);
             let _ = dumper::run_blocking(move || staging.remove(id, index)).await;
         }
         Ok(())
     }
 
-    /// Waits until this node has heard what it said itself; not for ever. False: the time was up first.
+    /// Waits up to [`POLL_INTERVAL`] until the cached job satisfies `condition` or is deleted. Returns
+    /// `false` on timeout. The cache lags behind the controller, so without this wait the next step could
+    /// repeat finished work.
     async fn wait_for_job(&self, condition: impl Fn(&Job) -> bool) -> bool {
         let id = self.key.0;
         let mut jobs_rx = self.worker.jobs.watch();
@@ -494,14 +512,14 @@ mod tests {
             health.observe_progress(&[sent(parts)]);
             let is_retried = (1..TARGET_FAILURES_MAX)
                 .all(|_| matches!(health.on_error(&Job::default(), &busy), WorkerError::Transient(_)));
-            assert!(is_retried, "{parts} parts arrived");
+            assert!(is_retried, "progress to {parts} parts resets the failure count");
         }
         health.observe_progress(&[sent(1)]);
         let WorkerError::Permanent(failure) = health.on_error(&Job::default(), &busy) else {
-            panic!("it loses and takes the same again, and is waited for");
+            panic!("uploading the same parts again must not count as progress");
         };
         assert!(
-            failure.message.ends_with("given up after 240 tries in which nothing arrived"),
+            failure.message.ends_with("stopped retrying after 240 attempts without progress"),
             "{failure:?}"
         );
     }
@@ -515,13 +533,16 @@ mod tests {
             assert!(matches!(health.on_error(&frozen, &busy), WorkerError::Transient(_)));
             sleep(Duration::from_secs(seconds)).await;
         }
-        assert!(matches!(health.on_error(&Job::default(), &busy), WorkerError::Transient(_)), "nobody waits");
+        assert!(
+            matches!(health.on_error(&Job::default(), &busy), WorkerError::Transient(_)),
+            "the timeout applies only while frozen"
+        );
         assert!(matches!(health.on_error(&frozen, &busy), WorkerError::Permanent(_)));
     }
 
     #[test]
     fn job_refusals_map_to_worker_errors() {
-        let refused = |verdict| JobRpcError::Refused { verdict, message: "files: too many".to_owned() };
+        let refused = |code| JobRpcError::Refused { code, message: "files: too many".to_owned() };
         assert!(matches!(WorkerError::from(refused(ChangeCode::TooMany)), WorkerError::Permanent(_)));
         assert!(matches!(WorkerError::from(refused(ChangeCode::Refused)), WorkerError::Transient(_)));
         assert!(matches!(WorkerError::from(refused(ChangeCode::Fenced)), WorkerError::Cancelled));

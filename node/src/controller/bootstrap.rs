@@ -17,11 +17,18 @@ use crate::controller::client::ControllerClient;
 use crate::error::NodeError;
 use crate::options::NodeOptions;
 
-/// How often to look again while another replica leads.
+/// How often to check for leadership if the Raft state does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Refuses to create a cluster that knows this node under another disk already: the directory was wiped, and the node
-/// would vote again under a name whose promises are lost. Nobody answering is the normal case of a new cluster.
+/// Checks that this node is not bootstrapping an existing cluster from a wiped data directory.
+///
+/// A wiped node has lost its Raft votes and acknowledged entries, so it must not vote again under its old
+/// member id. The check is best effort: it passes if no other controller replies, as is normal in a new
+/// cluster.
+///
+/// # Errors
+/// Returns [`NodeError::AlreadyBootstrapped`] if another controller's registry has a different disk id for
+/// this node, or no longer lists it as an initial member.
 pub async fn check_not_wiped(
     options: &NodeOptions,
     disk: DiskId,
@@ -33,7 +40,7 @@ pub async fn check_not_wiped(
         let request = QueryRequest { num: None, registry: true, stale: true };
         let Ok(response) = controller.query_at(address, request).await else { continue };
         let Some(registry) = response.registry.filter(|registry| registry.revision > 0) else { continue };
-        // Born already: then this disk must be the one that the first member of this node is, or will be, bound to.
+        // The cluster exists. This node's initial member must be bound to this disk, or to none yet (disk 0).
         let id = options.node.get();
         let is_initial_replica = |replica: &Replica| {
             (replica.node, replica.member) == (id, id) && [0, own_disk].contains(&replica.disk)
@@ -52,7 +59,7 @@ pub async fn check_not_wiped(
     Ok(())
 }
 
-/// Proposes the bootstrap command whenever this replica leads, until it is applied. It is idempotent.
+/// Proposes the idempotent bootstrap command whenever this replica is the leader, until it is applied.
 pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clock: Arc<dyn Clock>) {
     let mut progress = group.watch();
     while !group.machine().is_bootstrapped() {
@@ -63,7 +70,7 @@ pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clo
                     return;
                 }
                 Ok(response) => {
-                    error!(message = response.message, "cluster not created");
+                    error!(message = response.message, "failed to create the cluster: bootstrap refused");
                     return;
                 }
                 Err(_) => {}
@@ -78,7 +85,7 @@ pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clo
 
 fn bootstrap_command(options: &NodeOptions, now_ms: u64) -> Command {
     let controllers = options.controllers.iter();
-    // The disks are bound when the nodes register: disk 0 is "not known yet".
+    // Disk 0 means unknown. Each replica is bound to a disk id when its node registers.
     let controllers =
         controllers.map(|(node, _)| Replica { node: node.get(), member: node.get(), disk: 0 }).collect();
     let bootstrap = Bootstrap { cluster: options.cluster.to_string(), shards: options.shards, controllers };

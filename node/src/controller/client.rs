@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::controller::topology::Topology;
 
-/// How long one attempt may take.
+/// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of the controller; cheap to clone.
@@ -38,7 +38,7 @@ pub struct ControllerClient {
 type Grpc = ShardCtrlerServiceClient<GrpcService>;
 
 impl ControllerClient {
-    /// A client that starts with the addresses it was configured with.
+    /// Creates a client. `controllers` are the seed addresses from the node settings.
     pub fn new(
         env: Environment,
         topology: Topology,
@@ -49,12 +49,13 @@ impl ControllerClient {
         Self { env, topology, seeds, leader: Arc::default(), cluster }
     }
 
-    /// The address of whoever last answered as the leader.
+    /// Returns the address of the node that last replied as the controller's leader.
     pub fn leader(&self) -> Option<String> {
         self.leader.lock().clone()
     }
 
-    /// Where controllers may be, most likely first: the last leader, the directory's, the configured ones.
+    /// Returns the controller addresses to try, in order: the last known leader, the replicas in the
+    /// registry, and the seeds.
     pub fn addresses(&self) -> Vec<String> {
         let cached = self.topology.current();
         let group = cached.registry.group(0);
@@ -69,7 +70,11 @@ impl ControllerClient {
         addresses
     }
 
-    /// Tells the controller that this node is there. `Err` is a passing failure; a refusal is a response.
+    /// Registers this node's disk id, address and zone. A refusal is returned as an `Ok` response.
+    ///
+    /// # Errors
+    /// Fails with `FailedPrecondition` if the controller belongs to another cluster or speaks an incompatible
+    /// protocol. Any other status means that no leader replied, and the call may be retried.
     pub async fn register(&self, register: &Register) -> Result<Response, Status> {
         self.call_admin(|mut grpc, cluster| {
             let request = RegisterRequest { register: Some(register.clone()) };
@@ -78,7 +83,10 @@ impl ControllerClient {
         .await
     }
 
-    /// Tells the controller what a group settled.
+    /// Reports that a group is initialised, and the latest configuration that it has settled.
+    ///
+    /// # Errors
+    /// Fails if no leader replies. A refusal is returned as an `Ok` response.
     pub async fn report(&self, report: Report) -> Result<Response, Status> {
         self.call_admin(|mut grpc, cluster| {
             let request = ReportRequest { report: Some(report) };
@@ -87,7 +95,10 @@ impl ControllerClient {
         .await
     }
 
-    /// Tells the controller that a group's members are what the directory says.
+    /// Reports that a group's Raft membership now matches the registry.
+    ///
+    /// # Errors
+    /// Fails if no leader replies. A refusal is returned as an `Ok` response.
     pub async fn finish_replica_change(&self, change: &FinishReplicaChange) -> Result<Response, Status> {
         self.call_admin(|mut grpc, cluster| {
             let request = FinishReplicaChangeRequest { finish: Some(change.clone()) };
@@ -96,7 +107,10 @@ impl ControllerClient {
         .await
     }
 
-    /// Tells the controller's leader, wherever it is, that this node is alive.
+    /// Sends this node's heartbeat to the controller's leader.
+    ///
+    /// # Errors
+    /// Fails if no leader replies.
     pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<(), Status> {
         self.call_leader(|mut grpc, cluster| async move {
             let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()) };
@@ -106,7 +120,10 @@ impl ControllerClient {
         .await
     }
 
-    /// Asks the node at an address to hand over a group that it leads.
+    /// Asks the node at `address` to transfer the leadership of a group that it leads.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or times out.
     pub async fn transfer_local_leader(
         &self,
         address: &str,
@@ -118,7 +135,11 @@ impl ControllerClient {
             .map(tonic::Response::into_inner)
     }
 
-    /// Asks any node something that costs nothing, to see that it answers.
+    /// Sends a cheap RPC to check that the node at `address` is reachable. It need not host a controller
+    /// replica.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or times out.
     pub async fn ping(&self, address: &str) -> Result<(), Status> {
         let mut grpc = self.grpc(address)?;
         with_timeout(
@@ -128,7 +149,10 @@ impl ControllerClient {
         .map(drop)
     }
 
-    /// Tells the controller's leader what a group's shards hold and do.
+    /// Reports the size and request rate of a group's shards to the controller's leader.
+    ///
+    /// # Errors
+    /// Fails if no leader replies.
     pub async fn report_loads(&self, request: &ReportLoadsRequest) -> Result<(), Status> {
         self.call_leader(|mut grpc, cluster| async move {
             let response =
@@ -138,13 +162,17 @@ impl ControllerClient {
         .await
     }
 
-    /// A configuration by number, from any controller replica that has it, with a directory that is at least as new.
-    /// `None`: nobody has it (yet).
+    /// Fetches configuration `num` from any controller replica that has it, together with a registry that is
+    /// at least as new. Returns `None` if no replica that replied has it.
+    ///
+    /// # Errors
+    /// Fails if the configuration was not found and the RPC to the last address failed.
     pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Registry)>, Status> {
         let mut last = Ok(None);
         let request = |registry| QueryRequest { num: Some(num.get()), registry, stale: true };
         for address in self.addresses() {
-            // Most polls find nothing yet, and a directory can be large: it is asked for only where there is something.
+            // Most polls find nothing and the registry can be large, so request it only once the
+            // configuration exists.
             let result = match self.query_at(&address, request(false)).await {
                 Ok(QueryResponse { config: Some(_), .. }) => self.query_at(&address, request(true)).await,
                 result => result,
@@ -161,14 +189,20 @@ impl ControllerClient {
         last
     }
 
-    /// What one controller replica has applied.
+    /// Sends a `Query` to the node at `address`, without following redirects.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or times out.
     pub async fn query_at(&self, address: &str, request: QueryRequest) -> Result<QueryResponse, Status> {
         let mut grpc = self.grpc(address)?;
         let response = with_timeout(grpc.query(with_identity(request, Some(self.cluster)))).await?;
         Ok(response.into_inner())
     }
 
-    /// Opens a watch at one address.
+    /// Opens a `WatchConfig` stream to the node at `address`.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or times out.
     pub async fn watch_at(
         &self,
         address: &str,
@@ -206,7 +240,7 @@ impl ControllerClient {
         result.await.inspect_err(|_| *self.leader.lock() = None)
     }
 
-    /// Finds the leader and remembers its address. `call` returns the answer, or the redirect of a follower.
+    /// Finds the leader and caches its address. `call` returns the response, or a follower's redirect.
     async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, Status>
     where
         F: Fn(Grpc, ClusterId) -> Fut,
@@ -239,6 +273,6 @@ fn summarize_errors(errors: Vec<Option<Status>>) -> Status {
 async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match timeout(ATTEMPT_TIMEOUT, call).await {
         Ok(result) => result,
-        Err(_) => Err(Status::deadline_exceeded("no answer within 2 s")),
+        Err(_) => Err(Status::deadline_exceeded("request timed out after 2 s")),
     }
 }

@@ -1,7 +1,7 @@
 //! Registers this node with the controller.
 //!
-//! The node registers again whenever the directory shows another disk or address for it. A registration from
-//! before a wipe or an address change may arrive after the current one, and groups would then wait for
+//! The node registers again whenever the registry shows another disk id or address for it. A registration
+//! from before a wipe or an address change may arrive after the current one, and groups would then wait for
 //! replicas on a disk that no longer exists.
 
 use std::sync::Arc;
@@ -18,7 +18,10 @@ use crate::controller::topology::TopologySnapshot;
 use crate::error::NodeError;
 use crate::options::NodeIdentity;
 
-/// Keeps the registration current. Returns an error if the controller rejects the node permanently.
+/// Registers the node, retrying with backoff, and registers it again whenever its record is overwritten.
+///
+/// # Errors
+/// Returns [`NodeError::RegistrationRefused`] if the controller rejects the node permanently.
 pub async fn keep_registered(
     identity: NodeIdentity,
     zone: String,
@@ -40,10 +43,15 @@ pub async fn keep_registered(
                 if topology_rx.wait_for(superseded).await.is_err() {
                     return Ok(());
                 }
-                warn!(node = register.node, "the directory names another disk or address for this node");
+                warn!(
+                    node = register.node,
+                    "the registry has another disk id or address for this node; registering again"
+                );
             }
-            // Not created yet: the first leader is about to do it.
-            Ok(response) if response.code() == Code::Refused => debug!(message = response.message, "not yet"),
+            // The cluster is not bootstrapped yet. The controller's first leader is about to do that.
+            Ok(response) if response.code() == Code::Refused => {
+                debug!(message = response.message, "registration refused; retrying")
+            }
             Ok(response) => {
                 return Err(NodeError::RegistrationRefused { message: response.message });
             }
@@ -51,14 +59,19 @@ pub async fn keep_registered(
                 let message = status.message().to_owned();
                 return Err(NodeError::RegistrationRefused { message });
             }
-            Err(status) => debug!(message = status.message(), "controller not reached"),
+            Err(status) => {
+                debug!(message = status.message(), "cannot reach the controller to register; retrying")
+            }
         }
         sleep(backoff.next_delay(&*random)).await;
     }
 }
 
-/// Whether a directory newer than this registration names another disk at this very address, or this disk at another address. If both
-/// are others, the node has moved: then this process is the one that should be gone.
+/// Returns whether a registry newer than `revision` has another disk id at this node's address, or this
+/// node's disk id at another address.
+///
+/// If both differ, a new process on another host has taken over the node id, and this process must not take
+/// it back.
 fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     let record = registry.node(own.node);
     registry.revision > revision
@@ -80,10 +93,13 @@ mod tests {
             ..Registry::default()
         };
         assert!(is_superseded(&registry(6, 3, "a:1"), &own, 5));
-        assert!(is_superseded(&registry(6, 7, "b:1"), &own, 5), "nobody else has this disk");
-        assert!(!is_superseded(&registry(6, 7, "a:1"), &own, 5), "it is this one");
-        assert!(!is_superseded(&registry(5, 3, "a:1"), &own, 5), "that was before");
-        assert!(!is_superseded(&registry(6, 3, "b:1"), &own, 5), "the node has moved");
+        assert!(is_superseded(&registry(6, 7, "b:1"), &own, 5), "same disk, other address");
+        assert!(!is_superseded(&registry(6, 7, "a:1"), &own, 5), "the record matches");
+        assert!(!is_superseded(&registry(5, 3, "a:1"), &own, 5), "the record predates the registration");
+        assert!(
+            !is_superseded(&registry(6, 3, "b:1"), &own, 5),
+            "another process has taken over the node id"
+        );
         assert!(!is_superseded(&Registry::default(), &own, 0));
     }
 }

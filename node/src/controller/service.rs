@@ -1,7 +1,7 @@
 //! The gRPC service `ShardCtrlerService`.
 //!
-//! Every node serves it. A node that does not lead the controller answers stale reads from what it knows, and
-//! redirects everything else to the leader.
+//! Every node serves it. A node that does not lead the controller serves stale reads from its replica or its
+//! topology cache, and redirects everything else to the leader.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::replica::peers::GroupClient;
 use crate::scheduler::{Scheduler, admission, leader_transfer, rebalance};
 use crate::server::status::role_name;
 
-/// The service.
+/// Implements `ShardCtrlerService`.
 pub struct ControllerHandler {
     pub identity: NodeIdentity,
     pub replicas: Replicas,
@@ -50,13 +50,13 @@ impl ControllerHandler {
         LeaderHint { node, address, controllers: self.controller.addresses() }
     }
 
-    /// The controller's replica here, if it leads.
+    /// Returns the local controller replica if it is the leader.
     fn leader_replica(&self) -> Option<Group<ShardCtrler>> {
         self.replicas.controller().filter(Group::is_leader)
     }
 
-    /// What speaks against a wish by what this node hears of the others, if it leads the controller: the state does not know who is
-    /// silent.
+    /// Runs an admission check if this node leads the controller, and returns the refusal, if any. The check
+    /// uses node liveness, which the state machine does not know.
     fn check_admission<W>(
         &self,
         command: Option<&W>,
@@ -82,7 +82,7 @@ impl ControllerHandler {
             Ok(response) => Ok(Response::new(AdminResponse { leader: None, response: Some(response) })),
             Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => redirect(),
             Err(ProposeError::Unknown(reason)) => {
-                let message = format!("outcome unknown, repeat with the same request id: {reason}");
+                let message = format!("outcome unknown, retry with the same request id: {reason}");
                 Err(Status::deadline_exceeded(message))
             }
             Err(error @ ProposeError::Overloaded { .. }) => {
@@ -94,10 +94,13 @@ impl ControllerHandler {
         }
     }
 
-    /// Controllers that have all moved find each other by this: while nobody leads them, the directory stays as it is.
+    /// Takes a peer's address from its registration request while the controller has no leader.
+    ///
+    /// If all controller nodes restart at new addresses, the registry cannot be updated until they elect a
+    /// leader, and they cannot elect one until they know the new addresses. This breaks the cycle.
     fn learn_peer_address(&self, other: &Register) {
         let is_leaderless = self.replicas.controller().is_some_and(|group| group.leader().is_none());
-        // Only nodes of the directory: what is remembered must be bounded.
+        // Accept only registered nodes, which bounds the address table.
         let cached = self.topology.current();
         if is_leaderless && cached.registry.node(other.node).is_some_and(|record| record.disk == other.disk) {
             self.store.update_addresses([(NodeId(other.node), other.address.clone())]);
@@ -126,13 +129,13 @@ impl ControllerHandler {
             ReadError::NotLeader { .. } | ReadError::Stopped => {
                 Ok(QueryResponse { leader: Some(self.leader_hint()), ..QueryResponse::default() })
             }
-            ReadError::NoQuorum => Err(Status::unavailable("no majority of the controller answers")),
+            ReadError::NoQuorum => Err(Status::unavailable("the controller's leader cannot reach a quorum")),
             ReadError::Overloaded { .. } => Err(Status::resource_exhausted(error.to_string())),
             ReadError::Failed(_) => Err(Status::internal(error.to_string())),
         }
     }
 
-    // A node without a controller replica answers a stale question for what it knows, and sends all else away.
+    // Without a controller replica, serve stale reads from the topology cache and redirect all others.
     fn query_from_cache(&self, request: &QueryRequest) -> QueryResponse {
         let cached = self.topology.current();
         let is_cached =
@@ -215,7 +218,7 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(Response::new(ReportLoadsResponse { leader: Some(self.leader_hint()) }));
         };
         let (machine, request) = (group.machine(), request.into_inner());
-        // Only groups of the directory, and no more shards than there are: what is remembered must be bounded.
+        // Accept only registered groups and at most one entry per shard, which bounds the stored reports.
         let incarnation = machine.registry().group(request.gid).map(|group| group.incarnation);
         if incarnation == Some(request.incarnation)
             && request.shards.len() <= machine.latest_config().shards.len()
@@ -249,7 +252,7 @@ impl ShardCtrlerService for ControllerHandler {
         let response = self.propose_admin(0, register.map(Kind::Register)).await?;
         let accepted =
             response.get_ref().response.as_ref().is_some_and(|response| response.code() == Code::Ok);
-        // Whoever has just come is alive, however long it was silent.
+        // A successful registration counts as a heartbeat, so a node that returns is alive at once.
         if let Some(heartbeat) = heartbeat.filter(|_| accepted) {
             self.scheduler.liveness.record_heartbeat(heartbeat);
         }
@@ -322,9 +325,11 @@ impl ShardCtrlerService for ControllerHandler {
         if self.leader_replica().is_none() {
             return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
         }
-        let heartbeat =
-            request.into_inner().heartbeat.ok_or_else(|| Status::invalid_argument("the beat is missing"))?;
-        // Only nodes of the directory: what is remembered must be bounded.
+        let heartbeat = request
+            .into_inner()
+            .heartbeat
+            .ok_or_else(|| Status::invalid_argument("the request has no heartbeat"))?;
+        // Accept only registered nodes, which bounds the liveness table.
         let cached = self.topology.current();
         if cached.registry.node(heartbeat.node).is_some_and(|record| record.disk == heartbeat.disk) {
             self.scheduler.liveness.record_heartbeat(heartbeat);

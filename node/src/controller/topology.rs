@@ -1,7 +1,7 @@
-//! The node's cache of the latest shard configuration and the directory of nodes and groups.
+//! The node's cache of the latest shard configuration and the registry of nodes and groups.
 //!
 //! The cache only accepts higher configuration numbers and revisions, so the source of an update does not
-//! matter. It is saved to a file, so that a restarted node finds its peers before any controller answers. The
+//! matter. It is saved to a file, so that a restarted node finds its peers before any controller replies. The
 //! file is not fsynced, but it has a checksum, because its contents decide which replicas are opened and
 //! which are removed.
 
@@ -20,23 +20,23 @@ use tracing::warn;
 
 use crate::error::NodeError;
 
-/// The latest configuration and directory.
+/// The latest configuration and registry that this node knows.
 #[derive(Clone, Debug, Default)]
 pub struct TopologySnapshot {
-    /// The latest configuration; number 0 and no shards: none known.
+    /// The latest configuration. It has number 0 and no shards if none is known yet.
     pub config: Arc<ShardConfig>,
-    /// The directory; revision 0: none known.
+    /// The registry of nodes and groups. It has revision 0 if none is known yet.
     pub registry: Arc<Registry>,
 }
 
 impl TopologySnapshot {
-    /// Where a node is reached.
+    /// Returns the advertised address of `node`, or `None` if it is not registered.
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.registry.node(node.get()).map(|record| record.address.as_str())
     }
 }
 
-/// Shared knowledge; cheap to clone.
+/// A handle to the topology cache. Cheap to clone.
 #[derive(Clone)]
 pub struct Topology {
     sender: Arc<watch::Sender<TopologySnapshot>>,
@@ -53,7 +53,11 @@ impl std::fmt::Debug for Topology {
 }
 
 impl Topology {
-    /// Reads what was known when the node stopped. A file that does not decode is forgotten: it is only a memory.
+    /// Loads the cache from the data directory `dir`. If the file is missing or corrupt, the cache starts
+    /// empty and is refilled from the controller.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::File`] if the file exists but cannot be read.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, NodeError> {
         let file = dir.join("topology");
         let cached = match disk.files().read(&file) {
@@ -70,7 +74,7 @@ impl Topology {
         })
     }
 
-    /// What is known now.
+    /// Returns the cached topology.
     pub fn current(&self) -> TopologySnapshot {
         self.sender.borrow().clone()
     }
@@ -80,22 +84,23 @@ impl Topology {
         self.sender.borrow().registry.shards
     }
 
-    /// Follows what is known.
+    /// Subscribes to changes of the cached topology.
     pub fn watch(&self) -> watch::Receiver<TopologySnapshot> {
         self.sender.subscribe()
     }
 
-    /// Whether a replica of the controller that hears its leader tells everything here, at once.
+    /// Returns whether the cache is being updated directly from a local controller replica that has a leader.
     pub fn has_local_source(&self) -> bool {
         self.has_local_source.load(Ordering::Relaxed)
     }
 
-    /// Says so.
+    /// Sets the value that [`Self::has_local_source`] returns.
     pub fn set_local_source(&self, has_local_source: bool) {
         self.has_local_source.store(has_local_source, Ordering::Relaxed);
     }
 
-    /// Takes in what somebody said, if it is newer.
+    /// Stores `config` and `registry`, each only if it is newer than the cached one, and saves any change to
+    /// the file.
     pub fn update(&self, config: Option<ShardConfig>, registry: Option<Registry>) {
         let changed = self.sender.send_if_modified(|cached| {
             let config = config.filter(|new| is_newer_config(&cached.config, new));
@@ -110,12 +115,16 @@ impl Topology {
             is_newer
         });
         if changed && let Err(error) = blocking(|| self.save()) {
-            warn!(file = %self.file.display(), %error, "topology not saved");
+            warn!(
+                file = %self.file.display(),
+                %error,
+                "failed to save the topology cache; continuing with the copy in memory"
+            );
         }
     }
 
     fn save(&self) -> std::io::Result<()> {
-        // One at a time: there is one temporary file, and what is saved last is to be the newest.
+        // Serialize saves: they share one temporary file, and the last one must write the newest topology.
         let _guard = self.save_lock.lock();
         let cached = self.current();
         let message = WatchConfigResponse {
@@ -129,20 +138,20 @@ impl Topology {
     }
 }
 
-// Configuration 0 is real news too: it says how many shards there are.
+// Configuration 0 also replaces an empty cache, because it carries the number of shards.
 fn is_newer_config(cached: &ShardConfig, new: &ShardConfig) -> bool {
     new.num > cached.num || (cached.shards.is_empty() && !new.shards.is_empty())
 }
 
 const CRC_BYTES: usize = 4;
 
-/// The file's bytes: a checksum, and what is known.
+/// Encodes the topology file: a little-endian CRC32C, followed by the protobuf message that it covers.
 pub fn encode(message: &WatchConfigResponse) -> Vec<u8> {
     let body = message.encode_to_vec();
     [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat()
 }
 
-/// What a file says; none: it is not as it was written.
+/// Decodes the topology file. Returns `None` if it is truncated or corrupt.
 pub fn decode(bytes: Bytes) -> Option<TopologySnapshot> {
     let (crc, body) = bytes.split_first_chunk::<CRC_BYTES>()?;
     let is_intact = u32::from_le_bytes(*crc) == crc32c::crc32c(body);
@@ -164,19 +173,19 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("flotilla-topology-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("temporary directory");
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let topology = Topology::open(disk.clone(), &dir).expect("opens");
+        let topology = Topology::open(disk.clone(), &dir).expect("open the topology cache");
         topology.update(Some(ShardConfig { num: 3, shards: vec![1, 2] }), None);
         topology.update(Some(ShardConfig { num: 2, shards: vec![9, 9] }), None);
         topology.update(None, Some(Registry { revision: 4, ..Registry::default() }));
-        let reopened = || Topology::open(disk.clone(), &dir).expect("opens").current();
+        let reopened = || Topology::open(disk.clone(), &dir).expect("open the topology cache").current();
         assert_eq!((reopened().config.num, reopened().registry.revision), (3, 4));
-        let intact = std::fs::read(dir.join("topology")).expect("there");
+        let intact = std::fs::read(dir.join("topology")).expect("read the topology file");
         for byte in 0..intact.len() {
             let mut bad = intact.clone();
             bad[byte] ^= 4;
-            std::fs::write(dir.join("topology"), bad).expect("damage");
+            std::fs::write(dir.join("topology"), bad).expect("corrupt the topology file");
             assert_eq!((reopened().config.num, reopened().registry.revision), (0, 0), "byte {byte}");
         }
-        std::fs::remove_dir_all(&dir).expect("own directory");
+        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 }

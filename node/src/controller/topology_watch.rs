@@ -3,9 +3,9 @@
 //! The watcher reads the local controller replica while that replica has a leader. Otherwise it opens a
 //! `WatchConfig` stream to another node, and moves on to the next node when the stream breaks.
 //!
-//! A silent stream is replaced by one to the controller's leader. The watched node may be partitioned, or may
-//! have been removed from the controller without knowing it, and two such nodes would watch each other for
-//! ever.
+//! A stream that delivers nothing for a second is replaced by one to the controller's leader. The watched
+//! node may be partitioned, or may have been removed from the controller without knowing it, and two such
+//! nodes would watch each other forever.
 
 use std::time::Duration;
 
@@ -20,14 +20,16 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 
-/// The pause before the next address is tried: the polling interval when nothing else works.
+/// The delay before trying the next address, and the interval for checking whether the local replica has a
+/// leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a local replica may be silent before the node looks whether it still hosts one; and a watch, before it looks who leads.
+/// How often an idle watch checks whether its source is still the right one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a remote watch is trusted without a word: a controller cut off from its majority says nothing either.
+/// How long a remote watch may be idle before it is reopened elsewhere. A node that is partitioned from the
+/// controller's quorum sends no updates, which looks the same as an unchanged topology.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whom to watch after a watch has ended.
+/// The node to watch after a watch has ended.
 enum NextSource {
     Leader,
     Another,
@@ -49,7 +51,7 @@ impl TopologyWatcher {
         let mut address_index = 0usize;
         loop {
             match self.replicas.controller() {
-                // A replica that hears no leader may be cut off: then others may know more.
+                // A replica without a leader may be partitioned, so other nodes may have a newer topology.
                 Some(group) if group.leader().is_some() => {
                     let topology = &self.topology;
                     topology.set_local_source(true);
@@ -57,7 +59,7 @@ impl TopologyWatcher {
                     topology.set_local_source(false);
                 }
                 _ => match self.watch_remote(address_index).await {
-                    // It is the first of the addresses.
+                    // `ControllerClient::addresses` lists the leader first.
                     NextSource::Leader => address_index = 0,
                     NextSource::Another => {
                         address_index = address_index.wrapping_add(1);
@@ -80,12 +82,17 @@ impl TopologyWatcher {
         let mut updates = match self.controller.watch_at(address, request).await {
             Ok(updates) => updates,
             Err(status) => {
-                debug!(address, message = status.message(), "watch not opened");
+                debug!(
+                    address,
+                    message = status.message(),
+                    "failed to open a topology watch; trying the next node"
+                );
                 return NextSource::Another;
             }
         };
         loop {
-            // Nodes that all start at once would otherwise watch each other in a ring, and none of them its own replica.
+            // Switch to the local replica as soon as it has a leader. Otherwise nodes that start together
+            // could watch each other in a ring, with none of them reading its own replica.
             let update = tokio::select! {
                 () = self.wait_for_local_source() => return NextSource::Another,
                 () = self.wait_for_other_leader(address) => return NextSource::Leader,
@@ -99,7 +106,8 @@ impl TopologyWatcher {
         }
     }
 
-    // Resolves when a third node takes this one's beats, and so leads the controller.
+    // Resolves when the controller's leader is neither the watched node nor this one. The client learns the
+    // leader's address from sending heartbeats.
     async fn wait_for_other_leader(&self, watched: &str) {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -109,8 +117,8 @@ impl TopologyWatcher {
         }
     }
 
-    // Resolves when this node hosts a controller replica that leads, or has heard its leader lately. (That a leader has
-    // fallen silent changes nothing that could be watched, so it is looked at.)
+    // Resolves when this node hosts a controller replica that is the leader or has recently heard from it.
+    // That depends on elapsed time and not only on the Raft state, so it has to be polled.
     async fn wait_for_local_source(&self) {
         while self.replicas.controller().is_none_or(|group| group.leader().is_none()) {
             sleep(RETRY_INTERVAL).await;

@@ -1,5 +1,5 @@
-//! Routes a client's command to the local replica of its group, and retries it while a new leader or an
-//! incoming shard is only moments away.
+//! Routes a client's command to the local replica of its group, and retries it if an election or a cutover is
+//! about to complete.
 
 use std::time::Duration;
 
@@ -99,11 +99,11 @@ impl CommandRouter {
         let CommandRequest { gid, id, op, timeout_ms, .. } = request;
         let gid = GroupId(gid);
         let group = self.group(gid)?;
-        let no_key = || invalid(gid, "the operation names no key");
+        let no_key = || invalid(gid, "the operation has no key");
         let op = op.ok_or_else(no_key)?;
         let key = routing_key(&op).ok_or_else(no_key)?;
         if is_nested(&op) {
-            return Err(invalid(gid, "a batch inside a batch: put its operations into the outer one"));
+            return Err(invalid(gid, "batches cannot be nested: put the operations in the outer batch"));
         }
         let shard = match self.topology.shard_count() {
             0 => return Err(self.not_hosted(gid)),
@@ -142,7 +142,8 @@ impl CommandRouter {
         if let Some(leader) = self.replicas.last_leader(gid) {
             return wrong_leader(gid, Some(leader));
         }
-        let message = format!("node {} hosts no replica of group {gid}: ask the group's nodes", self.node);
+        let message =
+            format!("node {} hosts no replica of group {gid}: retry on one of the group's nodes", self.node);
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 

@@ -6,8 +6,16 @@
 //!   stream -----------+    retry, park           +-- write: one proposal for a batch of one or more writes
 //! ```
 //!
-//! This layer decides nothing about data or ownership. It may reject a request early, but only with the
-//! answer that the state machine would give. `reply` converts Raft errors into replies.
+//! A command names its group. The router hashes the key to a shard and passes the command to the local
+//! replica of that group. A replica that is not the leader replies `WrongLeader` with a leader hint. Requests
+//! are not forwarded between nodes: the client retries.
+//!
+//! A write is acknowledged after it has been committed and applied. If its deadline passes first, the reply
+//! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` holds a
+//! refused request briefly and retries it, which saves the client a backoff.
+//!
+//! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
+//! that the state machine would give. `reply` converts Raft errors into replies.
 
 pub mod commands;
 mod parked;

@@ -19,16 +19,16 @@ use crate::shard_move::Cutovers;
 
 /// How long a request waits for a shard that is about to arrive.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a request waits for a leadership that is changing hands.
+/// How long a request waits for an election or a leader transfer to make progress.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(900);
-/// The most requests that wait so, on this node.
+/// The maximum number of parked requests on this node. Further requests get their refusal at once.
 const PARKED_MAX: usize = 4096;
 
-/// Where requests wait; cheap to clone.
+/// Parks requests, up to `PARKED_MAX` at a time. Cheap to clone.
 #[derive(Clone)]
 pub struct ParkedRequests(Arc<Semaphore>);
 
-/// What one request saw when it was refused last.
+/// The state that one request keeps between its retries.
 #[derive(Default)]
 pub struct ParkState {
     progress: Option<RaftState>,
@@ -43,8 +43,11 @@ impl Default for ParkedRequests {
 }
 
 impl ParkedRequests {
-    /// For a request that was refused because another replica leads. While the leadership changes hands, which takes milliseconds, or a
-    /// dead leader is being replaced: waits until something is known of a new one. False: nothing changed, or nobody may wait here.
+    /// Parks a request that was refused with `WrongLeader` until the Raft state changes, if an election or a
+    /// leader transfer is in progress or the leader has stopped sending heartbeats.
+    ///
+    /// Returns whether to retry. It returns false if the group has a stable leader elsewhere, the wait timed
+    /// out, or too many requests are parked.
     pub async fn wait_for_leader(&self, group: &Group<ShardKv>, state: &mut ParkState) -> bool {
         self.wait_for_raft_change(group.watch(), || group.is_leader_silent(), state).await
     }
@@ -67,9 +70,16 @@ impl ParkedRequests {
         timeout(ELECTION_TIMEOUT, progress.changed()).await.is_ok_and(|changed| changed.is_ok())
     }
 
-    /// For a request that was refused because the shard is not served here: waits until it has arrived, if it is about to. False: it is
-    /// not, or there is no room to wait, or it took too long. One that `is_write` goes as soon as it can follow the shard's last piece into
-    /// the log; if that came to nothing, it waits like the others.
+    /// Parks a request that was refused because the shard is not served here, if the shard's cutover to this
+    /// group is in progress.
+    ///
+    /// Returns whether to retry. It returns false if no cutover is in progress, the wait timed out, or too
+    /// many requests are parked. If the cutover completed just after the refusal, the request is retried
+    /// once.
+    ///
+    /// A write is released as soon as the shard's final chunk is in the proposal queue, because it will be
+    /// applied after that chunk. If the write is refused again, it waits for the cutover to complete, as a
+    /// read does.
     pub async fn wait_for_shard(
         &self,
         group: &Group<ShardKv>,
@@ -101,7 +111,8 @@ impl ParkedRequests {
     }
 }
 
-/// Whether the leadership is changing hands: this replica hands it over, or stands for election, or waits for one.
+/// Returns whether a replica that refused a request is in an election or a leader transfer. A leader refuses
+/// requests only while it is transferring leadership or has not heard from a quorum.
 fn is_between_leaders(progress: &RaftState) -> bool {
     match progress.role {
         Role::Leader | Role::Candidate => true,
@@ -110,7 +121,8 @@ fn is_between_leaders(progress: &RaftState) -> bool {
     }
 }
 
-// The last piece of the shard has been asked for: it is a matter of two commits.
+// Whether this leader is requesting the seal. The shard is then two commits away: the seal at the source, and
+// the final chunk here.
 fn is_arriving(group: &Group<ShardKv>, shard: ShardId) -> bool {
     let sealing = |action: &Action| matches!(action, Action::Pull { shard: moving, seal: true, .. } if *moving == shard);
     group.is_leader() && group.actions().iter().any(sealing)
@@ -143,7 +155,7 @@ mod tests {
         let (sender, receiver) = watch::channel(leader.clone());
         assert!(parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await);
         assert_eq!(started.elapsed(), Duration::ZERO);
-        // Refused again: it has not heard of a majority yet.
+        // The request is refused again, because the new leader has not heard from a quorum yet.
         let make_progress = async {
             tokio::time::sleep(Duration::from_millis(3)).await;
             sender.send_replace(RaftState { applied: Some(7), ..leader });
@@ -154,16 +166,16 @@ mod tests {
         assert_eq!(started.elapsed(), Duration::from_millis(3));
         assert!(
             parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await,
-            "it shows more than before"
+            "the Raft state has changed since the last refusal"
         );
-        assert!(!parked.wait_for_raft_change(receiver, || false, &mut state).await, "nobody takes over");
+        assert!(!parked.wait_for_raft_change(receiver, || false, &mut state).await, "the wait times out");
         assert_eq!(started.elapsed(), Duration::from_millis(3) + ELECTION_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn contact_from_new_leader_unparks_request() {
         let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
-        // Its name is known, and it has not been heard yet.
+        // The follower knows the new leader's id, but has not heard from it yet.
         let follower = progress(Role::Follower, 5, Some(2));
         let (sender, receiver) = watch::channel(follower.clone());
         let leader_missing = Cell::new(true);
@@ -181,7 +193,7 @@ mod tests {
         assert_eq!(started.elapsed(), Duration::from_millis(3));
         assert!(
             !parked.wait_for_raft_change(receiver, || leader_missing.get(), &mut state).await,
-            "there is one to ask"
+            "the client is redirected to the live leader"
         );
     }
 }

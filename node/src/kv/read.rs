@@ -32,7 +32,7 @@ impl CommandRouter {
     ) -> Reply {
         match read(group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
             Ok(QueryResult::Reply(reply)) | Err(reply) => reply,
-            Ok(_) => Reply::refused(Code::NotReady, "the answer is not ready: ask again"),
+            Ok(_) => Reply::refused(Code::NotReady, "the read result is not ready: retry"),
         }
     }
 
@@ -56,12 +56,14 @@ impl CommandRouter {
         match timeout_at(deadline(timeout_ms), read(&group, query, consistency)).await {
             Ok(Ok(QueryResult::Page(page))) => Ok(page),
             Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
-            Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the page is not ready: ask again")),
-            Err(_) => Err(Reply::refused(Code::Timeout, format!("group {gid} did not answer in time"))),
+            Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
+            Err(_) => Err(Reply::refused(Code::Timeout, format!("the scan of group {gid} timed out"))),
         }
     }
 }
 
+/// Runs a query on the local replica, after a ReadIndex round unless the read is stale.
+///
 /// A read that would be the first to see a key expire commits a tick first, so that every later read sees the
 /// expiry too. One tick is enough, because the shard's time never goes back.
 async fn read(

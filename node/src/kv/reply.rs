@@ -6,7 +6,7 @@ use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::Response;
 use flotilla_types::GroupId;
 
-/// The hint that names a group's leader.
+/// Builds the hint that points to a group's leader. An unknown leader is node 0 with an empty address.
 pub fn leader_hint(gid: GroupId, leader: Option<LeaderInfo>) -> Hint {
     let (node, address) = leader.map_or((0, String::new()), |(_, peer)| (peer.node.get(), peer.address));
     Hint { gid: gid.get(), node, address }
@@ -15,19 +15,19 @@ pub fn leader_hint(gid: GroupId, leader: Option<LeaderInfo>) -> Hint {
 /// Redirects the client to `leader`.
 pub fn wrong_leader(gid: GroupId, leader: Option<LeaderInfo>) -> Reply {
     let message = match &leader {
-        Some((_, peer)) => format!("node {} leads group {gid}: ask it", peer.node),
-        None => format!("group {gid} has no leader at the moment: ask again"),
+        Some((_, peer)) => format!("the leader of group {gid} is on node {}: retry there", peer.node),
+        None => format!("group {gid} has no leader at the moment: retry"),
     };
     let hint = Some(leader_hint(gid, leader));
     Reply { gid: gid.get(), hint, ..Reply::refused(Code::WrongLeader, message) }
 }
 
 fn overloaded(gid: GroupId, retry_after_ms: u64) -> Reply {
-    let message = format!("group {gid} has too much waiting: ask again in {retry_after_ms} ms");
+    let message = format!("group {gid} is overloaded: retry in {retry_after_ms} ms");
     Reply { retry_after_ms, ..Reply::refused(Code::Overloaded, message) }
 }
 
-/// What a client is told of a write that was not answered by an applied command.
+/// Converts a failed proposal into a reply. An unknown outcome becomes `Timeout`.
 pub fn propose_refusal(gid: GroupId, error: ProposeError) -> Reply {
     let reply = match error {
         ProposeError::NotLeader { leader } => wrong_leader(gid, leader),
@@ -40,7 +40,7 @@ pub fn propose_refusal(gid: GroupId, error: ProposeError) -> Reply {
     Reply { gid: gid.get(), ..reply }
 }
 
-/// What a client is told of a read that was not answered.
+/// Converts a failed read into a reply.
 pub fn read_refusal(gid: GroupId, error: ReadError) -> Reply {
     let reply = match error {
         ReadError::NotLeader { leader } => wrong_leader(gid, leader),
@@ -58,7 +58,7 @@ pub fn invalid(gid: GroupId, message: &str) -> Reply {
 
 /// Reports that a command's deadline passed. A write may still be applied.
 pub fn timed_out(gid: GroupId) -> Reply {
-    let message = format!("group {gid} did not answer in time: the outcome is unknown");
+    let message = format!("the request to group {gid} timed out: the outcome is unknown");
     Reply { gid: gid.get(), ..Reply::refused(Code::Timeout, message) }
 }
 
@@ -69,7 +69,10 @@ pub fn applied_reply(gid: GroupId, result: Result<Response, ProposeError>) -> Re
     reply.unwrap_or_else(|error| propose_refusal(gid, error))
 }
 
-/// Proposes a command, and returns its reply as the error unless it was applied successfully.
+/// Proposes a command and waits until it is applied.
+///
+/// # Errors
+/// Returns the reply if the proposal failed or the state machine refused the command.
 pub async fn commit(group: &Group<ShardKv>, kind: command::Kind) -> Result<(), Reply> {
     let reply = applied_reply(group.id().gid, group.propose(Command { kind: Some(kind) }).await);
     if reply.code() == Code::Ok { Ok(()) } else { Err(reply) }

@@ -28,17 +28,17 @@ use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
 
-/// Rows of a page when the client does not say.
+/// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
-/// How many reads of one batch are under way at a time: each may answer the largest value.
+/// The maximum number of concurrent reads of one `CommandBatch`. Each may return a value of the maximum size.
 const CONCURRENT_READS_MAX: usize = 8;
-/// Once their answers have so many bytes, no more is read: a quarter of a message, so that one more value always fits, and what
-/// the others are told.
+/// The total size of read replies at which a `CommandBatch` refuses its remaining reads. A quarter of the
+/// message limit leaves space for one more value of the maximum size and for the refusals.
 const BATCH_READ_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4;
-/// The most chunks one `GetShardsData` stream answers.
+/// The maximum number of chunks in one `GetShardsData` stream.
 const CHUNKS_MAX: u32 = 1024;
 
-/// The service.
+/// Implements `ShardKvService`.
 pub struct KvHandler {
     pub replicas: Replicas,
     pub status: NodeStatus,
@@ -46,7 +46,7 @@ pub struct KvHandler {
     pub commands: CommandRouter,
     /// Serves the requests of groups that pull a shard from this node.
     pub move_source: MoveSource,
-    /// The most commands in flight on one stream.
+    /// The maximum number of commands in flight on one stream.
     pub stream_in_flight_max: usize,
 }
 
@@ -114,7 +114,7 @@ impl ShardKvService for KvHandler {
     ) -> Result<Response<Self::GetShardsDataStream>, Status> {
         let request = request.into_inner();
         let chunks = request.chunks_max.clamp(1, CHUNKS_MAX) as usize;
-        // Each piece says where the next one starts; the stream ends with whatever is not a piece, or the last one.
+        // Each chunk carries the cursor of the next one. The stream ends after the final chunk or a refusal.
         let group = self.replicas.shard_group(GroupId(request.gid));
         let start = (self.move_source.clone(), group, Some(request));
         let responses = stream::unfold(start, |(source, group, request)| async move {
@@ -160,7 +160,7 @@ impl ShardKvService for KvHandler {
 }
 
 impl KvHandler {
-    // Writes travel to the log together, and are answered in few bytes. Reads take turns.
+    // Writes have small replies, so they all run concurrently. Reads are limited by `budget`.
     async fn execute_batch_item(&self, command: CommandRequest, budget: &ReadBudget) -> Reply {
         let gid = command.gid;
         if is_read_only(&command) {
@@ -179,10 +179,10 @@ fn is_read_only(command: &CommandRequest) -> bool {
     }
 }
 
-/// The reads of one batch: a few at a time, and none once their answers fill a message.
+/// Limits the concurrency and the total reply size of the reads in one `CommandBatch`.
 struct ReadBudget {
     permits: Semaphore,
-    /// Of the answers so far.
+    /// The encoded size of the replies so far.
     bytes: AtomicUsize,
 }
 
@@ -197,12 +197,15 @@ impl ReadBudget {
         let _permit = self.permits.acquire().await;
         if self.bytes.load(Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
             let reply = read.await;
-            // Others may have filled the message meanwhile.
+            // Concurrent reads may have used up the budget in the meantime.
             if self.bytes.fetch_add(reply.encoded_len(), Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
                 return reply;
             }
         }
-        Reply { gid, ..Reply::refused(Code::Overloaded, "the answers do not fit into one message") }
+        Reply {
+            gid,
+            ..Reply::refused(Code::Overloaded, "the replies exceed the message size limit: retry this read")
+        }
     }
 }
 
@@ -226,8 +229,10 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanParams, Reply> {
     if !request.cursor.is_empty() {
         let cursor = ScanCursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
         if cursor.shard != request.shard {
-            let message =
-                format!("the cursor is of shard {}, the scan of shard {}", cursor.shard, request.shard);
+            let message = format!(
+                "the cursor belongs to shard {}, but the scan is for shard {}",
+                cursor.shard, request.shard
+            );
             return Err(invalid(message));
         }
         start = start.max(cursor.key.into());

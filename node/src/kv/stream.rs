@@ -21,17 +21,19 @@ use super::reply::invalid;
 use super::write::{BatchOutcome, into_batches};
 use crate::replica::Replicas;
 
-/// Messages waiting for the connection to take them. Full: no new operation is read, so the client is slowed down. Few,
-/// as each may hold the largest value there is.
+/// The maximum number of response messages queued for the connection. While the queue is full no requests are
+/// read, which applies backpressure to the client. It is short because each message may hold a value of the
+/// maximum size.
 const RESPONSE_QUEUE_MAX: usize = 4;
-/// About how many bytes of answers one stream may have in work. A thousand reads of the largest value would be more than a
-/// node has; so when answers are large, fewer operations are started at a time.
+/// The approximate limit on the total reply size of one stream's in-flight commands. A thousand concurrent
+/// reads of the largest value would exhaust the node's memory, so fewer commands run at once when replies are
+/// large.
 const IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
-/// How large an answer is expected to be before the first one is seen.
+/// The reply size that is assumed until the first reply is seen.
 const INITIAL_REPLY_BYTES: usize = 4 * 1024 * 1024;
-/// The most answers in one message.
+/// The maximum number of replies that `coalesce` puts into one message.
 const COALESCE_MAX: usize = 256;
-/// And about how many bytes of values, so that a message stays well below the limit.
+/// The size at which `coalesce` stops adding replies, which keeps a message well below the size limit.
 const COALESCE_BYTES: usize = 1024 * 1024;
 
 /// Serves one stream until the client ends it.
@@ -73,16 +75,16 @@ async fn run(
         tokio::select! {
             message = requests.message(), if open && pending.is_empty() && in_flight.len() + batched < window.capacity() => match message {
                 Ok(Some(message)) if message.commands.len() > BATCH_OPS_MAX => {
-                    // If nobody takes the refusal, nobody is there.
+                    // A send error means that the client has disconnected.
                     let _ = responses.send(Err(too_many_commands(message.commands.len()))).await;
                     return;
                 }
                 Ok(Some(message)) => pending.extend(message.commands),
                 Ok(None) => open = false,
-                // The connection is gone: nobody waits for answers any more.
+                // The connection is broken, so the replies could not be delivered.
                 Err(_) => return,
             },
-            // What is in work is still answered.
+            // On shutdown, stop reading requests but reply to those already received.
             () = stop.cancelled(), if open => open = false,
             Some(first) = in_flight.next() => {
                 let replies = coalesce(first, &mut in_flight, &mut window);
@@ -115,14 +117,14 @@ pub(super) fn too_many_commands(commands: usize) -> Status {
     Status::invalid_argument(format!("{message}: send several messages"))
 }
 
-// False: nobody takes them.
+// Returns false if the client has disconnected.
 async fn send(responses: &ResponseSender, replies: Vec<TaggedReply>) -> bool {
     replies.is_empty() || responses.send(Ok(CommandStreamResponse { replies })).await.is_ok()
 }
 
-/// How many operations may be in work, from how large their answers were lately.
+/// Limits the number of commands in flight, based on the size of recent replies.
 struct FlowWindow {
-    /// The largest answer seen lately; smaller ones bring it down by and by.
+    /// A decaying maximum of the reply size: each smaller reply lowers it by up to a quarter.
     reply_bytes: usize,
     in_flight_max: usize,
 }
@@ -163,7 +165,7 @@ fn reply_size(tagged: &TaggedReply) -> usize {
     tagged.reply.as_ref().map_or(0, prost::Message::encoded_len)
 }
 
-// Takes what else is ready right now.
+// Collects `first` and any other replies that are ready, without waiting.
 fn coalesce<F>(
     first: TaggedReply,
     in_flight: &mut FuturesUnordered<F>,
@@ -199,7 +201,7 @@ mod tests {
         window.observe_reply(VALUE_BYTES_MAX);
         assert_eq!(window.capacity(), 4);
         window.observe_reply(2 * IN_FLIGHT_BYTES);
-        assert_eq!(window.capacity(), 1, "there is always room for one");
+        assert_eq!(window.capacity(), 1, "at least one command may always run");
         (0..80).for_each(|_| window.observe_reply(0));
         assert_eq!(window.capacity(), 4096);
     }

@@ -14,7 +14,7 @@ pub(super) struct TestHooks {
 }
 
 impl TestHooks {
-    /// Notes the key's version. Under `Mutant::DedupAtPropose`, answers a repeated write from memory.
+    /// Records the key's version. Under `Mutant::DedupAtPropose`, replies to a retried write from a cache.
     pub fn before_propose(&self, write: &mut RoutedCommand) {
         if write.reply.is_some() {
             return;

@@ -80,7 +80,7 @@ impl Wiring {
         let controller = ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster);
         let staging =
             StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
-                operation: "clean the migrations' folder below",
+                operation: "clean up the migration staging directory in",
                 path: options.dir.clone(),
                 source,
             })?;
@@ -99,6 +99,7 @@ impl Wiring {
             replicas: replicas.clone(),
             moves: moves.progress.clone(),
             write_throttle: moves.write_throttle.clone(),
+            setting_fallbacks: options.settings.cluster_fallbacks(),
         };
         Ok(Self {
             raft: RaftServer::new(cluster),

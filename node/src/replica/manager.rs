@@ -1,9 +1,9 @@
-//! Opens and removes this node's replicas to match the directory.
+//! Opens and removes this node's replicas to match the registry.
 //!
-//! At startup the manager opens every replica on the disk. Afterwards it creates a replica when the directory
+//! At startup the manager opens every replica on the disk. Afterwards it creates a replica when the registry
 //! places one here, reopens one that stopped, and destroys one that left its group.
 //!
-//! A replica is only opened if the directory, or this node's own log, names this disk. A wiped node has a new
+//! A replica is only opened if the registry, or this node's own log, names this disk. A wiped node has a new
 //! disk id, so it never starts an old replica under its old identity.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use crate::controller::topology::{Topology, TopologySnapshot};
 use crate::error::error_chain;
 use crate::options::{NodeIdentity, NodeSettings};
 
-/// How long to wait for news of the directory before looking again at what could not be opened.
+/// How often replicas that have stopped or failed to open are retried while the topology does not change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Creates the executor for the actions of a shard group's replica.
@@ -53,7 +53,10 @@ pub struct ReplicaManager {
 }
 
 impl ReplicaManager {
-    /// Opens every replica that this disk holds.
+    /// Opens every replica on this disk. A replica that fails to open is logged and retried later.
+    ///
+    /// # Errors
+    /// Fails if the replicas cannot be listed.
     pub async fn open_existing(&self) -> Result<(), StoreError> {
         for replica in self.store.replicas()? {
             self.open(replica).await;
@@ -62,6 +65,9 @@ impl ReplicaManager {
     }
 
     /// Opens an initial replica of the controller, and initialises its Raft group with `controllers`.
+    ///
+    /// # Errors
+    /// Fails if the replica cannot be opened.
     pub async fn bootstrap(&self, controllers: &[(NodeId, String)]) -> Result<(), StoreError> {
         let member = MemberId(self.identity.node.get());
         let replica = ReplicaId { gid: GroupId::CONTROLLER, incarnation: ConfigNum(0), member };
@@ -77,13 +83,12 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Follows the directory until the node stops.
+    /// Keeps the open replicas in sync with the registry until the node stops.
     pub async fn run(self) {
         let mut topology_rx = self.topology.watch();
         loop {
             let current = topology_rx.borrow_and_update().clone();
             self.sync(&current).await;
-            // What could not be opened is tried again now and then.
             if matches!(timeout(RETRY_INTERVAL, topology_rx.changed()).await, Ok(Err(_))) {
                 return;
             }
@@ -104,7 +109,7 @@ impl ReplicaManager {
             }
         }
         let on_disk = self.store.replicas_on_disk().unwrap_or_else(|error| {
-warn!(error = %error_chain(&error), "cannot list the replicas on disk: obsolete ones are removed later");
+warn!(error = %error_chain(&error), "cannot list the replicas on disk: obsolete ones will be removed later");
 BTreeSet::new()
 });
         for record in &cached.registry.groups {
@@ -129,8 +134,10 @@ BTreeSet::new()
         }
     }
 
-    /// Replicas of one life of a group that this disk holds and that have left it: the directory knows their ids, and names them
-    /// no more.
+    /// Returns the replicas on this disk that have been removed from this incarnation of the group.
+    ///
+    /// A replica is obsolete if the registry has allocated its member id but no longer lists it. A higher
+    /// member id only means that the cached registry is stale.
     fn obsolete_replicas(
         &self,
         on_disk: &BTreeSet<ReplicaId>,
@@ -138,7 +145,7 @@ BTreeSet::new()
         cached: &TopologySnapshot,
     ) -> Vec<ReplicaId> {
         let (node, disk) = (self.identity.node, self.identity.disk);
-        // A first controller's disk is bound when its node registers.
+        // An initial controller replica has no disk id until its node registers, and must not look obsolete.
         if record.replicas.iter().any(|replica| replica.node == node.get() && replica.disk == 0) {
             return Vec::new();
         }
@@ -157,17 +164,18 @@ BTreeSet::new()
             .collect()
     }
 
-    // Whoever goes still votes until the members have changed, so it is opened again. Only a founder is made, if its node had not
-    // come to that: it votes from the first moment, and without it the others may have no majority to change the members.
+    // Whether to open a replica that is being removed. It votes until the membership change commits, so it is
+    // reopened if it is on disk. If it was never created, it is created only if it is an initial member:
+    // those are voters from the start, and the others may need its vote to commit the change.
     fn should_reopen(&self, replica: ReplicaId, record: &GroupRecord) -> bool {
         let closed = !self.replicas.running.read().contains_key(&replica.gid);
         let on_disk = || self.store.replicas().is_ok_and(|on_disk| on_disk.contains(&replica));
         closed && (on_disk() || (is_initial_member(replica, record) && !self.is_destroyed(replica)))
     }
 
-    // The directory that this node knows may be older than a removal, after a power cut, say.
+    // The cached registry may predate the replica's removal, for example after a power failure.
     fn is_destroyed(&self, replica: ReplicaId) -> bool {
-        // An error here would have a replica that works taken for stopped, for good.
+        // Skip the disk read for a running replica. A read error would mark it as failed permanently.
         if self.replicas.running.read().get(&replica.gid).is_some_and(|running| running.replica == replica) {
             return false;
         }
@@ -182,11 +190,11 @@ BTreeSet::new()
         let current = self.replicas.running.read().get(&replica.gid).map(|running| running.replica);
         match current {
             Some(current) if current == replica => {}
-            // An earlier life of the group: its record says torn down, and it goes first.
+            // An earlier incarnation or member is still open. It has to be removed first.
             Some(_) => return,
             None => self.open(replica).await,
         }
-        // Whoever replaces a founder is added by the others.
+        // Only initial members initialise the Raft group. A replacement is added by the leader.
         if record.initialised || !is_initial_member(replica, record) {
             return;
         }
@@ -198,14 +206,14 @@ BTreeSet::new()
         }
     }
 
-    // A failure of its disk stops a replica until it is opened again, from what it had made durable. A failure of the log
-    // stops all of them, and then the node is to be started again.
+    // An I/O error in a replica's own files stops only that replica, and reopening recovers it from its
+    // durable state. An error in the shared Raft log stops all replicas and requires a restart of the node.
     async fn reopen(&self, replica: ReplicaId) {
         if self.store.is_poisoned() {
             return;
         }
         let Some(running) = self.replicas.running.write().remove(&replica.gid) else { return };
-        warn!(%replica, "replica is opened again");
+        warn!(%replica, "reopening a stopped replica");
         running.stop().await;
         self.open(replica).await;
     }
@@ -215,7 +223,7 @@ BTreeSet::new()
             return;
         }
         if let Err(error) = self.try_open(replica).await {
-            error!(%replica, error = %error_chain(&error), "replica not opened");
+            error!(%replica, error = %error_chain(&error), "failed to open replica; will retry");
             self.replicas.set_error(replica.gid, error_chain(&error));
         }
     }
@@ -231,7 +239,10 @@ BTreeSet::new()
         } else {
             let (ReplicaId { gid, incarnation, .. }, shards) = (replica, self.topology.shard_count());
             if shards == 0 {
-                warn!(%replica, "replica waits: the number of shards is not known yet");
+                warn!(
+                    %replica,
+                    "cannot open replica until the controller reports the number of shards; will retry"
+                );
                 return Ok(());
             }
             let options =
@@ -251,7 +262,7 @@ BTreeSet::new()
     ) -> Result<Group<M>, StoreError> {
         let options: GroupOptions<M> = group_options(&self.settings, replica, machine);
         let group = Group::open(options, &self.store, &self.env).await?;
-        // Before it is watched: it may stop again at once.
+        // Clear the error before `start_tasks` watches the replica, which may stop again at once.
         self.replicas.clear_error(replica.gid);
         self.raft.register(&group);
         Ok(group)
@@ -282,7 +293,7 @@ BTreeSet::new()
         RunningReplica { replica, hosted: wrap(group.clone()), open_seq, tasks, raft: self.raft.clone() }
     }
 
-    // Nobody needs this replica any more.
+    // Stops the replica if it is running, and deletes its log and data.
     async fn remove(&self, replica: ReplicaId) {
         let running = {
             let mut all = self.replicas.running.write();
@@ -302,18 +313,22 @@ BTreeSet::new()
                 info!(%replica, "replica removed");
                 self.replicas.clear_error(replica.gid);
             }
-            Err(error) => warn!(%replica, error = %error_chain(&error), "replica not removed"),
+            Err(error) => warn!(
+                %replica,
+                error = %error_chain(&error),
+                "failed to remove replica; will retry"
+            ),
         }
     }
 }
 
 async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {
     if let Err(error) = group.initialize(members).await {
-        warn!(replica = %group.id(), %error, "group not initialised");
+        warn!(replica = %group.id(), %error, "failed to initialise the Raft group");
     }
 }
 
-/// A group's options from the node's settings.
+/// Builds a group's options from the node settings.
 fn group_options<M: StateMachine>(
     settings: &NodeSettings,
     replica: ReplicaId,
@@ -327,7 +342,8 @@ fn group_options<M: StateMachine>(
         linger_ms_max: settings.linger_ms,
         ..RaftTimings::default()
     };
-    // No more is kept than a snapshot would cover, so that small settings (in tests) mean what they say.
+    // Keep at most a tenth of the snapshot interval in the log, so that the small intervals in tests do purge
+    // it.
     options.limits = GroupLimits {
         snapshot_entries: settings.snapshot_log_entries,
         snapshot_log_bytes: settings.snapshot_log_bytes,
@@ -338,7 +354,7 @@ fn group_options<M: StateMachine>(
     options
 }
 
-/// The controller's machine has no I/O to do.
+/// The executor for the controller, whose state machine has no actions.
 struct NoopExecutor;
 
 impl ActionExecutor<ShardCtrler> for NoopExecutor {
@@ -350,12 +366,12 @@ impl ActionExecutor<ShardCtrler> for NoopExecutor {
     }
 }
 
-/// The replicas of a group that belong on this very disk.
+/// Returns the group's replicas that the registry places on this node and disk.
 fn local_replicas(record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
     filter_local(&record.replicas, record, node, disk)
 }
 
-/// Those of some replicas.
+/// Returns the ids of those `replicas` that are on this node and disk.
 fn filter_local(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
     let local = replicas.iter().filter(|replica| replica.node == node.get() && replica.disk == disk.get());
     local
@@ -367,17 +383,15 @@ fn filter_local(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: 
         .collect()
 }
 
-/// Whether a replica is one of those that make its group.
 fn is_initial_member(replica: ReplicaId, record: &GroupRecord) -> bool {
     record.initial_members.iter().any(|initial_member| initial_member.member == replica.member.get())
 }
 
-/// The members of a group as Raft should know them. A node without an address is left out.
+/// Returns the Raft members that the registry lists for a group, omitting nodes without a known address.
 pub fn desired_members(record: &GroupRecord, cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
     to_members(&record.replicas, cached)
 }
 
-/// Some replicas as members.
 fn to_members(replicas: &[Replica], cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
     let peer = |node: u64| {
         let address = cached.address(NodeId(node))?.to_owned();

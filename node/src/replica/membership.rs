@@ -1,4 +1,4 @@
-//! Keeps a group's Raft membership equal to the directory.
+//! Keeps a group's Raft membership equal to the registry.
 //!
 //! The leader adds missing members as learners, waits for them to catch up, and changes the voters by joint
 //! consensus. It also reports to the controller that a new group is initialised, and that a change has
@@ -18,12 +18,12 @@ use super::manager::desired_members;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 
-/// How long a leader waits for news before it looks again: a failed change is tried again after this.
+/// How often the leader rechecks the membership, and so retries a failed change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many entries a learner may be behind when it is made a voter.
+/// The maximum lag, in log entries, at which a learner is promoted to voter.
 const PROMOTION_LAG_MAX: u64 = 1000;
 
-/// Runs until the group stops.
+/// Reconciles the membership whenever this replica is the leader. Runs until the group stops.
 pub async fn reconcile<M: StateMachine>(
     group: Group<M>,
     topology: Topology,
@@ -41,7 +41,7 @@ pub async fn reconcile<M: StateMachine>(
                 log_member_error(&group, group.transfer_leader_to_best().await.map(drop));
             }
         }
-        // Only a change of role or of the directory matters here; applies do not.
+        // Only a change of role or of the registry matters here; applies do not.
         let wait_for_change = async {
             loop {
                 tokio::select! {
@@ -55,7 +55,7 @@ pub async fn reconcile<M: StateMachine>(
             }
         };
         let next_poll = group.store().aligned_deadline(POLL_INTERVAL);
-        // Whoever does not lead has nothing to try again.
+        // Only the leader has anything to retry.
         let keep_running = if is_leader {
             timeout_at(next_poll, wait_for_change).await.unwrap_or(true)
         } else {
@@ -101,13 +101,14 @@ async fn reconcile_once<M: StateMachine>(
         let moved = desired.into_iter().filter(|(member, peer)| members.voters.get(member) != Some(peer));
         let moved: BTreeMap<MemberId, Peer> = moved.collect();
         if !moved.is_empty() {
-            info!(replica = %group.id(), ?moved, "addresses change");
+            info!(replica = %group.id(), ?moved, "updating member addresses");
             log_member_error(group, group.update_peer_addresses(moved).await);
         }
     }
 }
 
-/// Removes learners that nobody wants; while the voters are to change, only those that have a successor.
+/// Removes learners that the registry no longer lists. While a voter change is pending, removes only those
+/// that have an active replacement on the same node.
 async fn remove_learners<M: StateMachine>(
     group: &Group<M>,
     desired: &BTreeMap<MemberId, Peer>,
@@ -115,15 +116,16 @@ async fn remove_learners<M: StateMachine>(
     voters_differ: bool,
 ) {
     let active = group.active_members(group.member_timeout());
-    // Of a disk that was replaced before it could vote: it would be written to for as long as its successors are replaced, too. Not
-    // before its successor is heard: the disk may only have been away.
+    // Such a learner's disk was replaced before it was promoted. The leader would otherwise keep replicating
+    // to it for as long as the change is pending. Wait until the replacement responds, because the old disk
+    // may only have been unavailable for a while.
     let is_replaced =
         |old: &Peer| desired.iter().any(|(new, peer)| peer.node == old.node && active.contains(new));
     let obsolete = current.learners.iter().filter(|(member, _)| !desired.contains_key(member));
     let removable = obsolete.filter(|(_, peer)| !voters_differ || is_replaced(peer));
     let removable: BTreeSet<MemberId> = removable.map(|(member, _)| *member).collect();
     if !removable.is_empty() {
-        info!(replica = %group.id(), ?removable, "learners that nobody wants are removed");
+        info!(replica = %group.id(), ?removable, "removing learners that are no longer in the registry");
         log_member_error(group, group.remove_learners(removable).await);
     }
 }
@@ -137,14 +139,14 @@ async fn change_voters<M: StateMachine>(
     let is_member = |member| current.voters.contains_key(member) || current.learners.contains_key(member);
     let missing: Vec<_> = desired.iter().filter(|(member, _)| !is_member(member)).collect();
     for (member, peer) in &missing {
-        info!(replica = %group.id(), %member, %peer, "learner added");
+        info!(replica = %group.id(), %member, %peer, "adding learner");
         log_member_error(group, group.add_learner(**member, (*peer).clone()).await);
     }
     if !missing.is_empty() {
         return;
     }
-    // Looked at again on the next round: a learner votes only once it has nearly caught up, and nobody's vote is taken away while
-    // the rest would have no majority: a joint change that cannot be committed would stop the group.
+    // Change the voters only when every new voter has nearly caught up and a quorum of the new set is active.
+    // A joint configuration that cannot commit would make the group unavailable. The next poll checks again.
     let lag = group.lag();
     let is_caught_up =
         |member: &MemberId| lag.get(member).copied().flatten().is_some_and(|lag| lag <= PROMOTION_LAG_MAX);
@@ -156,23 +158,28 @@ async fn change_voters<M: StateMachine>(
     let is_ready = new_voters_ready && 2 * active_count > desired.len();
     let voters: BTreeSet<MemberId> = desired.keys().copied().collect();
     let remaining = voters.iter().filter(|member| current.voters.contains_key(member)).copied().collect();
-    // Whoever goes does not lead its own farewell.
+    // A leader that is being removed transfers leadership first, and the new leader makes the change.
     let is_leaving = !voters.contains(&group.id().member) && !current.is_joint;
     match group.best_transfer_target(&remaining) {
         Some(next) if is_leaving && is_ready => {
-            info!(replica = %group.id(), %next, "this leader goes: another one takes over first");
+            info!(replica = %group.id(), %next, "transferring leadership before this replica is removed");
             log_member_error(group, group.transfer_leader(next).await.map(drop));
         }
         _ if is_ready => {
-            info!(replica = %group.id(), ?desired, "members change");
+            info!(replica = %group.id(), ?desired, "changing voters");
             log_member_error(group, group.change_members(voters).await);
         }
-        _ => debug!(replica = %group.id(), ?lag, ?active, "members do not change yet"),
+        _ => debug!(
+            replica = %group.id(),
+            ?lag,
+            ?active,
+            "voter change is waiting for members to respond or catch up"
+        ),
     }
 }
 
-/// Tells the controller that the change it decided has been made. Only a leader whose majority says so: an older one may know of
-/// other members.
+/// Reports to the controller that the replica change is complete. Confirms leadership with a quorum first,
+/// because a deposed leader's view of the membership may be stale.
 async fn report_change_finished<M: StateMachine>(
     group: &Group<M>,
     record: &GroupRecord,
@@ -188,8 +195,16 @@ async fn report_change_finished<M: StateMachine>(
         FinishReplicaChange { gid: record.gid, incarnation: record.incarnation, revision, members };
     match controller.finish_replica_change(&finished).await {
         Ok(response) if response.code() == Code::Ok => {}
-        Ok(response) => warn!(gid = record.gid, message = response.message, "new members refused"),
-        Err(status) => warn!(gid = record.gid, message = status.message(), "new members not reported"),
+        Ok(response) => warn!(
+            gid = record.gid,
+            message = response.message,
+            "the controller refused to finish the replica change"
+        ),
+        Err(status) => warn!(
+            gid = record.gid,
+            message = status.message(),
+            "failed to report the finished replica change; will retry"
+        ),
     }
 }
 
@@ -197,7 +212,11 @@ fn log_member_error<M: StateMachine>(group: &Group<M>, result: Result<(), Member
     match result {
         Ok(()) => {}
         Err(MembershipError::NotLeader { .. } | MembershipError::InProgress(_)) => {}
-        Err(error) => warn!(replica = %group.id(), %error, "members not changed"),
+        Err(error) => warn!(
+            replica = %group.id(),
+            %error,
+            "membership change or leader transfer failed; will retry"
+        ),
     }
 }
 
@@ -211,7 +230,15 @@ async fn report_initialised(record: &GroupRecord, member: MemberId, controller: 
     };
     match controller.report(report).await {
         Ok(response) if response.code() == Code::Ok => {}
-        Ok(response) => warn!(gid = record.gid, message = response.message, "report refused"),
-        Err(status) => warn!(gid = record.gid, message = status.message(), "report not delivered"),
+        Ok(response) => warn!(
+            gid = record.gid,
+            message = response.message,
+            "the controller refused to mark the group as initialised"
+        ),
+        Err(status) => warn!(
+            gid = record.gid,
+            message = status.message(),
+            "failed to report the group as initialised; will retry"
+        ),
     }
 }

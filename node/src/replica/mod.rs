@@ -1,9 +1,17 @@
 //! The Raft replicas that this node hosts.
 //!
-//! [`Replicas`] is the registry in which services look up a group. `manager` opens and removes replicas, and
-//! runs two tasks for each: `reconciler` performs the I/O that the state machine asks for, and `membership`
-//! keeps the Raft membership equal to the directory. `shutdown` closes them gracefully. `peers` is the client
-//! by which one group calls another.
+//! Services look up a group's local replica in [`Replicas`]. A node hosts at most one replica of each group.
+//!
+//! * `manager` opens the replicas that the controller's registry places on this node's disk, reopens those
+//!   that stopped after an I/O error, and deletes those that were removed from their group.
+//! * `reconciler` runs for each replica. On the leader it performs the I/O that the state machine asks for.
+//! * `membership` runs for each replica. On the leader it changes the Raft membership to match the registry.
+//! * `shutdown` transfers leaderships and closes the replicas gracefully.
+//! * `peers` is the client by which one group calls another.
+//!
+//! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
+//! id. A wiped node gets a new disk id and rejoins as a new member, so no member ever forgets a vote or an
+//! acknowledged entry.
 
 pub mod manager;
 mod membership;
@@ -25,7 +33,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The registry of the replicas that are open on a node. Cheap to clone.
+/// The replicas that are open on a node. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Replicas {
     running: Arc<RwLock<BTreeMap<GroupId, RunningReplica>>>,
@@ -39,7 +47,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// The replica of the controller, if this node hosts one.
+    /// Returns the controller replica, if this node hosts one.
     pub fn controller(&self) -> Option<Group<ShardCtrler>> {
         match self.running.read().get(&GroupId::CONTROLLER).map(|running| &running.hosted) {
             Some(HostedReplica::Controller(group)) => Some(group.clone()),
@@ -47,7 +55,7 @@ impl Replicas {
         }
     }
 
-    /// The replica of a shard group, if this node hosts one.
+    /// Returns the replica of shard group `gid`, if this node hosts one.
     pub fn shard_group(&self, gid: GroupId) -> Option<Group<ShardKv>> {
         match self.running.read().get(&gid).map(|running| &running.hosted) {
             Some(HostedReplica::Shards(group)) => Some(group.clone()),
@@ -55,18 +63,18 @@ impl Replicas {
         }
     }
 
-    /// Every hosted replica, by group.
+    /// Returns all open replicas, ordered by gid.
     pub(crate) fn all(&self) -> Vec<(ReplicaId, HostedReplica)> {
         self.running.read().values().map(|running| (running.replica, running.hosted.clone())).collect()
     }
 
-    /// The same, each with the number of its opening.
+    /// Like [`Self::all`], with each replica's `open_seq`.
     pub(crate) fn all_with_open_seq(&self) -> Vec<(ReplicaId, HostedReplica, u64)> {
         let running = self.running.read();
         running.values().map(|running| (running.replica, running.hosted.clone(), running.open_seq)).collect()
     }
 
-    /// Replicas that could not be opened or have stopped, with the reason.
+    /// Returns the error of each replica that failed to open or has stopped.
     pub(crate) fn errors(&self) -> BTreeMap<GroupId, String> {
         self.errors.borrow().clone()
     }
@@ -79,7 +87,7 @@ impl Replicas {
         self.errors.send_if_modified(|errors| errors.remove(&gid).is_some());
     }
 
-    /// Resolves when there are replicas and none of them is alive: the node is of no use any more.
+    /// Resolves with one of the errors when at least one replica is open and all open replicas have stopped.
     pub(crate) async fn wait_all_stopped(&self) -> String {
         let mut errors = self.errors.subscribe();
         let are_all_stopped = |errors: &BTreeMap<GroupId, String>| {
@@ -92,7 +100,7 @@ impl Replicas {
     }
 }
 
-/// One replica, by what it replicates.
+/// An open replica of either kind of state machine.
 #[derive(Clone)]
 pub enum HostedReplica {
     /// The controller.
@@ -102,7 +110,7 @@ pub enum HostedReplica {
 }
 
 impl HostedReplica {
-    /// Whether it has stopped by itself, and why does not matter here.
+    /// Returns whether the replica has stopped, for any reason.
     pub fn has_stopped(&self) -> bool {
         let role = match self {
             Self::Controller(group) => group.watch().borrow().role,
@@ -111,7 +119,7 @@ impl HostedReplica {
         role == Role::Stopped
     }
 
-    /// Who leads its group, if known.
+    /// Returns the group's leader, if this replica knows a live one.
     pub fn leader(&self) -> Option<LeaderInfo> {
         match self {
             Self::Controller(group) => group.leader(),
@@ -119,7 +127,7 @@ impl HostedReplica {
         }
     }
 
-    /// Whether what it has stored contradicts itself.
+    /// Returns whether the replica stopped because its data is corrupt. Reopening it would not help.
     pub fn is_corrupt(&self) -> bool {
         match self {
             Self::Controller(group) => group.is_corrupt(),
@@ -128,18 +136,18 @@ impl HostedReplica {
     }
 }
 
-/// A hosted replica with the tasks that work for it.
+/// An open replica and its background tasks.
 struct RunningReplica {
     replica: ReplicaId,
     hosted: HostedReplica,
-    /// Grows with every replica that this node opens.
+    /// A per-process sequence number, by which status readers can tell that a replica was reopened.
     open_seq: u64,
     tasks: Spawner,
     raft: RaftServer,
 }
 
 impl RunningReplica {
-    /// Hands over, ends the tasks, closes the replica.
+    /// Stops the tasks, transfers leadership if possible, and closes the replica.
     async fn stop(self) {
         self.tasks.stop().await;
         match &self.hosted {
@@ -149,13 +157,14 @@ impl RunningReplica {
         self.raft.unregister(self.replica);
     }
 
-    /// Ends a replica that nobody needs any more: with its group torn down, nobody would take over.
+    /// Closes a replica that is about to be deleted. It skips the leader transfer, because a torn-down group
+    /// has no replica to take over.
     async fn stop_without_transfer(self) {
         self.tasks.stop().await;
         self.crash().await;
     }
 
-    /// Ends at once, without a word to anybody.
+    /// Closes the replica immediately, without a leader transfer or a flush.
     async fn crash(self) {
         self.raft.unregister(self.replica);
         match &self.hosted {

@@ -1,7 +1,8 @@
 //! The client by which a node calls another shard group.
 //!
-//! A call goes first to the replica that answered last, then to each replica in turn, and follows leader
-//! hints. The timeout for a group doubles each time that none of its replicas answers in time.
+//! A call goes first to the replica that served the last one, then to each replica in turn, and follows
+//! leader hints. The timeout for a group doubles, up to 16-fold, after each failed call in which an attempt
+//! timed out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,24 +32,24 @@ use tonic::Status;
 use crate::controller::topology::Topology;
 use crate::replica::reconciler::ActionError;
 
-/// How long one replica may take: a seal is a commit, a chunk a megabyte.
+/// The initial timeout of an RPC to one replica. It has to cover a Raft commit or the transfer of a chunk.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same on a simulation's bad days.
+/// The timeout when the `EARLY_PEER_TIMEOUT` failpoint fires.
 const EARLY_TIMEOUT: Duration = Duration::from_millis(8);
-/// How long replicas may take to say what they serve: a person waits for it.
+/// The timeout of [`GroupClient::is_serving`]. It is short because an operator's command is waiting.
 const SERVING_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An answer that may say "ask somebody else".
+/// A response that may redirect the caller to another replica.
 pub trait PeerResponse {
-    /// Its code, its hint, and its words for people.
+    /// Returns the response's code, leader hint and error message.
     fn status_parts(&self) -> (Code, Option<&Hint>, &str);
 
-    /// Whether another replica may answer: one that lags is not ready, one that follows cannot commit.
+    /// Returns whether another replica might succeed, because this one is lagging or is not the leader.
     fn should_try_other_replica(&self) -> bool {
         matches!(self.status_parts().0, Code::WrongLeader | Code::NotReady)
     }
 
-    /// Whom to ask instead.
+    /// Returns the leader's address if the response is a redirect that names one.
     fn leader_address(&self) -> Option<String> {
         let (code, hint, _) = self.status_parts();
         let hint = hint.filter(|hint| code == Code::WrongLeader && !hint.address.is_empty());
@@ -68,7 +69,7 @@ impl PeerResponse for DeleteShardsDataResponse {
     }
 }
 
-/// The other groups; cheap to clone.
+/// A client for all shard groups. Cheap to clone.
 #[derive(Clone)]
 pub struct GroupClient {
     env: Environment,
@@ -78,14 +79,14 @@ pub struct GroupClient {
     timeouts: Arc<Mutex<BTreeMap<GroupId, TimeoutStreak>>>,
 }
 
-/// A group none of whose replicas answered in time.
+/// The consecutive calls to one group that failed with a timeout.
 #[derive(Clone, Copy)]
 struct TimeoutStreak {
     count: u32,
     unresponsive_until: Instant,
 }
 
-/// One replica to ask.
+/// The gRPC clients for one node.
 pub struct NodeClient {
     kv: ShardKvServiceClient<GrpcService>,
     freeze_client: FreezeServiceClient<GrpcService>,
@@ -94,17 +95,23 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// One piece of a moving shard.
+    /// Fetches one chunk of a moving shard.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or the stream is empty.
     pub async fn get_shards_data(
         mut self,
         request: GetShardsDataRequest,
     ) -> Result<GetShardsDataResponse, Status> {
         let mut stream =
             self.kv.get_shards_data(with_identity(request, Some(self.cluster))).await?.into_inner();
-        stream.message().await?.ok_or_else(|| Status::unavailable("the stream ended without an answer"))
+        stream.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a response"))
     }
 
-    /// Tells the old owner to delete.
+    /// Asks the source group of a move to delete the shard.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
     pub async fn delete_shards_data(
         mut self,
         request: DeleteShardsDataRequest,
@@ -115,7 +122,11 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
-    /// The configuration under which this replica serves a shard, by what it has applied; none: it does not.
+    /// Returns the configuration under which the replica serves `shard`, or `None` if it does not. This is a
+    /// stale read.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
     pub async fn serving_config(mut self, gid: GroupId, shard: ShardId) -> Result<Option<ConfigNum>, Status> {
         let request = ScanRequest {
             gid: gid.get(),
@@ -131,7 +142,10 @@ impl NodeClient {
 }
 
 impl NodeClient {
-    /// One step of a freeze.
+    /// Sends one step of the freeze protocol.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
     pub async fn freeze(mut self, request: FreezeRequest) -> Result<FreezeResponse, Status> {
         self.freeze_client
             .step(with_identity(request, Some(self.cluster)))
@@ -139,7 +153,10 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
-    /// One step of a restore.
+    /// Sends one step of a restore.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
     pub async fn restore(
         mut self,
         request: restore_v1::StepRequest,
@@ -150,7 +167,10 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
-    /// Has its node read a file of a restore.
+    /// Asks the node to restore one dump file. The stream carries keep-alive messages while it works.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
     pub async fn read_file(
         mut self,
         request: restore_v1::ReadFileRequest,
@@ -163,7 +183,7 @@ impl NodeClient {
 }
 
 impl GroupClient {
-    /// Peers found through `topology`.
+    /// Creates a client that looks up the groups' addresses in `topology`.
     pub fn new(env: Environment, topology: Topology, cluster: ClusterId) -> Self {
         Self { env, topology, cluster, preferred: Arc::default(), timeouts: Arc::default() }
     }
@@ -181,12 +201,15 @@ impl GroupClient {
         addresses
     }
 
-    /// The address at which a group last answered in its own name, unless it has failed to since.
+    /// Returns the address that served the last call to `gid`, unless an attempt has failed since.
     pub fn preferred_address(&self, gid: GroupId) -> Option<String> {
         self.preferred.lock().get(&gid).cloned()
     }
 
-    /// The node at an address.
+    /// Returns the clients for the node at `address`, on its connection for bulk traffic.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid.
     pub fn connect(&self, address: &str) -> Result<NodeClient, ActionError> {
         let service = self.env.network.connect(address, ConnectionClass::Bulk);
         let service = service.map_err(|error| ActionError(error.to_string()))?;
@@ -200,12 +223,12 @@ impl GroupClient {
         Ok(NodeClient { kv, freeze_client, restore_client, cluster: self.cluster })
     }
 
-    /// Whether no replica of `gid` answered in time a moment ago.
+    /// Returns whether a call to `gid` failed with a timeout within the last `ATTEMPT_TIMEOUT`.
     pub fn is_unresponsive(&self, gid: GroupId) -> bool {
         self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
     }
 
-    // A large row over a slow link needs longer than the first attempt was given.
+    // The timeout grows because a large row on a slow link might never fit into the initial one.
     fn attempt_timeout(&self, gid: GroupId) -> Duration {
         let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))
@@ -221,8 +244,8 @@ impl GroupClient {
         timeouts.insert(gid, TimeoutStreak { count, unresponsive_until: Instant::now() + ATTEMPT_TIMEOUT });
     }
 
-    /// Whether a replica of `gid` (the life of it that owns shards at `config`) serves a shard under a configuration that `accepts`. Where
-    /// none answers in time nobody knows, which counts as no.
+    /// Returns whether any replica of `gid` serves `shard` under a configuration for which `accepts` is true.
+    /// `config` selects the group's incarnation. Returns false if no replica confirms it in time.
     pub async fn is_serving(
         &self,
         gid: GroupId,
@@ -243,8 +266,12 @@ impl GroupClient {
         timeout(SERVING_CHECK_TIMEOUT, found).await.unwrap_or(false)
     }
 
-    /// Asks replicas of `gid` (the life of it that owned shards at `config`) until one answers in its own name. If none does, the failure
-    /// has the words of each; but of those that only name another as the leader if there is nothing else to say.
+    /// Sends `call` to the replicas of `gid` until one neither redirects nor is lagging. `config` selects the
+    /// group's incarnation.
+    ///
+    /// # Errors
+    /// Fails if every attempt fails. The message lists each replica's error, and mentions a redirect only if
+    /// there was no other error.
     pub async fn call<T, F, Fut>(&self, gid: GroupId, config: ConfigNum, call: F) -> Result<T, ActionError>
     where
         T: PeerResponse,
@@ -304,9 +331,7 @@ impl GroupClient {
                 Err(FailedAttempt { error: (kind, message), hint: response.leader_address() })
             }
             Ok(Err(status)) => Err(miss(AttemptErrorKind::Other, status.message())),
-            Err(_) => {
-                Err(miss(AttemptErrorKind::Timeout, &format!("no answer within {} s", limit.as_secs())))
-            }
+            Err(_) => Err(miss(AttemptErrorKind::Timeout, &format!("timed out after {} s", limit.as_secs()))),
         }
     }
 }

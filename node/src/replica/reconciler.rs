@@ -9,7 +9,7 @@
 //! leader simply continues. A failed action is retried with backoff for as long as the state asks for it.
 //!
 //! An executor can pipeline work that has many steps, such as a shard copy: the step that
-//! [`ActionExecutor::next`] returns runs while the previous outcome is still being committed.
+//! [`ActionExecutor::next_action`] returns runs while the previous outcome is still being committed.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -29,73 +29,80 @@ use tracing::debug;
 
 use crate::BACKOFF;
 
-/// The most pieces of work of one group at a time: a move of every shard there can be, and the rest. What uses the
-/// network waits for its turn in the executor.
+/// The maximum number of concurrent actions of one group: a move of every possible shard, plus the other
+/// actions. The executor applies its own, tighter limits to network transfers.
 const IN_FLIGHT_MAX: usize = 2 * SHARDS_MAX as usize;
-/// The least time between two looks at the state under a stream of applies.
+/// The minimum interval between two polls of the state machine while entries are being applied.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// How long to sleep when nothing happens. Only a safety net: every change wakes.
+/// The poll interval of an idle leader. It is only a safety net, because every change wakes the reconciler.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for a replica that does not lead: it has nothing to do.
+/// The poll interval of a replica that is not the leader, and so executes no actions.
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(10);
-/// So many outcomes of steps that follow each other are being recorded at a time.
+/// The maximum number of pipelined steps whose outcomes are being committed at once.
 const PIPELINE_DEPTH_MAX: usize = 2;
-/// How long an outcome may lie about on a simulation's bad days.
+/// The maximum delay that the `SLOW_PROPOSAL` and `DOUBLE_PROPOSAL` failpoints inject.
 const SLOW_PROPOSAL_MS: u64 = 1500;
 
-/// Why a piece of work came to nothing this time; for people.
+/// The reason why one attempt of an action failed, for logs and status. The action is retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ActionError(pub String);
 
-/// Does the I/O of one kind of machine.
+/// Performs the I/O for the actions of state machine `M`.
 pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
-    /// Executes one action. Must bound its own time; may be dropped at any await.
+    /// Executes one action. It must enforce its own timeout, and may be cancelled at any await.
+    ///
+    /// # Errors
+    /// Fails if this attempt did not produce an outcome. The reconciler retries with backoff.
     fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, ActionError>>;
 
-    /// Whether both are steps of the same work: then only one is under way.
+    /// Returns whether two actions are steps of the same work. The reconciler runs only one of those at a
+    /// time.
     fn is_same_work(&self, action: &M::Action, other: &M::Action) -> bool {
         action == other
     }
 
-    /// What the state will call for once this outcome has been recorded, if it is known and may be done right now. It must come to nothing
-    /// if this outcome is not recorded after all, or later than its own.
+    /// Returns the action that will follow once `outcome` is applied, if it is known and may start now.
+    ///
+    /// The returned action runs before `outcome` has committed. The state machine must therefore ignore its
+    /// outcome if `outcome` is lost, or if the two are applied in the wrong order.
     fn next_action(&self, action: &M::Action, outcome: &M::Outcome) -> Option<M::Action> {
         let _ = (action, outcome);
         None
     }
 
-    /// Whether the state may call for the very same work again after it was done, without anything being wrong.
+    /// Returns whether the state machine may list `action` again after its outcome was applied. For other
+    /// actions, that counts as a failure and is retried with backoff.
     fn is_repeatable(&self, action: &M::Action) -> bool {
         let _ = action;
         false
     }
 
-    /// What is worth counting once this outcome has been recorded.
+    /// Returns the coverage probe to hit once `outcome` is applied.
     fn probe(&self, action: &M::Action, outcome: &M::Outcome) -> Option<&'static str> {
         let _ = (action, outcome);
         None
     }
 
-    /// Told of work whose outcome is in the queue of proposals: what is proposed from now on is applied after it. What this gives is
-    /// dropped once the proposal is decided, or given up.
+    /// Called when the action's outcome has entered the proposal queue, so that later proposals are applied
+    /// after it. The returned guard is dropped when the proposal completes or is cancelled.
     fn on_proposed(&self, action: &M::Action) -> Option<Box<dyn Send>> {
         let _ = action;
         None
     }
 
-    /// Told of work whose outcome has been recorded.
+    /// Called when the action's outcome has been applied.
     fn on_committed(&self, action: &M::Action) {
         let _ = action;
     }
 
-    /// Told of work that came to nothing, for status.
+    /// Called when an attempt has failed, for status reporting. `failures` counts the consecutive failures.
     fn on_failed(&self, action: &M::Action, failures: u32, failure: &ActionError) {
         let _ = (action, failures, failure);
     }
 }
 
-/// How a piece of work ended: which step failed, and why.
+/// The result of an action and its pipelined steps. The error names the step that failed.
 type ActionResult<M> = Result<(), (<M as StateMachine>::Action, ActionError)>;
 
 struct DelayedAction<A> {
@@ -113,7 +120,7 @@ struct Reconciler<M: StateMachine> {
     delayed: Vec<DelayedAction<M::Action>>,
 }
 
-/// Runs until the group stops.
+/// Executes the state machine's actions whenever this replica is the leader. Runs until the group stops.
 pub async fn reconcile<M: StateMachine>(
     group: Group<M>,
     executor: Arc<dyn ActionExecutor<M>>,
@@ -148,7 +155,8 @@ pub async fn reconcile<M: StateMachine>(
 }
 
 impl<M: StateMachine> Reconciler<M> {
-    // A busy group spends nearly all its time between two looks. Work goes on meanwhile: writers may be waiting for it.
+    // Drives the running actions until `deadline`. A busy group spends nearly all its time here, between two
+    // polls, and writers may be waiting for an action such as a cutover.
     async fn drive_until(&mut self, deadline: Instant) {
         let mut timer = pin!(sleep_until(deadline));
         loop {
@@ -160,7 +168,7 @@ impl<M: StateMachine> Reconciler<M> {
         }
     }
 
-    // Starts what the state calls for; answers when to look again at the latest.
+    // Starts the actions that the state machine lists. Returns the latest time for the next poll.
     fn poll(&mut self, now: Instant) -> Instant {
         let jitter = Duration::from_millis(self.env.random.below(250));
         if !self.group.is_leader() {
@@ -186,7 +194,7 @@ impl<M: StateMachine> Reconciler<M> {
             .fold(idle, Instant::min)
     }
 
-    // Gives up all work. It is found again in the state.
+    // Cancels all actions. The next poll on a leader derives them from the state again.
     fn reset(&mut self) {
         self.running.clear();
         self.in_flight.clear();
@@ -212,7 +220,13 @@ impl<M: StateMachine> Reconciler<M> {
         let before = position.map(|position| self.delayed.swap_remove(position));
         let Some(failure) = failure else { return };
         let failures = before.map_or(0, |delayed| delayed.failures).saturating_add(1);
-        debug!(gid = %self.group.id().gid, ?action, failures, %failure, "work came to nothing");
+        debug!(
+            gid = %self.group.id().gid,
+            ?action,
+            failures,
+            %failure,
+            "action failed; retrying with backoff"
+        );
         self.executor.on_failed(&action, failures, &failure);
         let retry_at = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
         self.delayed.push(DelayedAction { action, failures, retry_at });
@@ -241,7 +255,7 @@ async fn run_action<M: StateMachine>(
             }
             result.map_err(|failure| (action, failure))
         });
-        // Begun now, it is in the queue before what follows.
+        // Poll once, so that this proposal enters the queue before that of the next step.
         if let Some(result) = commit.as_mut().now_or_never() {
             next = next.filter(|_| result.is_ok());
             commit = Box::pin(ready(result));
@@ -253,8 +267,9 @@ async fn run_action<M: StateMachine>(
         {
             commit.await?;
         }
-        // All steps before this one are applied. What was proposed by an earlier leader, or given up, may have been applied as well: then
-        // the state went another way, and what would follow here would come to nothing.
+        // All earlier steps are applied, so the state should ask for this step or the next one. If it asks
+        // for neither, another proposal was applied (from an earlier leader or a cancelled attempt), and the
+        // state machine would ignore all further steps.
         if let Some(next) = &next {
             let actions = group.actions();
             if !actions.contains(&step) && !actions.contains(next) {
@@ -274,7 +289,7 @@ async fn commit_outcome<M: StateMachine>(
 ) -> Result<(), ActionError> {
     let probe_name = executor.probe(action, &outcome);
     let command = group.machine().resolve(action, outcome);
-    let command = command.ok_or_else(|| ActionError("not yet".to_owned()))?;
+    let command = command.ok_or_else(|| ActionError("the result cannot be applied yet".to_owned()))?;
     if env.faults.fires(failpoint::SLOW_PROPOSAL) {
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
     }
@@ -282,7 +297,7 @@ async fn commit_outcome<M: StateMachine>(
     let mut proposal = pin!(group.propose_bulk(command));
     let result = match proposal.as_mut().now_or_never() {
         Some(result) => result,
-        // It has its place in the queue.
+        // The proposal is pending, so it has entered the queue.
         None => {
             let _proposal_guard = executor.on_proposed(action);
             proposal.await
@@ -290,12 +305,12 @@ async fn commit_outcome<M: StateMachine>(
     };
     result.map_err(|error| ActionError(error.to_string()))?;
     if let Some(command) = duplicate {
-        // As one that was long on its way: much may have been written since.
+        // Simulate a delayed duplicate, which is applied after many other writes.
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
         group.propose_bulk(command).await.map_err(|error| ActionError(error.to_string()))?;
     }
     if !executor.is_repeatable(action) && group.actions().contains(action) {
-        return Err(ActionError("what was recorded changed nothing".to_owned()));
+        return Err(ActionError("the result was committed but had no effect".to_owned()));
     }
     probe_name.into_iter().for_each(|probe_name| env.faults.hit(probe_name));
     executor.on_committed(action);

@@ -12,26 +12,27 @@ use tracing::info;
 
 use super::{HostedReplica, Replicas, RunningReplica};
 
-/// How long the node stays for what others still need it for: a moment, if all goes well.
+/// How long a shutdown waits for a new leader's first commit, and then for requests in flight.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 impl Replicas {
-    /// Cancelled once the node has handed over what it led: streams end then, since nobody needs this node any more.
+    /// Returns the token that is cancelled after the leader transfers of a shutdown. Streams end then.
     pub(crate) fn shutdown_token(&self) -> &CancellationToken {
         &self.stopping
     }
 
-    /// Clients' calls and streams that are in work: replicas stay open for them.
+    /// Returns the tracker of client calls and streams in flight. A shutdown waits briefly for them before it
+    /// closes the replicas.
     pub(crate) fn in_flight_calls(&self) -> &TaskTracker {
         &self.in_flight_calls
     }
 
-    /// Whether the node is about to stop.
+    /// Returns whether a graceful shutdown has begun.
     pub(crate) fn is_shutting_down(&self) -> bool {
         self.shutting_down.load(Ordering::Relaxed)
     }
 
-    /// Who led a group when this node closed its replica.
+    /// Returns the group's leader at the time when the shutdown closed the local replica.
     pub(crate) fn last_leader(&self, gid: GroupId) -> Option<LeaderInfo> {
         self.leader_hints.read().get(&gid).cloned()
     }
@@ -50,28 +51,29 @@ impl Replicas {
                 _ => return,
             };
             match transferred {
-                Ok(true) => info!(%replica, "leadership handed over"),
-                Ok(false) => info!(%replica, "nobody took over"),
-                Err(error) => info!(%replica, %error, "leadership not handed over"),
+                Ok(true) => info!(%replica, "leadership transferred"),
+                Ok(false) => info!(%replica, "no other replica took over leadership; shutting down anyway"),
+                Err(error) => info!(%replica, %error, "leader transfer failed; shutting down anyway"),
             }
         });
         futures::future::join_all(all).await;
     }
 
-    /// Hands leaderships over, where there is somebody to take them, and closes every replica.
+    /// Waits briefly for requests in flight and closes every replica, transferring any remaining leadership.
     pub(crate) async fn stop(&self) {
         let leaders =
             self.all().into_iter().filter_map(|(replica, hosted)| Some((replica.gid, hosted.leader()?)));
         *self.leader_hints.write() = leaders.collect();
         self.stopping.cancel();
-        // What this node had in its logs when it led is answered once the next leaders have committed it.
+        // Writes that this node proposed as leader get their replies once the new leaders have committed
+        // them.
         self.in_flight_calls.close();
         let _ = timeout(SHUTDOWN_GRACE_PERIOD, self.in_flight_calls.wait()).await;
         let all = std::mem::take(&mut *self.running.write());
         futures::future::join_all(all.into_values().map(RunningReplica::stop)).await;
     }
 
-    /// Ends every replica at once, without a word to anybody.
+    /// Closes every replica immediately, without leader transfers or flushes.
     pub(crate) async fn crash(&self) {
         self.stopping.cancel();
         let all = std::mem::take(&mut *self.running.write());
@@ -80,7 +82,7 @@ impl Replicas {
 }
 
 async fn transfer_leadership<M: StateMachine>(group: &Group<M>) -> Result<bool, MembershipError> {
-    // `transfer_leader_to_best` also says true if there is nobody to ask.
+    // `transfer_leader_to_best` also returns true if there is no other voter.
     let transferred =
         group.transfer_leader_to_best().await.map(|transferred| transferred && !group.is_leader());
     if transferred == Ok(true) {

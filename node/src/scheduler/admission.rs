@@ -22,12 +22,15 @@ use crate::replica::peers::GroupClient;
 pub(super) fn describe_down_node(liveness: &Liveness, node: u64) -> String {
     let seconds = liveness.downtime(node).as_secs();
     match liveness.has_recent_heartbeat(node) {
-        true => format!("node {node} is heard, but has not answered at its address for {seconds} s"),
-        false => format!("node {node} has not been heard for {seconds} s"),
+        true => {
+            format!("node {node} sends heartbeats but has been unreachable at its address for {seconds} s")
+        }
+        false => format!("node {node} has sent no heartbeat for {seconds} s"),
     }
 }
 
-/// The first of these nodes that is of no use to a group, and why, if the others are no majority.
+/// If the healthy replicas on `nodes` are not a quorum, returns the first node that is down or whose replica
+/// has stopped, with the reason.
 fn quorum_blocker(liveness: &Liveness, gid: u64, nodes: &[u64]) -> Option<(u64, String)> {
     let describe_if_down = |&node: &u64| match liveness.has_stopped(node, gid) {
         true => Some((node, format!("its replica on node {node} has stopped (see flotilla status)"))),
@@ -43,13 +46,16 @@ fn refused(machine: &ShardCtrler, message: String) -> Response {
     Response { code: Code::Refused.into(), message, config, revision, ..Response::default() }
 }
 
-/// Judges a wish by what the controller's leader hears of the nodes. What the state refuses anyway is left to it, and what it has done
-/// already, too: the same request may come again.
+/// A check of one kind of command against node liveness. It returns the refusal, if any.
+///
+/// A check passes commands that the state machine will refuse anyway, so that the client gets the more
+/// specific error. It also passes commands that have already taken effect, because they may be retries.
 pub type AdmissionCheck<W> = fn(&Liveness, &Group<ShardCtrler>, &W) -> Option<Response>;
 
-/// Why new groups that somebody asks for could not begin just now: most nodes of one are silent. If they never came back, it could
-/// neither be changed nor leave. Or an old group without a majority would get shards, as all are made equal. What the state refuses
-/// anyway is left to it.
+/// Refuses a `Join` if a new group would have no quorum, or if the rebalance that follows would give shards
+/// to an existing group without one.
+///
+/// If the nodes of such a new group never came back, the group could neither change its members nor leave.
 pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
     let machine = controller.machine();
     let registry = machine.registry();
@@ -63,7 +69,7 @@ pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &J
         new.find_map(|group| Some((group.gid, quorum_blocker(liveness, group.gid, &group.nodes)?)))
     {
         let message = format!(
-            "nodes: group {gid} would have no majority: {reason}; bring it back, or name other nodes"
+            "nodes: group {gid} would have no quorum: {reason}; bring that node back, or choose other nodes"
         );
         return Some(refused(&machine, message));
     }
@@ -77,17 +83,18 @@ pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &J
         &rebalance(&machine.latest_config().shards, &all.collect()),
     )?;
     let message = format!(
-        "groups: group {gid} would get shards, too, and has no majority: {reason}; bring it back, or let it leave first"
+        "groups: group {gid} would also receive shards but has no quorum: {reason}; bring that node back, or \
+         make the group leave first"
     );
     Some(refused(&machine, message))
 }
 
-/// Why a shard that somebody moves could not arrive just now: most nodes of its new owner are silent.
+/// Refuses a `Move` to a group without a quorum.
 pub fn check_move(liveness: &Liveness, controller: &Group<ShardCtrler>, command: &Move) -> Option<Response> {
     check_move_targets(liveness, &controller.machine(), std::slice::from_ref(command))
 }
 
-/// The same of several shards.
+/// Refuses a `MoveMany` if any target group has no quorum.
 pub fn check_move_many(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
@@ -106,24 +113,25 @@ fn check_move_targets(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]
         *owners.get_mut(shard_move.shard as usize)? = shard_move.gid;
     }
     let (gid, reason) = target_without_quorum(liveness, machine, &owners)?;
-    let message = format!(
-        "gid: group {gid} has no majority: {reason}; bring it back, or name another group that has one"
-    );
+    let message =
+        format!("gid: group {gid} has no quorum: {reason}; bring that node back, or choose another group");
     Some(refused(machine, message))
 }
 
-/// Why there is no move to take back: the shard's owner serves it. The state knows that only once *all* shards of that group have come to
-/// rest; what it refuses anyway is left to it.
+/// Refuses a `CancelMove` if the target group already serves the shard.
+///
+/// The controller learns that a shard has arrived only when the group has settled *all* its moves, so this
+/// asks the group directly.
 pub async fn check_cancel_move(
     peers: &GroupClient,
     controller: &Group<ShardCtrler>,
     request_id: u64,
     command: &CancelMove,
 ) -> Option<Response> {
-    // A new leader may not have applied yet what others were answered.
+    // Do a linearizable read first: a new leader may not have applied all acknowledged commands yet.
     controller.read(Query::Config(None)).await.ok()?;
     let machine = controller.machine();
-    // Whoever repeats a request gets its answer, though the shard has come to rest by now.
+    // A retried request must get its cached response, even if the shard has stopped moving since.
     if machine.has_cached_response(request_id) {
         return None;
     }
@@ -136,17 +144,19 @@ pub async fn check_cancel_move(
         let found = controller.read_local(Query::Config(Some(ConfigNum(num))));
         matches!(found, Ok(QueryResult::Config(ConfigLookup::Found(config))) if config.owner(shard) == gid)
     };
-    // Whoever has not heard of the move yet may still serve the shard from an earlier stay.
+    // A lagging replica may still serve the shard from an earlier period of ownership. The shard has arrived
+    // only if the group has owned it in every configuration since the one that the replica reports.
     let has_arrived = |served: ConfigNum| (served.get()..latest.num).all(&owned);
     peers.is_serving(gid, latest.number(), shard, has_arrived).await.then(|| {
         let message = format!(
-            "shard: {shard} is not moving: group {gid} serves it; to give it to another one: flotilla ctl move {shard} GID"
+            "shard: {shard} is not moving: group {gid} serves it; to move it to another group: flotilla ctl \
+             move {shard} GID"
         );
         refused(&machine, message)
     })
 }
 
-/// Why the shards of groups that somebody lets go could not arrive just now.
+/// Refuses a `Leave` if shards would move to a group without a quorum.
 pub fn check_leave(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
@@ -160,12 +170,13 @@ pub fn check_leave(
     let owners = rebalance(&machine.latest_config().shards, &remaining);
     let (gid, reason) = target_without_quorum(liveness, &machine, &owners)?;
     let message = format!(
-        "gids: group {gid} would get shards and has no majority: {reason}; bring it back, or let it leave, too"
+        "gids: group {gid} would receive shards but has no quorum: {reason}; bring that node back, or make \
+         that group leave too"
     );
     Some(refused(&machine, message))
 }
 
-/// A group that would get a shard if these were the owners, though it has no majority, and why it has none.
+/// Returns a group without a quorum that would gain a shard under the assignment `owners`, with the reason.
 fn target_without_quorum(
     liveness: &Liveness,
     machine: &ShardCtrler,
@@ -180,22 +191,26 @@ fn target_without_quorum(
     })
 }
 
-/// Why a group has no majority just now; none: it has one.
+/// Returns why the group has no quorum, or `None` if it has one.
 fn no_quorum_reason(liveness: &Liveness, registry: &Registry, group: &GroupRecord) -> Option<String> {
     let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
     if let Some((_, reason)) = quorum_blocker(liveness, group.gid, &nodes) {
         return Some(reason);
     }
-    // Replicas on new disks are heard, and have no vote until a majority of the old ones gives it to them.
+    // A wiped node sends heartbeats, but its new replica cannot vote until a quorum of the old members adds
+    // it.
     let wiped =
         group.change.as_ref().filter(|change| group.initialised && change.cause() == ChangeCause::Wiped)?;
     let has_quorum = placement::can_complete(registry, group, |node| !liveness.is_down(node));
     (!has_quorum)
-        .then(|| format!("too few others are left, and node {} has lost its disk", wiped.adding_node))
+        .then(|| format!("node {} has lost its disk and too few other replicas remain", wiped.adding_node))
 }
 
-/// Why a change of a group's replicas that somebody asks for would do harm just now; what the state says of it is not looked at.
-/// (If it comes to pass all the same, the group's leader waits until it does none.)
+/// Refuses a replica change that adds a node that is down, changes a group without a quorum, or would leave
+/// the group without one.
+///
+/// The check is advisory. If an unsafe change is committed anyway, the group's leader delays it until it is
+/// safe.
 pub fn check_change_replicas(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
@@ -206,16 +221,18 @@ pub fn check_change_replicas(
     let group = registry.group(change.gid)?;
     let (gid, add, remove) = (change.gid, change.add, change.remove);
     if add != 0 && registry.node(add).is_some() && !group.has_replica_on(add) && liveness.is_down(add) {
-        let message =
-            format!("add: {}; bring it back, or name another one", describe_down_node(liveness, add));
+        let message = format!(
+            "add: {}; bring that node back, or choose another node",
+            describe_down_node(liveness, add)
+        );
         return Some(refused(&machine, message));
     }
-    // One that is under way may still be taken back.
+    // Skip this check while a change is in progress, so that the change can still be rolled back.
     if group.change.is_none()
         && let Some(reason) = no_quorum_reason(liveness, registry, group)
     {
         let message =
-            format!("gid: group {gid} has no majority that could change it: {reason}; bring it back");
+            format!("gid: group {gid} has no quorum to change its members: {reason}; bring that node back");
         return Some(refused(&machine, message));
     }
     if add != 0 || !group.has_replica_on(remove) || group.replicas.len() == 1 {
@@ -225,13 +242,13 @@ pub fn check_change_replicas(
         group.replicas.iter().map(|replica| replica.node).filter(|node| *node != remove).collect();
     let (first, reason) = quorum_blocker(liveness, gid, &remaining)?;
     let message = format!(
-        "remove: without node {remove} group {gid} would have no majority: {reason}; bring it back, or remove that replica instead: \
-         flotilla ctl remove-replica {gid} {first}"
+        "remove: without node {remove} group {gid} would have no quorum: {reason}; bring that node back, or \
+         remove its replica instead: flotilla ctl remove-replica {gid} {first}"
     );
     Some(refused(&machine, message))
 }
 
-/// Why a node that somebody drains could not be emptied just now: whoever could take one of its replicas is silent.
+/// Refuses a `Drain` if, for one of the node's replicas, every node that could take it is down.
 pub fn check_drain(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
@@ -249,8 +266,8 @@ pub fn check_drain(
         candidates.first().filter(|_| all_down).map(|candidate| (group.gid, *candidate))
     })?;
     let message = format!(
-        "node: no node that is in touch can take the replica of group {gid} on node {node}: {}; bring it back, or start another node, and retry, \
-         or give the replica up first: flotilla ctl remove-replica {gid} {node}",
+        "node: no live node can take the replica of group {gid} on node {node}: {}; bring that node back or \
+         start a new one and retry, or remove the replica first: flotilla ctl remove-replica {gid} {node}",
         describe_down_node(liveness, candidate)
     );
     Some(refused(&machine, message))

@@ -1,4 +1,4 @@
-//! Rebalances shards by load automatically, if the cluster's settings enable it.
+//! Rebalances shards by load automatically, if the cluster settings enable it.
 //!
 //! It moves a few shards at a time. A cooldown follows each step, so that the averages reflect the new
 //! placement. A shard that was moved has a much longer cooldown: oscillating load is not followed, and a
@@ -11,6 +11,7 @@ use flotilla_proto::ctrl_v1::{Move, MoveMany, PlannedMove};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::Kind;
+use flotilla_shardctrler::api::settings::REBALANCE_PAUSE_SECONDS_DEFAULT;
 use flotilla_shardctrler::api::{Code, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
@@ -19,21 +20,22 @@ use super::rebalance::{find_unsettled_group, plan};
 use super::{Scheduler, admission};
 use crate::replica::Replicas;
 
-/// How often to look.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long all shards must have been at rest, if the cluster's settings do not say.
-const COOLDOWN_SECONDS: u64 = 120;
-/// So many shards move at a time.
+/// The maximum number of shards that one step moves.
 const MOVES_PER_STEP_MAX: usize = 8;
-/// A shard rests for so many times the peace: an hour, if the settings do not say.
+/// A moved shard's cooldown, as a multiple of the cooldown between steps. The default is one hour.
 const SHARD_COOLDOWN_FACTOR: u32 = 30;
 
-/// When shards were last sent away from here. Another leader of the controller does not know.
+/// The time of each shard's last automatic move. It is not replicated, so another controller leader starts
+/// without it.
 #[derive(Default)]
 struct RecentMoves(BTreeMap<u32, Instant>);
 
 impl RecentMoves {
-    /// The first moves of a plan, without those of shards that rest. No others take their place: they would be more, and come back as well.
+    /// Returns the first moves of a plan, skipping shards that are in their cooldown.
+    ///
+    /// No substitute moves are planned for the skipped shards. That would take more moves, and they would
+    /// oscillate too.
     fn select_moves(&mut self, planned: &[PlannedMove], shard_cooldown: Duration) -> Vec<Move> {
         self.0.retain(|_, at| at.elapsed() < shard_cooldown);
         let eligible = planned.iter().filter(|shard_move| !self.0.contains_key(&shard_move.shard));
@@ -53,7 +55,8 @@ impl RecentMoves {
 struct Cooldown(Option<(u64, Instant)>);
 
 impl Cooldown {
-    /// How long it has lasted; `settled` is none while shards move, however long ago that was ordered.
+    /// Returns how long the current configuration has been settled. `settled` is its number, or `None` while
+    /// shards are moving, so the time spent moving does not count.
     fn observe(&mut self, settled: Option<u64>) -> Option<Duration> {
         let previous = self.0.filter(|(num, _)| Some(*num) == settled);
         self.0 = previous.or(settled.map(|num| (num, Instant::now())));
@@ -61,7 +64,7 @@ impl Cooldown {
     }
 }
 
-/// Runs until the node stops; works while it leads the controller.
+/// Rebalances whenever this node leads the controller. Runs until the node stops.
 pub async fn run(scheduler: Scheduler, replicas: Replicas) {
     let (mut cooldown, mut recent) = (Cooldown::default(), RecentMoves::default());
     loop {
@@ -75,7 +78,8 @@ pub async fn run(scheduler: Scheduler, replicas: Replicas) {
         let settings = machine.registry().settings.unwrap_or_default();
         let settled_for =
             cooldown.observe(find_unsettled_group(&machine).is_none().then(|| machine.latest_config().num));
-        let required = Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(COOLDOWN_SECONDS));
+        let required =
+            Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(REBALANCE_PAUSE_SECONDS_DEFAULT));
         if settings.auto_rebalance == Some(1) && settled_for >= Some(required) {
             step(&scheduler, &group, &machine, &mut recent, required.saturating_mul(SHARD_COOLDOWN_FACTOR))
                 .await;
@@ -92,7 +96,7 @@ async fn step(
 ) {
     let planned = plan(machine, &scheduler.reports, 0);
     if !planned.refusal.is_empty() {
-        return debug!(why = planned.refusal, "nothing is planned");
+        return debug!(reason = planned.refusal, "auto-rebalance skipped: cannot plan");
     }
     let moves = recent.select_moves(&planned.moves, shard_cooldown);
     if moves.is_empty() {
@@ -101,17 +105,20 @@ async fn step(
     let (planned, proposed) = (planned.moves.len(), moves.len());
     let command = MoveMany { base: machine.latest_config().num, moves: moves.clone() };
     if let Some(refusal) = admission::check_move_many(&scheduler.liveness, group, &command) {
-        return debug!(why = refusal.message, "the shards could not arrive");
+        return debug!(reason = refusal.message, "auto-rebalance skipped: a target group has no quorum");
     }
     let kind = Some(Kind::MoveMany(command));
-    // What fails is planned anew.
+    // After a failure, the next poll makes a new plan.
     match group.propose(Command { request_id: 0, now_ms: group.command_timestamp().await, kind }).await {
         Ok(response) if response.code() == Code::Ok => {
             recent.record(&moves);
-            info!(config = response.config, proposed, planned, "shards move by weight");
+            info!(
+                config = response.config,
+                proposed, planned, "auto-rebalance is moving shards to even out load"
+            );
         }
-        Ok(response) => debug!(why = response.message, "the moves were refused"),
-        Err(error) => debug!(%error, "the moves were not ordered"),
+        Ok(response) => debug!(reason = response.message, "auto-rebalance moves were refused"),
+        Err(error) => debug!(%error, "failed to propose auto-rebalance moves"),
     }
 }
 
@@ -123,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// How many shards are moved in an hour in which, at each step, those of the fuller group are hot.
+    /// Counts the moves in one hour if, at each step, the shards of the group with more shards are hot.
     async fn moves_in_an_hour(shard_cooldown: Duration) -> usize {
         let (mut owners, mut recent, mut count) = (vec![1, 1, 2, 2], RecentMoves::default(), 0);
         for _ in 0..SHARD_COOLDOWN_FACTOR {
@@ -140,15 +147,17 @@ mod tests {
             recent.record(&moves);
             moves.iter().for_each(|shard_move| owners[shard_move.shard as usize] = shard_move.gid);
             count += moves.len();
-            tokio::time::advance(Duration::from_secs(COOLDOWN_SECONDS)).await;
+            tokio::time::advance(Duration::from_secs(REBALANCE_PAUSE_SECONDS_DEFAULT)).await;
         }
         count
     }
 
     #[tokio::test(start_paused = true)]
     async fn oscillating_load_moves_each_shard_at_most_once_an_hour() {
-        assert!(moves_in_an_hour(Duration::ZERO).await >= 30, "each step would move something");
-        let moves = moves_in_an_hour(Duration::from_secs(COOLDOWN_SECONDS) * SHARD_COOLDOWN_FACTOR).await;
+        assert!(moves_in_an_hour(Duration::ZERO).await >= 30, "without a cooldown every step moves a shard");
+        let moves =
+            moves_in_an_hour(Duration::from_secs(REBALANCE_PAUSE_SECONDS_DEFAULT) * SHARD_COOLDOWN_FACTOR)
+                .await;
         assert!((1..=4).contains(&moves), "{moves} moves of four shards");
     }
 

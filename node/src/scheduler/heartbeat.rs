@@ -14,7 +14,6 @@ use crate::controller::client::ControllerClient;
 use crate::options::NodeIdentity;
 use crate::replica::{HostedReplica, Replicas};
 
-/// How often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends the heartbeats. Cheap to clone.

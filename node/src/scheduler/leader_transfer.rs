@@ -1,6 +1,7 @@
 //! Transfers the leadership of a group to the replica on a given node.
 //!
-//! The controller's leader finds the group's leader and sends it `HandOver`, which [`hand_over`] serves.
+//! The controller's leader finds the group's leader and sends it `TransferLocalLeader`, which
+//! [`transfer_local_leader`] serves.
 
 use std::time::Duration;
 
@@ -18,24 +19,29 @@ use super::Scheduler;
 use super::admission::describe_down_node;
 use crate::replica::{HostedReplica, Replicas};
 
-/// How long a transfer is tried that is refused: the group may be new, or between two leaders. Less than a client waits for its
-/// first answer.
+/// How long a refused transfer is retried: the group may be new, or in an election. It is shorter than the
+/// client's timeout for its first attempt.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Why another replica does not lead, in words.
+/// The reason why a leader transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// Nothing was begun: nobody leads the group, or who leads it sees an obstacle. In a new group both are over in a moment.
+    /// The transfer did not start, because the group has no leader or its leader refused. In a new group both
+    /// are transient.
     #[error("{0}")]
     Refused(String),
-    /// It was told to lead and did not take over: each try holds up the group's writes.
+    /// The transfer started, but the target did not become leader. It is not retried, because each attempt
+    /// blocks the group's writes.
     #[error("{0}")]
     TimedOut(String),
 }
 
-/// Makes the replica of a group on `node` its leader.
+/// Makes the group's replica on `node` the leader.
+///
+/// # Errors
+/// Returns [`TransferError::Refused`] if the transfer could not start, and [`TransferError::TimedOut`] if the
+/// target did not become leader in time.
 pub async fn transfer_to_node(
     scheduler: &Scheduler,
     group: &GroupRecord,
@@ -43,7 +49,7 @@ pub async fn transfer_to_node(
 ) -> Result<(), TransferError> {
     let replica = group.replicas.iter().find(|replica| replica.node == node);
     let Some(member) = replica.map(|replica| replica.member) else {
-        return Err(TransferError::Refused("it has no replica there".to_owned()));
+        return Err(TransferError::Refused("the group has no replica on that node".to_owned()));
     };
     let request = TransferLocalLeaderRequest { gid: group.gid, incarnation: group.incarnation, member };
     let replicas = group.replicas.iter().map(|replica| replica.node);
@@ -68,12 +74,13 @@ pub async fn transfer_to_node(
         Ok((_, response)) => Err(TransferError::Refused(response.refusal)),
         Err(errors) => {
             let last = errors.into_iter().flatten().next_back();
-            Err(TransferError::Refused(last.unwrap_or_else(|| "nobody leads it".to_owned())))
+            Err(TransferError::Refused(last.unwrap_or_else(|| "the group has no leader".to_owned())))
         }
     }
 }
 
-/// Makes another replica lead a group, on the word of the controller's leader.
+/// Serves an operator's `TransferLeader` request on the controller's leader. After a successful transfer,
+/// leader balancing leaves the group alone for a while.
 pub async fn handle_request(
     scheduler: &Scheduler,
     controller: &Group<ShardCtrler>,
@@ -110,7 +117,10 @@ pub async fn handle_request(
             scheduler.liveness.pin_leader(gid);
             respond(Code::Ok, String::new())
         }
-        Err(reason) => respond(Code::Refused, format!("group {gid} is not led from node {node}: {reason}")),
+        Err(reason) => respond(
+            Code::Refused,
+            format!("cannot transfer the leadership of group {gid} to node {node}: {reason}"),
+        ),
     }
 }
 
@@ -134,7 +144,8 @@ fn check_target_node(
     if !group.has_replica_on(node) {
         let hosts: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let message = format!(
-            "node: group {gid} has no replica on node {node}; name one of {}, or add one: flotilla ctl add-replica {gid} {node}",
+            "node: group {gid} has no replica on node {node}; choose one of {}, or add one: flotilla ctl \
+             add-replica {gid} {node}",
             hosts.join(", ")
         );
         return Err((Code::NotFound, message));
@@ -143,7 +154,7 @@ fn check_target_node(
         return Err((
             Code::Refused,
             format!(
-                "node: {}; bring it back, or name another one",
+                "node: {}; bring that node back, or choose another node",
                 describe_down_node(&scheduler.liveness, node)
             ),
         ));
@@ -151,7 +162,8 @@ fn check_target_node(
     Ok(())
 }
 
-/// Hands over a group that this node leads.
+/// Serves `TransferLocalLeader`: transfers the local replica's leadership to `request.member`, or to the most
+/// up-to-date voter if that is 0. A replica that is not the leader returns a redirect.
 pub async fn transfer_local_leader(
     replicas: &Replicas,
     request: &TransferLocalLeaderRequest,
@@ -184,12 +196,12 @@ async fn transfer_to_member<M: StateMachine>(group: &Group<M>, member: u64) -> T
     };
     let is_other = |(leader, _): (MemberId, _)| member.get() != 0 && leader != member;
     match done {
-        // On a busy machine somebody else may have been elected meanwhile: that one is asked next.
+        // On a busy host a third member may have won the election. The caller retries there.
         Ok(true) if group.leader().is_some_and(is_other) => redirect_to(group.leader()),
         Ok(true) => TransferLocalLeaderResponse { done: true, ..TransferLocalLeaderResponse::default() },
         Ok(false) => TransferLocalLeaderResponse {
             timed_out: true,
-            ..refused("it did not take over in time; retry".to_owned())
+            ..refused("the target replica did not become leader in time; retry".to_owned())
         },
         Err(MembershipError::NotLeader { leader }) => redirect_to(leader),
         Err(error) => refused(error.to_string()),

@@ -15,35 +15,38 @@ use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a node may be silent and still count as alive: a few beats.
+/// How long after its last heartbeat a node still counts as alive.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a replica that did not take over is left in peace: each attempt costs its group a leader for a moment.
+/// How long a replica is not chosen as a target after a transfer to it failed. Each attempt leaves the group
+/// briefly without a leader.
 const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
-/// How long beats may still tell of the time before a transfer: until the next one of every node, and one more for those under way.
+/// How long after a transfer heartbeats may still name the old leader: one heartbeat interval, plus one for
+/// heartbeats in flight.
 const STALE_HEARTBEAT_WINDOW: Duration = Duration::from_secs(2);
-/// How long a leader that somebody asked for by hand stays where it is.
+/// How long leader balancing leaves a group alone after an operator has transferred its leadership.
 const LEADER_PIN_DURATION: Duration = Duration::from_secs(600);
 
-/// What was heard; cheap to clone.
+/// The liveness table. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Liveness(Arc<Mutex<LivenessState>>);
 
 #[derive(Default)]
 struct LivenessState {
-    /// Since when this node leads the controller.
+    /// The time at which this node became the controller's leader.
     leader_since: Option<Instant>,
     nodes: BTreeMap<u64, (Instant, NodeHeartbeat)>,
-    /// What those beats say that their nodes lead: gid, incarnation, node, and the place in the beat. Each look asks for the leader of every
-    /// group several times.
+    /// An index of the leadership claims in `nodes`: (gid, incarnation, node, position in the heartbeat's
+    /// groups). Each scheduler poll looks up every group's leader several times.
     leader_claims: BTreeSet<(u64, u64, u64, usize)>,
-    /// Nodes that are heard and do not answer when they are called back ([`super::reachability`]), since when. That counts as silence.
+    /// Nodes that send heartbeats but fail the [`super::reachability`] check, with the time of the first
+    /// failure. This counts as downtime.
     unreachable: BTreeMap<u64, Instant>,
     pinned_leaders: BTreeMap<u64, Instant>,
-    /// When a group's leader was moved, and to which node.
+    /// The time and the target node of each group's latest leader transfer, by gid.
     recent_transfers: BTreeMap<u64, (Instant, u64)>,
-    /// When a group's replica on a node was last asked to lead, in vain.
+    /// The time of the latest failed transfer, by gid and target node.
     failed_transfers: BTreeMap<(u64, u64), Instant>,
-    obstacles: Vec<String>,
+    blockers: Vec<String>,
 }
 
 impl LivenessState {
@@ -53,7 +56,7 @@ impl LivenessState {
         earliest.map_or(Duration::ZERO, Instant::elapsed)
     }
 
-    /// The beat of a node that is alive.
+    /// Returns the node's latest heartbeat unless it is older than `HEARTBEAT_TIMEOUT`.
     fn live_heartbeat(&self, node: u64) -> Option<&NodeHeartbeat> {
         self.nodes
             .get(&node)
@@ -61,7 +64,7 @@ impl LivenessState {
             .map(|(_, heartbeat)| heartbeat)
     }
 
-    /// Who leads a group: of two who say so, the one of the later term.
+    /// Returns the node that leads a group, and its report. If several claim to, the highest term wins.
     fn leader(&self, gid: u64, incarnation: u64) -> Option<(u64, &node_heartbeat::Group)> {
         let claims =
             self.leader_claims.range((gid, incarnation, 0, 0)..=(gid, incarnation, u64::MAX, usize::MAX));
@@ -77,12 +80,12 @@ fn leader_claims(heartbeat: &NodeHeartbeat) -> impl Iterator<Item = (u64, u64, u
 }
 
 impl Liveness {
-    /// This node leads the controller from now on.
+    /// Clears the table. Called when this node becomes the controller's leader.
     pub fn reset(&self) {
         *self.0.lock() = LivenessState { leader_since: Some(Instant::now()), ..LivenessState::default() };
     }
 
-    /// A node was heard.
+    /// Stores a node's heartbeat in place of its previous one.
     pub fn record_heartbeat(&self, heartbeat: NodeHeartbeat) {
         let mut state = self.0.lock();
         if let Some((_, before)) = state.nodes.remove(&heartbeat.node) {
@@ -94,35 +97,35 @@ impl Liveness {
         state.nodes.insert(heartbeat.node, (Instant::now(), heartbeat));
     }
 
-    /// Whether a node has said lately that it is alive.
+    /// Returns whether the node has sent a heartbeat within `HEARTBEAT_TIMEOUT`.
     pub fn has_recent_heartbeat(&self, node: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some()
     }
 
-    /// These nodes, and no others, did not answer when they were called back.
+    /// Replaces the set of unreachable nodes. A node that stays in the set keeps its original start time.
     pub fn set_unreachable(&self, nodes: impl Iterator<Item = u64>) {
         let mut state = self.0.lock();
         let since = |node| (node, state.unreachable.get(&node).copied().unwrap_or_else(Instant::now));
         state.unreachable = nodes.map(since).collect();
     }
 
-    /// How long a node has been silent, or out of reach.
+    /// Returns the time since the node's last heartbeat, or since it became unreachable if that is longer.
     pub fn downtime(&self, node: u64) -> Duration {
         self.0.lock().downtime(node)
     }
 
-    /// Whether a node has been silent, or out of reach, for too long to be asked for anything.
+    /// Returns whether the node's downtime exceeds `HEARTBEAT_TIMEOUT`.
     pub fn is_down(&self, node: u64) -> bool {
         self.downtime(node) > HEARTBEAT_TIMEOUT
     }
 
-    /// Whether this node has led the controller for too short a time to know how these nodes are: some have yet to be heard.
+    /// Returns whether any of `nodes` has neither sent a heartbeat to this leader nor timed out yet.
     pub fn is_warming_up(&self, mut nodes: impl Iterator<Item = u64>) -> bool {
         let state = self.0.lock();
         nodes.any(|node| !state.nodes.contains_key(&node) && state.downtime(node) <= HEARTBEAT_TIMEOUT)
     }
 
-    /// How a node is, if it is given up after `lost_after` of silence (0: never).
+    /// Returns the node's health. It is lost after a downtime of `lost_after`; zero means never.
     pub fn health(&self, node: u64, lost_after: Duration) -> Health {
         let state = self.0.lock();
         match state.downtime(node) {
@@ -134,23 +137,25 @@ impl Liveness {
         }
     }
 
-    /// Whether a node is about to stop.
+    /// Returns whether the node has announced a graceful shutdown.
     pub fn is_stopping(&self, node: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopping)
     }
 
-    /// Whether a node says that its replica of a group has stopped.
+    /// Returns whether the node reports that its replica of `gid` has stopped or failed to open.
     pub fn has_stopped(&self, node: u64, gid: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopped_gids.contains(&gid))
     }
 
-    /// The node that leads a group, as far as was heard.
+    /// Returns the node that leads the group, according to the heartbeats.
     pub fn leader(&self, group: &GroupRecord) -> Option<u64> {
         self.0.lock().leader(group.gid, group.incarnation).map(|(node, _)| node)
     }
 
-    /// Who leads each of these groups, and what that costs. Of a leader that was just moved beats are not believed: if only the old one's
-    /// is new, nobody would lead, and a balance that is good would look uneven.
+    /// Returns the leader and the load (`cost`) of each group that has a leader, by gid.
+    ///
+    /// A recent transfer overrides the heartbeats. If only the old leader had sent a new heartbeat, the group
+    /// would appear leaderless, and a balanced cluster would look unbalanced.
     pub fn leaders<'g>(
         &self,
         groups: impl Iterator<Item = &'g GroupRecord>,
@@ -167,8 +172,12 @@ impl Liveness {
         groups.filter_map(leader_of).collect()
     }
 
-    /// Whether the replica of a group on a node could lead it at once: its leader hears it, it is hardly behind, and it has not just
-    /// failed to. None could while the leader brings a member up to date: that would begin anew.
+    /// Returns whether the group's replica on `node` is a good target for a leader transfer: the leader
+    /// reports it as active and nearly caught up, no transfer to it failed recently, and its node is not
+    /// shutting down.
+    ///
+    /// No replica qualifies while the leader is catching up a member, because a new leader would have to
+    /// start that again.
     pub fn can_lead(&self, group: &GroupRecord, node: u64) -> bool {
         let state = self.0.lock();
         let member = group.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.member);
@@ -186,27 +195,29 @@ impl Liveness {
             && state.live_heartbeat(node).is_some_and(|heartbeat| !heartbeat.stopping)
     }
 
-    /// A group's replica on a node was asked to lead and does.
+    /// Records a successful leader transfer of group `gid` to `node`.
     pub fn record_transfer(&self, gid: u64, node: u64) {
         let mut state = self.0.lock();
         state.recent_transfers.retain(|_, (at, _)| at.elapsed() <= STALE_HEARTBEAT_WINDOW);
         state.recent_transfers.insert(gid, (Instant::now(), node));
     }
 
-    /// A group's replica on a node was asked to lead and does not.
+    /// Records a failed leader transfer of group `gid` to `node`, which starts its `TRANSFER_COOLDOWN`.
     pub fn record_failed_transfer(&self, gid: u64, node: u64) {
         let mut state = self.0.lock();
         state.failed_transfers.retain(|_, at| at.elapsed() <= TRANSFER_COOLDOWN);
         state.failed_transfers.insert((gid, node), Instant::now());
     }
 
-    /// Somebody asked for this group's leader: it stays for a while.
+    /// Exempts the group from leader balancing for `LEADER_PIN_DURATION`, after a manual transfer.
     pub fn pin_leader(&self, gid: u64) {
         self.0.lock().pinned_leaders.insert(gid, Instant::now());
     }
 
-    /// The groups whose leaders stay: those that somebody asked for; and the controller, while its next leader would forget that, or for how
-    /// long one of these nodes has been silent.
+    /// Returns the groups that are exempt from leader balancing.
+    ///
+    /// The controller itself is included while any group is pinned or any of `nodes` is down, because a new
+    /// controller leader would forget the pins and restart the downtime clocks.
     pub fn pinned_groups(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
         let mut state = self.0.lock();
         state.pinned_leaders.retain(|_, at| at.elapsed() <= LEADER_PIN_DURATION);
@@ -220,16 +231,16 @@ impl Liveness {
             .collect()
     }
 
-    /// Why something that should be done cannot be.
-    pub fn obstacles(&self) -> Vec<String> {
-        self.0.lock().obstacles.clone()
+    /// Returns the messages that explain why needed replica changes cannot be made.
+    pub fn blockers(&self) -> Vec<String> {
+        self.0.lock().blockers.clone()
     }
 
-    /// Takes note of it; says whether that is news.
-    pub fn set_obstacles(&self, obstacles: &[String]) -> bool {
+    /// Stores the blocker messages, and returns whether they have changed.
+    pub fn set_blockers(&self, blockers: &[String]) -> bool {
         let mut state = self.0.lock();
-        let changed = state.obstacles != obstacles;
-        state.obstacles = obstacles.to_vec();
+        let changed = state.blockers != blockers;
+        state.blockers = blockers.to_vec();
         changed
     }
 }
@@ -243,19 +254,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leader_is_live_claimant_with_highest_term() {
         let liveness = Liveness::default();
-        let send_heartbeat = |node, gid, term, leaders| {
-            let groups = vec![node_heartbeat::Group {
-                gid,
-                term,
-                is_leader: leaders,
-                ..node_heartbeat::Group::default()
-            }];
+        let send_heartbeat = |node, gid, term, is_leader| {
+            let groups =
+                vec![node_heartbeat::Group { gid, term, is_leader, ..node_heartbeat::Group::default() }];
             liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
         };
         let leader = || liveness.leader(&GroupRecord { gid: 7, ..GroupRecord::default() });
         send_heartbeat(1, 7, 5, true);
         send_heartbeat(2, 7, 4, true);
-        assert_eq!(leader(), Some(1), "of the later term");
+        assert_eq!(leader(), Some(1), "the higher term wins");
         send_heartbeat(1, 8, 9, true);
         assert_eq!(leader(), Some(2), "node 1 leads another group now");
         tokio::time::advance(2 * HEARTBEAT_TIMEOUT).await;
@@ -265,13 +272,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn recent_transfer_overrides_stale_heartbeats() {
         let liveness = Liveness::default();
-        let send_heartbeat = |node, term, leaders| {
-            let groups = vec![node_heartbeat::Group {
-                gid: 7,
-                term,
-                is_leader: leaders,
-                ..node_heartbeat::Group::default()
-            }];
+        let send_heartbeat = |node, term, is_leader| {
+            let groups =
+                vec![node_heartbeat::Group { gid: 7, term, is_leader, ..node_heartbeat::Group::default() }];
             liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
         };
         let group = GroupRecord { gid: 7, ..GroupRecord::default() };
@@ -279,12 +282,12 @@ mod tests {
         send_heartbeat(1, 5, true);
         send_heartbeat(2, 5, false);
         liveness.record_transfer(7, 2);
-        assert_eq!(leader(), Some(2), "both beats are old");
+        assert_eq!(leader(), Some(2), "both heartbeats are stale");
         send_heartbeat(1, 6, false);
-        assert_eq!(leader(), Some(2), "one is");
+        assert_eq!(leader(), Some(2), "one heartbeat is stale");
         tokio::time::advance(STALE_HEARTBEAT_WINDOW + Duration::from_millis(1)).await;
         send_heartbeat(3, 7, true);
-        assert_eq!(leader(), Some(3), "beats count again");
+        assert_eq!(leader(), Some(3), "heartbeats apply again after the window");
     }
 
     #[tokio::test(start_paused = true)]
@@ -294,7 +297,7 @@ mod tests {
         liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
         assert!(!liveness.is_warming_up(1..=1) && liveness.is_warming_up(1..=2));
         tokio::time::advance(2 * HEARTBEAT_TIMEOUT).await;
-        assert!(!liveness.is_warming_up(1..=2), "node 2 is silent");
+        assert!(!liveness.is_warming_up(1..=2), "node 2 has timed out");
     }
 
     #[tokio::test(start_paused = true)]
@@ -307,7 +310,7 @@ mod tests {
         tokio::time::advance(2 * LEADER_PIN_DURATION).await;
         liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
         assert_eq!(liveness.pinned_groups(1..=1), BTreeSet::new());
-        assert_eq!(liveness.pinned_groups(1..=2), [0].into(), "node 2 is silent");
+        assert_eq!(liveness.pinned_groups(1..=2), [0].into(), "node 2 is down");
     }
 
     #[tokio::test(start_paused = true)]
@@ -359,9 +362,9 @@ mod tests {
         assert!(liveness.can_lead(&group, 2) && liveness.can_lead(&group, 3));
         liveness.record_failed_transfer(7, 2);
         assert!(!liveness.can_lead(&group, 2));
-        assert!(liveness.can_lead(&group, 3), "another one may lead");
+        assert!(liveness.can_lead(&group, 3), "the cooldown applies only to node 2");
         tokio::time::advance(TRANSFER_COOLDOWN + Duration::from_secs(1)).await;
         send_heartbeats();
-        assert!(liveness.can_lead(&group, 2), "it had time to recover");
+        assert!(liveness.can_lead(&group, 2), "the cooldown has expired");
     }
 }

@@ -17,20 +17,21 @@ use tokio::time::{Instant, sleep_until};
 use crate::controller::client::ControllerClient;
 use crate::replica::{HostedReplica, Replicas};
 
-/// How often operations are taken into the averages.
+/// How often the operation counters are folded into the moving averages.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// A report is sent with every so many samples.
+/// The number of samples between two load reports.
 const SAMPLES_PER_REPORT: u32 = 5;
-/// What is older than this counts for little.
+/// The time constant of the exponentially weighted moving averages.
 const EWMA_WINDOW: Duration = Duration::from_secs(30);
 
-/// Counters and averages; cheap to clone.
+/// The operation counters and average rates of each shard. Cheap to clone.
 #[derive(Clone)]
 pub struct LoadTracker(Arc<Inner>);
 
 struct Inner {
     counts: Vec<OpCounters>,
-    /// How many of them may be more than nothing: most clusters have a few shards.
+    /// The length of the prefix of `counts` that is in use. Most clusters have far fewer than `SHARDS_MAX`
+    /// shards.
     used: AtomicUsize,
     total: AtomicU64,
     rates: Mutex<Vec<OpRate>>,
@@ -43,14 +44,14 @@ struct OpCounters {
     writes: AtomicU64,
 }
 
-/// Operations a second on one shard, on average.
+/// The moving averages of one shard, in operations per second.
 #[derive(Clone, Copy, Default)]
 struct OpRate {
     reads: f64,
     writes: f64,
-    /// In the last sample.
+    /// The write rate in the latest sample alone.
     latest_writes: f64,
-    /// How long it has been counted, in seconds; none: it is not led here.
+    /// The seconds for which the shard has been measured, or `None` if this node does not lead it.
     age: Option<f64>,
 }
 
@@ -64,7 +65,7 @@ impl Default for LoadTracker {
 
 impl Inner {
     fn extend_used(&self, end: usize) {
-        // Read first: each operation comes here.
+        // Every operation calls this, so avoid the atomic write when possible.
         if self.used.load(Ordering::Relaxed) < end {
             self.used.fetch_max(end, Ordering::AcqRel);
         }
@@ -72,7 +73,7 @@ impl Inner {
 }
 
 impl LoadTracker {
-    /// An operation on a shard arrived; a page of a scan is one that does not write.
+    /// Counts one operation on a shard. A scan page counts as one read.
     pub fn record_op(&self, shard: ShardId, is_write: bool) {
         self.0.total.fetch_add(1, Ordering::Relaxed);
         let shard = shard.get() as usize;
@@ -83,12 +84,12 @@ impl LoadTracker {
         }
     }
 
-    /// How many operations have arrived on this node.
+    /// Returns the number of operations that this node has received since it started.
     pub fn total_ops(&self) -> u64 {
         self.0.total.load(Ordering::Relaxed)
     }
 
-    /// Takes what was counted in the time since the last sample into the averages.
+    /// Folds the counters into the averages and resets them. `elapsed` is the time since the last sample.
     pub fn sample(&self, elapsed: Duration) {
         let seconds = elapsed.as_secs_f64().max(0.001);
         let weight = 1.0 - (-seconds / EWMA_WINDOW.as_secs_f64()).exp();
@@ -98,7 +99,7 @@ impl LoadTracker {
                 [&count.reads, &count.writes].map(|count| count.swap(0, Ordering::Relaxed) as f64 / seconds);
             let age = rate.age.unwrap_or(0.0) + seconds;
             rate.age = rate.age.map(|_| age);
-            // What was just begun is averaged over all of its time: it does not start from nothing.
+            // Use the plain mean for a newly measured shard, so that its average does not ramp up from zero.
             let weight = weight.max(seconds / age);
             rate.reads += (reads - rate.reads) * weight;
             rate.writes += (writes - rate.writes) * weight;
@@ -106,7 +107,7 @@ impl LoadTracker {
         }
     }
 
-    /// This node's leaders have these shards now. Those that are new are counted from here on, and the others no longer.
+    /// Sets the shards that this node leads. Measurement starts for new ones and stops for all others.
     pub fn set_led_shards(&self, shards: &BTreeSet<u32>) {
         self.0.extend_used(shards.last().map_or(0, |last| *last as usize + 1));
         let used = self.0.used.load(Ordering::Acquire);
@@ -119,20 +120,21 @@ impl LoadTracker {
         self.0.rates.lock().get(shard.get() as usize).copied().unwrap_or_default()
     }
 
-    /// Operations a second, on average; none: it was not counted here for a whole sample yet.
+    /// Returns the shard's average operations per second, or `None` if it has not been measured for a full
+    /// sample.
     pub fn rate(&self, shard: ShardId) -> Option<f64> {
         let rate = self.shard_rate(shard);
         rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
     }
 
-    /// Writes a second just now, or on average if that is more.
+    /// Returns the shard's writes per second: the latest sample or the average, whichever is higher.
     pub fn write_rate(&self, shard: ShardId) -> f64 {
         let OpRate { writes, latest_writes, .. } = self.shard_rate(shard);
         latest_writes.max(writes)
     }
 }
 
-/// Runs until the node stops.
+/// Samples the counters and sends one load report per group that this node leads. Runs until the node stops.
 pub async fn report_loads(
     loads: LoadTracker,
     replicas: Replicas,
@@ -152,14 +154,14 @@ pub async fn report_loads(
                 &led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect(),
             );
             for report in reports {
-                // Whoever does not hear it now hears the next one.
+                // A lost report is not retried, because the next one replaces it.
                 drop(controller.report_loads(&report).await);
             }
         }
     }
 }
 
-/// The shards of a group that is led here.
+/// Returns the group's shards, except those still being pulled, if this replica is its leader.
 fn led_shards((id, hosted): (ReplicaId, HostedReplica)) -> Option<(ReplicaId, Vec<ShardStatus>)> {
     let HostedReplica::Shards(group) = hosted else { return None };
     if !group.is_leader() {
@@ -170,7 +172,7 @@ fn led_shards((id, hosted): (ReplicaId, HostedReplica)) -> Option<(ReplicaId, Ve
     Some((id, served.collect()))
 }
 
-/// A shard that came just now is left out: what it does is known by the next report.
+/// Builds a group's load report. A shard without a measured rate is omitted until the next report.
 fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> ReportLoadsRequest {
     let measured = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
     let shards = measured.map(|(shard, rate)| ShardLoad {
@@ -214,7 +216,7 @@ mod tests {
     #[test]
     fn rate_is_known_only_for_led_shards_after_one_sample() {
         let (loads, shard) = (LoadTracker::default(), ShardId(3));
-        // What arrives before it is led here was sent elsewhere.
+        // Requests that arrive before this node leads the shard are redirected, and do not count.
         simulate_writes(&loads, shard, 20, 100);
         loads.set_led_shards(&[3].into());
         assert_eq!(loads.rate(shard), None);

@@ -6,11 +6,19 @@
 //! ```text
 //!   every node --heartbeat, 1 s--> liveness --+                  +--> ChangeReplicas (proposed)
 //!   every node --load, 5 s-------> rebalance -+--> pure planners +--> leader_transfer (an RPC to the leader)
-//!   directory (replicated) -------------------+                  +--> MoveMany (proposed by auto_rebalance)
+//!   registry (replicated) --------------------+                  +--> MoveMany (proposed by auto_rebalance)
 //! ```
 //!
-//! The scheduler has no durable state. A new leader reaches the same decisions from the directory once it has
-//! heard from the nodes. The planners are in `flotilla_shardctrler`.
+//! Once a second it classifies each node as alive, suspect (no recent heartbeat) or lost (down for longer
+//! than `node_lost_after`), runs the planners, and carries out their result. It only proposes a replica
+//! change to the registry; the leader of the affected group then changes the Raft membership. Repairs come
+//! before balancing, which starts only after an imbalance has persisted for a configured time. `admission`
+//! applies the same liveness data to operators' commands. The role is similar to that of TiKV's Placement
+//! Driver.
+//!
+//! The scheduler has no durable state. A new leader reaches the same decisions from the registry once it has
+//! heard from the nodes, but its timers start from zero, so a controller failover delays repairs. The
+//! planners are in `flotilla_shardctrler`.
 
 pub mod admission;
 pub mod auto_rebalance;
@@ -48,23 +56,23 @@ use crate::options::NodeSettings;
 
 /// How often the scheduler runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most transfers of one poll.
+/// The maximum number of leader transfers per poll.
 const TRANSFERS_MAX: usize = 4;
 
-/// What the cluster's settings say, or else this node's.
+/// The effective scheduler settings: the cluster settings where set, and otherwise the node settings.
 struct SchedulerPolicy {
-    /// After so long a silence a node is given up, and so is a replica that has stopped; 0: never.
+    /// How long a node may be down, or a replica stopped, before it counts as lost. Zero means never.
     pub node_lost_after: Duration,
-    /// So many groups may be changing at a time.
+    /// The maximum number of groups with a replica change in progress.
     pub replica_changes_max: usize,
-    /// Leaders uneven for so long are spread; 0: never.
+    /// How long leaders must be unbalanced before they are transferred. Zero disables leader balancing.
     pub balance_leaders_after: Duration,
-    /// Replicas likewise.
+    /// How long replicas must be unbalanced before they are moved. Zero disables replica balancing.
     pub balance_replicas_after: Duration,
 }
 
 impl SchedulerPolicy {
-    /// As they are now.
+    /// Combines the cluster settings in `registry` with `node_settings`.
     pub fn resolve(registry: &Registry, node_settings: &NodeSettings) -> Self {
         let cluster_settings = registry.settings.unwrap_or_default();
         let changes = cluster_settings.replica_changes_max.unwrap_or(node_settings.replica_changes_max);
@@ -91,7 +99,7 @@ pub struct Scheduler {
     pub reports: LoadReports,
     topology: Topology,
     controller: ControllerClient,
-    /// The defaults for whatever the cluster's settings leave unset.
+    /// The node settings, which apply where the cluster settings are unset.
     settings: Arc<NodeSettings>,
 }
 
@@ -118,7 +126,7 @@ impl Scheduler {
         }
     }
 
-    /// What is known of the nodes' lives.
+    /// Builds the `GetSchedulerStatus` response: each node's health and counts, and the current blockers.
     pub fn status(&self, controller: &Group<ShardCtrler>) -> GetSchedulerStatusResponse {
         let machine = controller.machine();
         let registry = machine.registry();
@@ -129,7 +137,7 @@ impl Scheduler {
         let node = |(node, health): (&u64, &Health)| {
             let name = match health {
                 Health::Alive => "alive",
-                Health::Suspect => "away",
+                Health::Suspect => "suspect",
                 Health::Lost => "lost",
             };
             get_scheduler_status_response::Node {
@@ -144,13 +152,13 @@ impl Scheduler {
         GetSchedulerStatusResponse {
             leader: None,
             nodes: health.iter().map(node).collect(),
-            blockers: self.liveness.obstacles(),
+            blockers: self.liveness.blockers(),
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }
     }
 
-    /// Returns the health of every node in the directory.
+    /// Returns the health of every node in the registry.
     fn health(&self, registry: &Registry) -> BTreeMap<u64, Health> {
         let lost_after = SchedulerPolicy::resolve(registry, &self.settings).node_lost_after;
         let nodes = registry.nodes.iter().map(|record| record.node);
@@ -166,11 +174,9 @@ fn count<T>(items: impl Iterator<Item = T>) -> u32 {
 struct SchedulerLoop {
     group: Group<ShardCtrler>,
     scheduler: Scheduler,
-    /// The term in which this replica leads; 0: it does not.
+    /// The term in which this replica is the leader, or 0 if it is not.
     term: u64,
-    /// Since when leaders have been uneven.
     leaders_unbalanced_since: Option<Instant>,
-    /// Since when some nodes have hosted too many replicas, and others too few.
     replicas_unbalanced_since: Option<Instant>,
     stopped_replicas: StoppedReplicas,
 }
@@ -183,7 +189,7 @@ impl SchedulerLoop {
         }
         let term = self.group.watch().borrow().term;
         if self.term != term {
-            // What was heard in an earlier term says nothing of who was silent since.
+            // Liveness data from an earlier term is stale: heartbeats went to another leader in between.
             (self.term, self.leaders_unbalanced_since, self.replicas_unbalanced_since) = (term, None, None);
             self.stopped_replicas = StoppedReplicas::default();
             self.scheduler.liveness.reset();
@@ -200,7 +206,7 @@ impl SchedulerLoop {
         let unreachable =
             reachability::check(&self.scheduler.liveness, &self.scheduler.controller, before.registry())
                 .await;
-        // That may have taken a while.
+        // The reachability check may have taken seconds, so read the state again.
         let machine = &*self.group.machine();
         let registry = machine.registry();
         let policy = SchedulerPolicy::resolve(registry, &self.scheduler.settings);
@@ -210,8 +216,8 @@ impl SchedulerLoop {
         let blocker = |change: &ChangeReplicas| migration_blocker(machine, change);
         let mut plan = placement::plan(registry, &health, &stopped, policy.replica_changes_max, blocker);
         plan.blockers.extend(unreachable);
-        if self.scheduler.liveness.set_obstacles(&plan.blockers) {
-            plan.blockers.iter().for_each(|obstacle| warn!("{obstacle}"));
+        if self.scheduler.liveness.set_blockers(&plan.blockers) {
+            plan.blockers.iter().for_each(|blocker| warn!("{blocker}"));
         }
         let balance = self.balance_replicas(machine, &health, &stopped, policy.balance_replicas_after);
         let balance = balance.filter(|_| plan.changes.is_empty() && plan.free_slots > 0);
@@ -220,7 +226,8 @@ impl SchedulerLoop {
         }
     }
 
-    /// What makes nodes host equally many replicas, once they have not done so for long enough.
+    /// Returns a change that evens out the replica counts of the nodes, once they have been unbalanced for
+    /// `after`.
     fn balance_replicas(
         &mut self,
         machine: &ShardCtrler,
@@ -229,7 +236,7 @@ impl SchedulerLoop {
         after: Duration,
     ) -> Option<ChangeReplicas> {
         let is_leader = |group: &GroupRecord, node| self.scheduler.liveness.leader(group) == Some(node);
-        // A migration or a restore has use for the replicas where they are.
+        // Do not balance during a migration or a restore, which depend on the current placement.
         let is_migrating = machine.migrations().values().any(|record| !record.state().is_terminal())
             || machine.latest_restore().is_some_and(|restoring| restoring.is_open());
         let enabled = !after.is_zero() && !is_migrating;
@@ -245,12 +252,12 @@ impl SchedulerLoop {
 
     async fn propose(&self, change: ChangeReplicas) {
         let ChangeReplicas { gid, add, remove, .. } = change;
-        info!(gid, add, remove, cause = ?change.cause(), "replicas change");
+        info!(gid, add, remove, cause = ?change.cause(), "proposing a replica change");
         let command = Command { request_id: 0, now_ms: 0, kind: Some(Kind::ChangeReplicas(change)) };
         match self.group.propose(command).await {
             Ok(response) if response.code() == Code::Ok => {}
-            Ok(response) => warn!(gid, message = response.message, "the change is refused"),
-            Err(error) => warn!(gid, %error, "the change is not made"),
+            Ok(response) => warn!(gid, message = response.message, "replica change refused"),
+            Err(error) => warn!(gid, %error, "failed to propose the replica change"),
         }
     }
 
@@ -284,17 +291,19 @@ impl SchedulerLoop {
 
     async fn transfer(&self, registry: &Registry, transfer: &LeaderTransfer) {
         let LeaderTransfer { gid, from, to } = *transfer;
-        info!(gid, from, to, "leader moves");
+        info!(gid, from, to, "transferring leadership");
         let Some(record) = registry.group(gid) else { return };
         if let Err(reason) = leader_transfer::transfer_to_node(&self.scheduler, record, to).await {
-            info!(gid, from, to, %reason, "leader stays");
+            info!(gid, from, to, %reason, "leader transfer failed");
             self.scheduler.liveness.record_failed_transfer(gid, to);
         }
     }
 }
 
-/// Why a replica that could leave its node stays for now: a migration may read it, or the node has files that nobody else has. A drain
-/// would call that node safe to stop.
+/// Returns why a cloud migration blocks the removal of a replica, if one does.
+///
+/// The migration may still read the replica, or the node may hold the only copy of files that are not
+/// uploaded yet. If the replica were removed, a drain would report the node as safe to stop.
 fn migration_blocker(machine: &ShardCtrler, change: &ChangeReplicas) -> Option<String> {
     let ChangeReplicas { gid, remove, .. } = *change;
     let needs_replica = |record: &&Job| {
@@ -302,6 +311,7 @@ fn migration_blocker(machine: &ShardCtrler, change: &ChangeReplicas) -> Option<S
     };
     let id = machine.migrations().values().find(needs_replica)?.id;
     Some(format!(
-        "the replica of group {gid} stays on node {remove} while migration {id} needs it: wait, or flotilla migration cancel"
+        "the replica of group {gid} stays on node {remove} while migration {id} needs it: wait, or run \
+         flotilla migration cancel"
     ))
 }

@@ -1,8 +1,8 @@
-//! Calls new nodes back at their advertised address.
+//! Checks that new nodes are reachable at their advertised address.
 //!
 //! A node that sends heartbeats may still be unreachable, because of a wrong `--advertise` or a firewall. It
 //! would stay the emptiest node and be chosen for every new replica, and none of those changes would finish.
-//! Nodes that already host a replica have been reached, and are not called.
+//! Nodes that already host a replica have been reached, and are not checked.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use futures::future::join_all;
 use super::liveness::Liveness;
 use crate::controller::client::ControllerClient;
 
-/// Calls the new nodes among those that are heard, and notes who does not answer. Gives what people are to be told.
+/// Pings the new nodes that send heartbeats, and records in `liveness` those that do not reply. Returns a
+/// message for operators about each unreachable node.
 pub async fn check(liveness: &Liveness, controller: &ControllerClient, registry: &Registry) -> Vec<String> {
     let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
     let hosts: BTreeSet<u64> = active_groups.flat_map(established_nodes).collect();
@@ -29,13 +30,14 @@ pub async fn check(liveness: &Liveness, controller: &ControllerClient, registry:
     liveness.set_unreachable(unreachable.iter().map(|record| record.node));
     let describe = |NodeRecord { node, address, .. }: &NodeRecord| {
         format!(
-            "node {node} is heard, but does not answer at {address}, and gets no replicas: see to its --advertise and to firewalls"
+            "node {node} sends heartbeats but is unreachable at {address}, so it gets no replicas: check \
+             its --advertise address and firewalls"
         )
     };
     unreachable.into_iter().map(describe).collect()
 }
 
-/// The nodes of a group's members from before its change, if it has one.
+/// Returns the nodes of a group's members, except those that its pending change adds.
 fn established_nodes(group: &GroupRecord) -> impl Iterator<Item = u64> {
     let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new_member);
     let old = group

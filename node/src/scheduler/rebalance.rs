@@ -12,17 +12,17 @@ use flotilla_proto::ctrl_v1::{
     GroupLoad, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ReportLoadsRequest, ShardLoad,
 };
 use flotilla_shardctrler::ShardCtrler;
+use flotilla_shardctrler::api::settings::REBALANCE_TOLERANCE_PERCENT_DEFAULT;
 use flotilla_shardctrler::api::{ClusterSettings, GroupState};
 use flotilla_shardctrler::load_balance::{self, BalancePlan, ShardUsage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What a report says counts for so long.
+/// The age at which a load report expires.
 const REPORT_MAX_AGE: Duration = Duration::from_secs(20);
-/// What a leader costs its node besides its operations, as so many more: those of idle groups are no reason to transfer one.
+/// The fixed cost of one leader, in thousandths of an operation per second. It keeps small differences
+/// between nearly idle groups from causing leader transfers.
 const LEADER_MILLI_OPS: u64 = 200_000;
-/// How much heavier than the average a group may be, if the cluster's settings do not say.
-const TOLERANCE_PERCENT: u64 = 20;
 
 struct LoadReport {
     incarnation: u64,
@@ -31,18 +31,18 @@ struct LoadReport {
 }
 
 impl LoadReport {
-    /// Whether it is of this life of the group, and not old.
+    /// Returns whether the report is from this incarnation of the group and has not expired.
     fn is_current_for(&self, group: &GroupRecord) -> bool {
         self.incarnation == group.incarnation && self.at.elapsed() < REPORT_MAX_AGE
     }
 }
 
-/// What the groups have said of themselves; cheap to clone.
+/// The latest load report of each group. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct LoadReports(Arc<Mutex<BTreeMap<u64, LoadReport>>>);
 
 impl LoadReports {
-    /// A group has reported.
+    /// Stores a group's report, and drops expired ones.
     pub fn record(&self, request: ReportLoadsRequest) {
         let ReportLoadsRequest { gid, incarnation, shards } = request;
         let mut reports = self.0.lock();
@@ -50,8 +50,10 @@ impl LoadReports {
         reports.insert(gid, LoadReport { incarnation, at: Instant::now(), shards });
     }
 
-    /// What leading a group costs; none: it has not said lately what each of its `shards` does, since one of them or its leader came just
-    /// now.
+    /// Returns the load that the group's leader puts on its node, in thousandths of an operation per second.
+    ///
+    /// `shards` is the owner of each shard. Returns `None` unless a current report covers all of the group's
+    /// shards, which is not the case just after a move or a leader change.
     pub fn leader_cost(&self, group: &GroupRecord, shards: &[u64]) -> Option<u64> {
         if group.gid == 0 {
             return Some(LEADER_MILLI_OPS);
@@ -64,7 +66,8 @@ impl LoadReports {
         (reported_count >= shards.iter().filter(|owner| **owner == group.gid).count()).then_some(sum)
     }
 
-    /// The load of each shard, by what its owner says.
+    /// Returns the load of each shard as reported by its owner, or a message for the operator if one is
+    /// missing.
     fn loads(&self, machine: &ShardCtrler, live: &[&GroupRecord]) -> Result<Vec<ShardUsage>, String> {
         let reports = self.0.lock();
         let shards = &machine.latest_config().shards;
@@ -73,8 +76,9 @@ impl LoadReports {
             let report = reports.get(&group.gid).filter(|report| report.is_current_for(group));
             let report = report.ok_or_else(|| {
                 format!(
-                    "group {} has not said lately what its shards hold and do: retry in 10 s; if this stays, see \
-                     `flotilla status` whether it has a leader",
+                    "group {} has not reported its load recently: retry in 10 s; if this persists, check \
+                     with \
+                     `flotilla status` that it has a leader",
                     group.gid
                 )
             })?;
@@ -85,12 +89,12 @@ impl LoadReports {
                 }
             }
         }
-        // Taken for empty, a shard that has just arrived would be followed by others.
+        // If a shard that has just arrived counted as empty, the planner would send more shards to its group.
         let is_live = |gid: &u64| live.iter().any(|group| group.gid == *gid);
         let checked = loads.into_iter().zip(shards).zip(0..).map(|((load, gid), shard)| match load {
             None if is_live(gid) => Err(format!(
-                "group {gid} has not said yet what shard {shard} holds and does, as it or its leader came just now: \
-                 retry in 10 s"
+                "group {gid} has not reported the load of shard {shard} yet, because the shard or the leader \
+                 has just moved: retry in 10 s"
             )),
             load => Ok(load.unwrap_or_default()),
         });
@@ -98,12 +102,14 @@ impl LoadReports {
     }
 }
 
-/// What would make the groups more equal, as this state and these reports see it. `tolerance_percent` 0: as the settings say.
+/// Plans moves that even out the groups' load. A `tolerance_percent` of 0 selects the cluster setting.
+///
+/// The response carries a refusal if shards are still moving or a load report is missing.
 pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64) -> PlanRebalanceResponse {
     let registry = machine.registry();
     let settings: ClusterSettings = registry.settings.unwrap_or_default();
     let tolerance = match tolerance_percent {
-        0 => settings.rebalance_tolerance_percent.unwrap_or(TOLERANCE_PERCENT),
+        0 => settings.rebalance_tolerance_percent.unwrap_or(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
         requested => requested,
     };
     let live: Vec<&GroupRecord> =
@@ -113,7 +119,8 @@ pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64
     let refused = |refusal| PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
     if let Some(group) = find_unsettled_group(machine) {
         return refused(format!(
-            "shards are on their way: group {} has settled configuration {} of {config}; retry when they have arrived",
+            "shards are still moving: group {} has settled configuration {} of {config}; retry when the \
+             moves have finished",
             group.gid, group.settled
         ));
     }
@@ -131,7 +138,7 @@ fn active_shard_groups(machine: &ShardCtrler) -> impl Iterator<Item = &GroupReco
     machine.registry().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
 }
 
-/// A group whose shards have not all come to rest.
+/// Returns a group that has not settled the latest configuration, if there is one.
 pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
     active_shard_groups(machine).find(|group| group.settled < machine.latest_config().num)
 }
@@ -186,21 +193,21 @@ mod tests {
             });
         };
         let cost = || reports.leader_cost(&group, &[7, 8, 7]);
-        assert_eq!(cost(), None, "nobody has said anything");
+        assert_eq!(cost(), None, "no report yet");
         report(3, &[(0, 5_000), (1, 1_000), (2, 4_000)]);
-        assert_eq!(cost(), Some(LEADER_MILLI_OPS + 10_000), "one that is leaving is served here, too");
+        assert_eq!(cost(), Some(LEADER_MILLI_OPS + 10_000), "an outgoing shard still counts");
         report(3, &[(0, 5_000), (1, 1_000)]);
-        assert_eq!(cost(), None, "shard 2 has not been counted yet");
+        assert_eq!(cost(), None, "shard 2 has not been measured yet");
         report(2, &[(0, 5_000), (2, 4_000)]);
-        assert_eq!(cost(), None, "that was another life");
+        assert_eq!(cost(), None, "the report is from another incarnation");
         report(3, &[(0, u64::MAX), (2, 4_000)]);
         assert_eq!(cost(), Some(u64::MAX));
         tokio::time::advance(REPORT_MAX_AGE).await;
-        assert_eq!(cost(), None, "that was long ago");
+        assert_eq!(cost(), None, "the report has expired");
         assert_eq!(
             reports.leader_cost(&GroupRecord::default(), &[7, 8, 7]),
             Some(LEADER_MILLI_OPS),
-            "the controller"
+            "the controller has only the fixed cost"
         );
     }
 }

@@ -9,12 +9,14 @@ use tokio::time::Instant;
 
 use super::liveness::Liveness;
 
-/// Since when replicas have been stopped without a break, by gid and member: a successor on the same node inherits nothing.
+/// The time since which each replica has been stopped continuously, by gid and member id. A replacement on
+/// the same node has a new member id, so its clock starts from zero.
 #[derive(Default)]
 pub struct StoppedReplicas(BTreeMap<(u64, u64), Instant>);
 
 impl StoppedReplicas {
-    /// The replicas that are stopped now. Those are lost that have been for `lost_after` (0: never).
+    /// Returns the health of the replicas that are stopped now. A replica is lost once it has been stopped
+    /// for `lost_after`; zero means never.
     pub fn update(
         &mut self,
         registry: &Registry,
@@ -52,14 +54,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn replica_is_lost_only_after_being_stopped_continuously() {
         let (liveness, mut tracker) = (Liveness::default(), StoppedReplicas::default());
-        let (away, lost) = (Some(Health::Suspect), Some(Health::Lost));
+        let (suspect, lost) = (Some(Health::Suspect), Some(Health::Lost));
         for (step, member, is_stopped, lost_after, expected) in [
-            ("it stops", 11, true, LOST_AFTER, away),
-            ("it runs again", 11, false, LOST_AFTER, None),
-            ("it stops again", 11, true, LOST_AFTER, away),
-            ("nothing is ever given up", 11, true, Duration::ZERO, away),
-            ("it stays stopped", 11, true, LOST_AFTER, lost),
-            ("its successor", 12, true, LOST_AFTER, away),
+            ("the replica stops", 11, true, LOST_AFTER, suspect),
+            ("the replica recovers", 11, false, LOST_AFTER, None),
+            ("the replica stops again", 11, true, LOST_AFTER, suspect),
+            ("the timeout is disabled", 11, true, Duration::ZERO, suspect),
+            ("the replica stays stopped", 11, true, LOST_AFTER, lost),
+            ("its replacement stops", 12, true, LOST_AFTER, suspect),
         ] {
             let replicas = vec![Replica { node: 1, member, disk: 1 }];
             let groups = vec![GroupRecord { gid: 7, replicas, ..GroupRecord::default() }];

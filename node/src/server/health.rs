@@ -17,27 +17,35 @@ use tracing::error;
 use crate::controller::topology::Topology;
 use crate::replica::{HostedReplica, Replicas};
 
-/// So many entries a replica may be behind, and still stand in for another one. A busy group always shows some.
+/// The maximum number of committed but unapplied entries at which a replica counts as ready. A busy group
+/// always has some.
 pub const READY_LAG_MAX: u64 = 1000;
-/// How often health is looked at.
+/// How often the gRPC health status is updated.
 const POLL_INTERVAL: Duration = Duration::from_millis(600);
 
-/// The reflection service, in the two versions that are in use among clients. Made once, however many nodes a process starts: it reads all
-/// descriptors, and is the same for all.
+/// The gRPC reflection service, in both versions that clients use. It is built once per process, because that
+/// parses all descriptors and tests start many nodes.
 static REFLECTION: LazyLock<RoutesBuilder> = LazyLock::new(|| {
     let mut routes = RoutesBuilder::default();
     match reflection().build_v1() {
         Ok(service) => drop(routes.add_service(service)),
-        Err(error) => error!(%error, "no reflection"),
+        Err(error) => error!(
+            %error,
+            "failed to build the gRPC reflection service (v1); continuing without it"
+        ),
     }
     match reflection().build_v1alpha() {
         Ok(service) => drop(routes.add_service(service)),
-        Err(error) => error!(%error, "no reflection in its older version"),
+        Err(error) => error!(
+            %error,
+            "failed to build the gRPC reflection service (v1alpha); continuing without it"
+        ),
     }
     routes
 });
 
-/// Both services, for others to be added, and the task that keeps the health true.
+/// Returns the routes of the health and reflection services, and spawns the task that updates the health
+/// status.
 pub fn services(
     replicas: &Replicas,
     topology: &Topology,
@@ -52,7 +60,7 @@ pub fn services(
         let mut last_ready = None;
         loop {
             let ready = not_ready_reason(&replicas, &topology).is_none();
-            // Whoever watches is woken by every status that is set, also by the same one.
+            // Set the status only when it changes, because every call wakes the health watchers.
             if last_ready.replace(ready) != Some(ready) {
                 let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
                 for service in ["", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"] {
@@ -71,10 +79,11 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
-/// Why the node cannot do its work, or the next one should not be restarted yet; none: it is ready.
+/// Returns why the node is not ready, or `None` if it is. A rolling restart should wait for readiness before
+/// it stops the next node.
 pub fn not_ready_reason(replicas: &Replicas, topology: &Topology) -> Option<String> {
     if topology.current().registry.revision == 0 {
-        return Some("it does not know its cluster yet".to_owned());
+        return Some("the node has not received the cluster topology yet".to_owned());
     }
     let stopped = replicas.errors().into_keys().map(|gid| (gid, "has stopped".to_owned()));
     let running = replicas.all().into_iter().filter_map(|(id, hosted)| {
@@ -84,12 +93,12 @@ pub fn not_ready_reason(replicas: &Replicas, topology: &Topology) -> Option<Stri
         };
         Some((id.gid, reason?))
     });
-    stopped.chain(running).next().map(|(gid, reason)| format!("its replica of group {gid} {reason}"))
+    stopped.chain(running).next().map(|(gid, reason)| format!("the replica of group {gid} {reason}"))
 }
 
 fn replica_not_ready_reason<M: StateMachine>(group: &Group<M>) -> Option<String> {
     match group.apply_lag() {
-        None => Some("is getting a snapshot".to_owned()),
+        None => Some("is receiving a snapshot".to_owned()),
         Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),
         Some(lag) => (lag > READY_LAG_MAX).then(|| format!("is {lag} entries behind")),
     }

@@ -1,5 +1,5 @@
-//! The HTTP server for operators: `/healthz` (the process answers), `/readyz` (it can serve), `/metrics`
-//! (Prometheus text) and the REST API for cloud migrations.
+//! The HTTP server for operators: `/healthz` (liveness), `/readyz` (readiness), `/metrics` (Prometheus text)
+//! and the REST API for cloud migrations.
 //!
 //! It has the same limits on connections as the gRPC port.
 
@@ -37,6 +37,9 @@ pub struct HttpServer {
 }
 
 /// Binds `address`, and serves the built-in pages and `api` in the background until the node stops.
+///
+/// # Errors
+/// Returns [`NetworkError::Listen`] if the address cannot be bound.
 pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Result<(), NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
@@ -51,13 +54,18 @@ pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Resu
         .layer(map_response(add_connection_close));
     spawner.spawn(async move {
         if let Err(error) = serve_http(listener, routes.into()).await {
-            tracing::error!(%error, "the HTTP server ended");
+            tracing::error!(
+                %error,
+                "the HTTP server failed; health checks, metrics and the REST API are unavailable until the \
+                 node restarts"
+            );
         }
     });
     Ok(())
 }
 
-// Kept open, the connection would be cut at some time, perhaps in the middle of the next question.
+// Disable keep-alive. The server limits the lifetime of a connection, and might close a reused one in the
+// middle of a request.
 async fn add_connection_close(response: Response) -> impl IntoResponse {
     ([(CONNECTION, "close")], response)
 }
@@ -106,8 +114,8 @@ const REPLICA_METRICS: &[(&str, &str, &str, ReplicaMetricFn)] = &[
     ("replica_term", "gauge", "Raft term.", |r| r.term),
     ("replica_applied_index", "gauge", "Index of the last applied log entry.", |r| r.applied),
     ("replica_committed_index", "gauge", "Index of the last committed log entry.", |r| r.committed),
-    ("replica_storage_bytes", "gauge", "Size of the replica's rows on disk.", |r| r.storage_bytes),
-    ("replica_problem", "gauge", "1 if the replica stopped or could not be opened.", |r| {
+    ("replica_storage_bytes", "gauge", "Size of the replica's data on disk.", |r| r.storage_bytes),
+    ("replica_failed", "gauge", "1 if the replica stopped or could not be opened.", |r| {
         u64::from(!r.last_error.is_empty())
     }),
 ];
@@ -118,38 +126,42 @@ fn if_in_progress(progress: &MoveProgress, number: u64) -> Option<u64> {
     (!progress.finished).then_some(number)
 }
 
-/// Of moves under way; the pause is that of the last one that ended, for each shard.
+/// The per-shard move metrics. The pause is that of the shard's last finished move; all others describe moves
+/// in progress.
 const MOVE_METRICS: &[(&str, &str, MoveMetricFn)] = &[
-    ("move_received_bytes", "Bytes of a moving shard that arrived here.", |progress| {
+    ("move_received_bytes", "Bytes of an incoming shard received so far.", |progress| {
         if_in_progress(progress, progress.bytes)
     }),
-    ("move_remaining_bytes", "Bytes of a moving shard still to come.", |progress| {
+    ("move_remaining_bytes", "Estimated bytes of an incoming shard that remain to be copied.", |progress| {
         if_in_progress(progress, progress.bytes_remaining)
     }),
-    ("move_bytes_per_second", "Speed of a move.", |progress| {
+    ("move_bytes_per_second", "Transfer rate of a move (moving average).", |progress| {
         if_in_progress(progress, progress.bytes_per_second)
     }),
-    ("move_eta_milliseconds", "How much longer a move takes at its speed; 0: not known.", |progress| {
+    ("move_eta_milliseconds", "Estimated time until a move completes; 0 if unknown.", |progress| {
         if_in_progress(progress, progress.eta_ms)
     }),
     (
         "move_step",
-        "Where a move is: 1 rows, 2 sessions, 3 changes, 4 sealing, 5 its old owner fails to delete; 0: nothing has arrived.",
+        "Step of a move: 0 no chunk yet, 1 rows, 2 sessions, 3 delta, 4 sealing, 5 retrying deletion at the \
+         source.",
         |progress| {
             let step = crate::shard_move::MOVE_STEPS.iter().position(|step| *step == progress.step);
             if_in_progress(progress, step.map_or(0, |step| step as u64 + 1))
         },
     ),
-    ("move_failing", "1 if the last attempt of a move came to nothing; the status says why.", |progress| {
-        if_in_progress(progress, (!progress.last_error.is_empty()).into())
-    }),
-    ("move_retries", "Attempts of a move that came to nothing.", |progress| {
+    (
+        "move_failing",
+        "1 if the last attempt of a move failed; see flotilla status for the error.",
+        |progress| if_in_progress(progress, (!progress.last_error.is_empty()).into()),
+    ),
+    ("move_retries", "Number of failed attempts of a move.", |progress| {
         if_in_progress(progress, progress.retries.into())
     }),
-    ("move_slowed_milliseconds", "How long writers waited for a move, added up.", |progress| {
+    ("move_throttled_milliseconds", "Total delay of writes throttled by a move.", |progress| {
         if_in_progress(progress, progress.throttled_ms)
     }),
-    ("move_pause_milliseconds", "How long the shard was not served, in its last move here.", |progress| {
+    ("move_pause_milliseconds", "Cutover pause of the shard's last move into this group.", |progress| {
         progress.finished.then_some(progress.pause_ms)
     }),
 ];
@@ -175,11 +187,16 @@ fn render(node: &GetStatusResponse) -> MetricsPage {
         unlabeled(node.memory_bytes),
     );
     page.metric("node_storage_bytes", "gauge", "Size of the data directory.", unlabeled(node.storage_bytes));
-    page.metric("node_uptime_milliseconds", "counter", "Time since the start.", unlabeled(node.uptime_ms));
+    page.metric(
+        "node_uptime_milliseconds",
+        "counter",
+        "Time since the node started.",
+        unlabeled(node.uptime_ms),
+    );
     page.metric(
         "node_config_number",
         "gauge",
-        "The latest configuration this node knows.",
+        "Number of the latest shard configuration that this node knows.",
         unlabeled(node.config),
     );
     for (name, kind, help, number) in REPLICA_METRICS {

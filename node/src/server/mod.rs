@@ -64,8 +64,8 @@ impl Services {
     }
 }
 
-/// Refuses requests that name another cluster. A request that names none is let through: grpcurl and load
-/// balancers need not know it.
+/// Rejects requests that carry another cluster's id or an incompatible protocol version. A request without
+/// this metadata is accepted, so that grpcurl and load balancers need not send it.
 #[derive(Clone, Copy, Debug)]
 struct ClusterIdInterceptor(ClusterId);
 

@@ -1,7 +1,9 @@
-//! The status of the node and its replicas, for `GetStatus`, `GetLed`, `GetDigest` and `/metrics`.
+//! The status of the node and its replicas, for `GetStatus`, `ListLeaders`, `GetDigest` and `/metrics`.
 
 use std::sync::Arc;
 
+use flotilla_proto::ctrl_v1::ClusterSettings;
+use flotilla_proto::ctrl_v1::settings::SETTINGS;
 use flotilla_proto::kv_v1::{
     GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
@@ -27,19 +29,27 @@ pub struct NodeStatus {
     pub replicas: Replicas,
     pub moves: MoveTracker,
     pub write_throttle: WriteThrottle,
+    /// The node settings that apply where the cluster settings are unset.
+    pub setting_fallbacks: ClusterSettings,
 }
 
 impl NodeStatus {
-    /// Everything about this node; with `gid`, only that group's replica.
+    /// Returns the status of the node and all its replicas, or only of the replica of `gid` if given.
     pub fn full_report(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
             memory_bytes: memory_bytes(),
             storage_bytes: self.store.directory_bytes(),
+            setting_fallbacks: SETTINGS
+                .iter()
+                .filter_map(|setting| {
+                    Some((setting.name.to_owned(), setting.value(&self.setting_fallbacks)?))
+                })
+                .collect(),
             ..self.report(gid)
         }
     }
 
-    /// The same without what the operating system would have to be asked.
+    /// Like [`Self::full_report`], without the memory and disk usage, which need system calls.
     pub fn report(&self, gid: Option<u64>) -> GetStatusResponse {
         let cached = self.topology.current();
         let mut errors = self.replicas.errors();
@@ -50,12 +60,13 @@ impl NodeStatus {
             .filter(|(id, ..)| gid.is_none_or(|gid| id.gid.get() == gid));
         let mut statuses: Vec<ReplicaStatus> = all
             .map(|(id, hosted, open_seq)| {
-                let problem = errors.remove(&id.gid).unwrap_or_default();
-                ReplicaStatus { open_id: open_seq, ..self.replica_status(id, &hosted, problem) }
+                let error = errors.remove(&id.gid).unwrap_or_default();
+                ReplicaStatus { open_id: open_seq, ..self.replica_status(id, &hosted, error) }
             })
             .collect();
-        let unopened = errors.into_iter().filter(|(problem, _)| gid.is_none_or(|gid| problem.get() == gid));
-        statuses.extend(unopened.map(|(gid, problem)| stopped_status(gid, problem)));
+        let unopened =
+            errors.into_iter().filter(|(failed_gid, _)| gid.is_none_or(|gid| failed_gid.get() == gid));
+        statuses.extend(unopened.map(|(gid, error)| stopped_status(gid, error)));
         GetStatusResponse {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),
@@ -70,7 +81,8 @@ impl NodeStatus {
         }
     }
 
-    /// The groups that this node leads, as far as it has lately heard from most members: a leader that is cut off goes on believing.
+    /// Returns the groups that this node leads and in which it has recently heard from a quorum. The Raft
+    /// role alone is not enough, because a partitioned leader keeps it.
     pub fn list_leaders(&self) -> ListLeadersResponse {
         let is_leader = |id: ReplicaId, hosted: &HostedReplica| {
             hosted.leader().is_some_and(|(member, _)| member == id.member)
@@ -80,7 +92,11 @@ impl NodeStatus {
         ListLeadersResponse { gids: led.map(|(id, ..)| id.gid.get()).collect() }
     }
 
-    /// A digest of the local replica's rows, with the applied index it belongs to.
+    /// Returns a digest of the local replica's rows and the applied index at which it was computed. `found`
+    /// is false if this node hosts no replica of `gid`.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the replica cannot be read.
     pub fn digest(&self, gid: GroupId) -> Result<GetDigestResponse, Status> {
         let failed = |error: flotilla_raft_store::ReadError| Status::unavailable(error.to_string());
         if let Some(group) = self.replicas.shard_group(gid) {
@@ -101,7 +117,7 @@ impl NodeStatus {
         Ok(GetDigestResponse::default())
     }
 
-    fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, problem: String) -> ReplicaStatus {
+    fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, error: String) -> ReplicaStatus {
         let mut status = match hosted {
             HostedReplica::Controller(group) => raft_status(group, id),
             HostedReplica::Shards(group) => {
@@ -114,9 +130,9 @@ impl NodeStatus {
                 ReplicaStatus { group: group_status, moves, ..raft_status(group, id) }
             }
         };
-        if !problem.is_empty() {
+        if !error.is_empty() {
             "stopped".clone_into(&mut status.role);
-            status.last_error = problem;
+            status.last_error = error;
         }
         status
     }
@@ -126,7 +142,8 @@ fn stopped_status(gid: GroupId, last_error: String) -> ReplicaStatus {
     ReplicaStatus { gid: gid.get(), role: "stopped".to_owned(), last_error, ..ReplicaStatus::default() }
 }
 
-/// What this node did of moves into the group, and how it slowed writers for moves away from it.
+/// Returns the progress of moves into the group, and the write throttling of moves out of it. Also drops the
+/// statistics that no longer apply.
 fn move_progress(
     status: &NodeStatus,
     id: ReplicaId,
@@ -148,12 +165,12 @@ fn move_progress(
     let mut moves = status.moves.moves_into(id.gid, phase_at);
     let is_outgoing = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
     status.write_throttle.retain_moving(id.gid, is_outgoing);
-    moves.extend(status.write_throttle.delays(id.gid).into_iter().map(|(shard, config, slowed)| {
+    moves.extend(status.write_throttle.delays(id.gid).into_iter().map(|(shard, config, throttled)| {
         MoveProgress {
             shard: shard.get(),
             config: config.get(),
             from: id.gid.get(),
-            throttled_ms: u64::try_from(slowed.as_millis()).unwrap_or(u64::MAX),
+            throttled_ms: u64::try_from(throttled.as_millis()).unwrap_or(u64::MAX),
             ..MoveProgress::default()
         }
     }));
@@ -193,7 +210,7 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
     }
 }
 
-/// A role, as `GetStatus` names it.
+/// Returns the name of a role in `GetStatus` responses.
 pub fn role_name(role: Role) -> &'static str {
     match role {
         Role::Starting => "starting",

@@ -1,7 +1,7 @@
 //! The duty cycle of a move: while there is client traffic, the base copy pauses between chunks.
 //!
 //! The pause is proportional to the time that the last chunk took, so a move backs off further on a busy
-//! machine. The delta phase never pauses, because it has to outrun the writers.
+//! host. The delta phase never pauses, because it has to outrun the writers.
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
-/// How long to wait for news of the next configuration before asking for it.
+/// How long to wait for the topology watch to deliver the next configuration before querying the controller.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many intervals one `FetchConfig` action waits before it ends and is started again.
 const POLLS_PER_ACTION: u32 = 30;
@@ -140,7 +140,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
     }
 }
 
-// The step of a move that a chunk is.
+// Returns the coverage probe for the step of the move that `chunk` belongs to.
 fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
     match cursor.phase() {
         _ if chunk.last.is_some() => probe::MOVE_INSTALLED,
@@ -151,9 +151,9 @@ fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
 }
 
 impl Inner {
-    // Nothing is adopted, so nothing is served, before the controller has recorded that the group exists:
-    // until then a member that comes up with an empty disk may still initialise it anew, and must not be able
-    // to lose anything.
+    // Whether the controller has recorded this group as initialised, and this member has not been superseded.
+    // Until then the group applies no configuration and so serves nothing: a member that starts with an empty
+    // disk could still initialise the group again, which would lose any data in it.
     fn is_registered(&self) -> bool {
         let cached = self.topology.current();
         let mut records = cached.registry.groups.iter();
@@ -164,11 +164,13 @@ impl Inner {
         })
     }
 
-    // The topology is pushed, so waiting for it to say that the number exists costs nothing; the interval
-    // makes it a poll.
+    // Waits for configuration `num`. The topology watch normally delivers it, and polling the controller is
+    // the fallback.
     async fn fetch_config(&self, num: ConfigNum) -> Result<Outcome, ActionError> {
         if !self.is_registered() {
-            return Err(ActionError("the controller has not recorded yet that this group exists".to_owned()));
+            return Err(ActionError(
+                "the controller has not recorded this group as initialised yet".to_owned(),
+            ));
         }
         for poll in 1..=POLLS_PER_ACTION {
             let mut topology_rx = self.topology.watch();
@@ -192,22 +194,25 @@ impl Inner {
         Ok(Outcome::Config(None))
     }
 
-    // A group that left may join again under its gid, and lives on here until this node has heard of its end.
-    // What a configuration gives to the new life is not the old one's: both would serve it. The directory is
-    // as new as the configuration, so it knows the life that is meant.
+    // A group that has left may join again under the same gid, while a replica of the old incarnation is
+    // still running on a node with a stale topology. That replica must not apply a configuration for the new
+    // incarnation, or both would serve the same shards. `registry` is at least as new as `config`, so it
+    // knows which incarnation the configuration refers to.
     fn check_incarnation(&self, config: ShardConfig, registry: &Registry) -> Result<Outcome, ActionError> {
-        // A group begins with the configuration before its Join, in which it has nothing.
+        // A group starts from the configuration before its Join, in which it owns no shards.
         let own_incarnation = self.replica.incarnation.get();
         let record = registry.group_at(self.replica.gid.get(), config.num.max(own_incarnation));
         match record.filter(|record| record.incarnation == own_incarnation) {
             Some(_) => Ok(Outcome::Config(Some(config))),
-            None => {
-                Err(ActionError(format!("configuration {} is for another life of this group", config.num)))
-            }
+            None => Err(ActionError(format!(
+                "configuration {} is for another incarnation of this group",
+                config.num
+            ))),
         }
     }
 
-    // Pushed like everything that this node knows of the migrations, so waiting costs nothing.
+    // Waits until the restore is published or abandoned. The job cache is updated by a watch, so no polling
+    // is needed.
     async fn await_restore(&self, restore: u64) -> Result<Outcome, ActionError> {
         let mut jobs_rx = self.jobs.watch();
         let finished = jobs_rx.wait_for(|cached| {
@@ -221,7 +226,7 @@ impl Inner {
                 Ok(Outcome::RestoreAbandoned(ConfigNum(fresh)))
             }
             Some((restore::RestoreOutcome::Open, _)) | None => {
-                Err(ActionError("the restore is still open".to_owned()))
+                Err(ActionError("the restore is still in progress".to_owned()))
             }
         }
     }

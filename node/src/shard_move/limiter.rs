@@ -24,10 +24,11 @@ use crate::controller::topology::Topology;
 /// The size of a base-copy chunk while there is client traffic. Writes to the target group queue behind each
 /// chunk in the Raft log, so this trades their tail latency against the speed of the move.
 const BUSY_BASE_CHUNK_BYTES: usize = 2 * 1024 * 1024;
-/// The same for sessions and changes, which are applied row by row instead of being ingested as an SST.
+/// The busy chunk size for sessions and changes, which are applied row by row instead of being ingested as an
+/// SST.
 const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
-/// The same once a round of changes has failed to shrink: small chunks would spend most of their time
-/// queueing.
+/// The busy chunk size once a round of changes has failed to shrink. Small chunks would spend most of their
+/// time queueing.
 const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -189,7 +190,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("flotilla-limiter-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("temporary directory");
         let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let topology = Topology::open(disk, &dir).expect("opens");
+        let topology = Topology::open(disk, &dir).expect("open the topology cache");
         (dir, topology)
     }
 
@@ -216,7 +217,7 @@ mod tests {
         assert_eq!(limited, [BUSY_DELTA_CHUNK_BYTES, 500_000, CATCH_UP_CHUNK_BYTES]);
         let small = MoveLimiter::new(topology, MoveLimits { chunk_bytes: 100, ..unlimited.limits() });
         assert_eq!(small.chunk_bytes(&delta(2), false), 100, "never more than the node's setting");
-        std::fs::remove_dir_all(&dir).expect("own directory");
+        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
@@ -225,7 +226,7 @@ mod tests {
         let limiter = limiter(&topology, 2, 1000);
         assert!(timeout(Duration::from_secs(1), limiter.acquire_bytes(1 << 20)).await.is_err());
         assert!(timeout(Duration::from_millis(200), limiter.acquire_bytes(100)).await.is_ok());
-        std::fs::remove_dir_all(&dir).expect("own directory");
+        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
@@ -233,23 +234,22 @@ mod tests {
         let (dir, topology) = topology("slots");
         let limiter = limiter(&topology, 1, 0);
         let key = |shard| MoveKey { gid: GroupId(1), config: ConfigNum(1), shard: ShardId(shard) };
-        let slot = limiter.acquire_slot().await.expect("it is free");
+        let slot = limiter.acquire_slot().await.expect("the slot is free");
         let mut other = pin!(limiter.acquire_slot());
-        assert!(is_waiting(other.as_mut()).await, "one at a time");
+        assert!(is_waiting(other.as_mut()).await, "only one move may run");
         limiter.reserve_slot(key(1), slot);
-        assert!(is_waiting(other.as_mut()).await, "between two chunks it is not free");
-        let slot = limiter.take_slot(key(1)).expect("it was kept");
+        assert!(is_waiting(other.as_mut()).await, "the slot stays reserved between chunks");
+        let slot = limiter.take_slot(key(1)).expect("the slot is reserved");
         assert!(limiter.take_slot(key(1)).is_none() && is_waiting(other.as_mut()).await);
         // The shard is sealed, or a chunk failed.
         drop(slot);
-        let slot = other.await.expect("its turn");
-        // The move of this one is led elsewhere from now on.
+        let slot = other.await.expect("the waiting move gets the slot");
+        // The group's leader changes, so this reservation is never used.
         limiter.reserve_slot(key(2), slot);
         let start = Instant::now();
-        let slot = limiter.acquire_slot().await.expect("nobody took it up");
+        let slot = limiter.acquire_slot().await.expect("the reservation expires");
         assert!(start.elapsed() <= 2 * SLOT_RESERVATION_TIMEOUT, "{:?}", start.elapsed());
-        // A node that copies three at a time is told to copy one: two go without waiting for the end of their
-        // moves.
+        // Lowering the limit from three to one removes two slots without waiting for their moves to finish.
         let set = |revision, moves_max| {
             let settings = Some(ClusterSettings { moves_max, ..ClusterSettings::default() });
             topology.update(None, Some(Registry { revision, settings, ..Registry::default() }));
@@ -257,13 +257,13 @@ mod tests {
         set(1, Some(3));
         let all = [
             slot,
-            limiter.acquire_slot().await.expect("a second"),
-            limiter.acquire_slot().await.expect("a third"),
+            limiter.acquire_slot().await.expect("second slot"),
+            limiter.acquire_slot().await.expect("third slot"),
         ];
         set(2, Some(1));
         all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.reserve_slot(key(shard), slot));
         assert_eq!((3..=5).filter(|shard| limiter.take_slot(key(*shard)).is_some()).count(), 1);
-        std::fs::remove_dir_all(&dir).expect("own directory");
+        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
@@ -279,9 +279,9 @@ mod tests {
             limiter.acquire_bytes(bytes).await;
             start.elapsed().as_millis()
         };
-        assert_eq!(timed(1000).await, 1000, "the node's own");
+        assert_eq!(timed(1000).await, 1000, "the node setting applies");
         set(1, Some(10_000), Some(3));
-        assert_eq!(timed(1000).await, 100, "the cluster's");
+        assert_eq!(timed(1000).await, 100, "the cluster setting applies");
         let held = [limiter.acquire_slot().await, limiter.acquire_slot().await, limiter.acquire_slot().await];
         set(2, Some(0), Some(1));
         assert_eq!(timed(1 << 40).await, 0, "no limit");
@@ -289,11 +289,11 @@ mod tests {
         set(3, Some(u64::MAX), Some(1));
         assert_eq!(timed(1 << 20).await, 0, "a huge limit");
         let slot = limiter.acquire_slot().await;
-        assert!(slot.is_some() && limiter.0.slots.available_permits() == 0, "one at a time");
+        assert!(slot.is_some() && limiter.0.slots.available_permits() == 0, "only one move may run");
         set(4, None, None);
-        assert!(limiter.acquire_slot().await.is_some(), "the node's own again");
+        assert!(limiter.acquire_slot().await.is_some(), "the node setting applies again");
         assert_eq!(timed(500).await, 500);
-        // Whoever began under a low limit does not stay under it.
+        // Raising the rate limit also releases callers that are already waiting.
         set(5, Some(1), None);
         let raised = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -302,6 +302,6 @@ mod tests {
         let start = Instant::now();
         tokio::join!(limiter.acquire_bytes(1 << 30), limiter.acquire_bytes(1 << 30), raised);
         assert!(start.elapsed() == Duration::from_secs(1), "{:?}", start.elapsed());
-        std::fs::remove_dir_all(&dir).expect("own directory");
+        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 }

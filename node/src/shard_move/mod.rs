@@ -6,7 +6,14 @@
 //!               target ---- DeleteShardsData ---------> source   (deletes the shard)
 //! ```
 //!
-//! Four mechanisms pace a move:
+//! The target's leader drives a move. It copies the shard's rows and sessions in chunks (the base phase)
+//! while the source keeps serving, and then the rows that changed meanwhile (the delta phase). When little
+//! remains, the source *seals* the shard and stops serving it. The target commits the final chunk, starts
+//! serving, and tells the source to delete its copy. The shard is unavailable only during this *cutover*.
+//! Every chunk is committed through the target's Raft log. The scheme resembles pre-copy live migration of
+//! virtual machines (Clark et al., NSDI 2005).
+//!
+//! Four mechanisms throttle a move:
 //!
 //! 1. `limiter` bounds the number of concurrent moves into this node.
 //! 2. `limiter` also bounds their bytes per second.

@@ -47,7 +47,7 @@ impl Prefetcher {
         chunks.insert(request.shard, (request, receiver));
     }
 
-    /// Returns the prefetched answer to `request`, if there is one. The chunk size need not match.
+    /// Returns the prefetched response to `request`, if there is one. The chunk size need not match.
     pub async fn take(&self, request: &GetShardsDataRequest) -> Option<FetchResult> {
         let (prefetched, receiver) = self.0.lock().remove(&request.shard)?;
         let matches = GetShardsDataRequest { bytes_max: request.bytes_max, ..prefetched } == *request;
@@ -81,9 +81,9 @@ mod tests {
         prefetch(1, 7);
         assert_eq!(prefetcher.take(&request(2, 7, 100)).await, None);
         assert_eq!(prefetcher.take(&request(1, 7, 50)).await, Some(Ok(response(7))));
-        assert_eq!(prefetcher.take(&request(1, 7, 100)).await, None, "once");
+        assert_eq!(prefetcher.take(&request(1, 7, 100)).await, None, "a chunk is returned only once");
         prefetch(1, 7);
-        assert_eq!(prefetcher.take(&request(1, 8, 100)).await, None, "another one");
+        assert_eq!(prefetcher.take(&request(1, 8, 100)).await, None, "the cursor differs");
         (0..100).for_each(|shard| prefetch(shard, 7));
         assert!(prefetcher.0.lock().len() <= CHUNKS_MAX);
         assert_eq!(prefetcher.take(&request(0, 7, 100)).await, Some(Ok(response(7))), "nothing was evicted");

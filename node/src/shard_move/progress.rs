@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// The maximum number of tracked moves in progress. The oldest is evicted first.
 const TRACKED_MOVES_MAX: usize = 1024;
-/// How many moves that ended are remembered.
+/// The number of finished moves that are kept.
 const HISTORY_MAX: usize = 64;
 /// The time constant of the moving average of the speed.
 const SPEED_WINDOW: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const STEP_ROWS: &str = "rows";
 const STEP_SESSIONS: &str = "sessions";
 const STEP_DELTA: &str = "delta";
 const STEP_SEALING: &str = "sealing";
-/// The shard has arrived, and its old owner could not be made to delete it so far.
+/// The shard has arrived, but the attempts to delete it at the source have failed so far.
 pub const STEP_DELETING: &str = "deleting";
 /// The steps of a move in progress, in their order.
 pub const MOVE_STEPS: [&str; 5] = [STEP_ROWS, STEP_SESSIONS, STEP_DELTA, STEP_SEALING, STEP_DELETING];
@@ -32,11 +32,11 @@ pub const MOVE_STEPS: [&str; 5] = [STEP_ROWS, STEP_SESSIONS, STEP_DELTA, STEP_SE
 /// Identifies a move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct MoveKey {
-    /// The new owner.
+    /// The target group.
     pub gid: GroupId,
-    /// Its configuration.
+    /// The configuration that started the move.
     pub config: ConfigNum,
-    /// The shard.
+    /// The moving shard.
     pub shard: ShardId,
 }
 
@@ -47,9 +47,9 @@ struct MoveEntry {
     last_chunk_at: Option<Instant>,
     speed: Option<f64>,
     seal_requested_at: Option<Instant>,
-    /// The last chunk is here, and about to be committed.
+    /// Whether the final chunk has been received.
     complete: bool,
-    /// Attempts that came to nothing since the last chunk arrived.
+    /// The number of failed attempts since the last chunk arrived.
     failures: u32,
 }
 
@@ -73,7 +73,7 @@ impl MoveEntry {
     }
 
     fn to_progress(&self) -> MoveProgress {
-        // A move that fails has no speed, whatever it had.
+        // A failing move reports no speed and no estimate.
         let bytes_per_second = if self.failures > 0 { 0 } else { self.progress.bytes_per_second };
         let remaining = self.progress.bytes_remaining;
         let eta_ms = remaining.saturating_mul(1000).checked_div(bytes_per_second).unwrap_or(0);
@@ -81,8 +81,7 @@ impl MoveEntry {
         MoveProgress { bytes_per_second, eta_ms, elapsed_ms, ..self.progress.clone() }
     }
 
-    // An average in which what is older than the window counts for little. The first chunk only starts the
-    // clock.
+    // Updates the exponentially weighted moving average. The first chunk only starts the clock.
     fn update_speed(&mut self, bytes: usize) {
         let Some(before) = self.last_chunk_at.replace(Instant::now()) else { return };
         let elapsed = before.elapsed().max(Duration::from_micros(100));
@@ -101,7 +100,7 @@ pub struct MoveTracker {
 }
 
 impl MoveTracker {
-    /// A chunk is asked for. `seal`: the old owner is being asked to stop serving, the pause begins.
+    /// Records that a chunk is being requested. A request with `seal` starts the cutover pause.
     pub fn on_chunk_requested(&self, key: MoveKey, from: GroupId, seal: bool, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
@@ -122,15 +121,15 @@ impl MoveTracker {
         entry.progress.last_error.clear();
         entry.failures = 0;
         entry.complete = chunk.last.is_some();
-        // The old owner may have found that too much remains.
+        // The source may have declined to seal because too many changes remain.
         entry.seal_requested_at = entry.seal_requested_at.filter(|_| chunk.is_sealed());
         if entry.seal_requested_at.is_none() {
             step_name(chunk).clone_into(&mut entry.progress.step);
         }
     }
 
-    /// What was received is committed; after the last chunk the pause is over, and so is the move for the
-    /// shard's clients.
+    /// Records that the last received chunk was applied. The final chunk ends the cutover pause and finishes
+    /// the move.
     pub fn on_chunk_committed(&self, key: MoveKey) {
         let complete = self.entries.lock().get(&key).is_some_and(|entry| entry.complete);
         if complete {
@@ -138,7 +137,7 @@ impl MoveTracker {
         }
     }
 
-    /// It is over: remembered with the others that are.
+    /// Moves the entry to the history, with `final_step` as its outcome.
     pub fn finish(&self, key: MoveKey, final_step: &str) {
         let Some(entry) = self.entries.lock().remove(&key) else { return };
         let pause_ms = entry.seal_requested_at.map_or(0, |sealing| millis(sealing.elapsed()).max(1));
@@ -158,7 +157,7 @@ impl MoveTracker {
         }
     }
 
-    /// An attempt came to nothing.
+    /// Records a failed attempt.
     pub fn on_failure(&self, key: MoveKey, error: &str, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
@@ -167,7 +166,7 @@ impl MoveTracker {
         error.clone_into(&mut entry.progress.last_error);
     }
 
-    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown
+    /// Records a failed attempt to delete an arrived shard at the source. The move is reported as `deleting`
     /// until [`MoveTracker::on_deleted`].
     pub fn on_delete_failed(&self, key: MoveKey, from: GroupId, error: &str, now_ms: u64) {
         self.on_failure(key, error, now_ms);
@@ -176,23 +175,27 @@ impl MoveTracker {
         }
     }
 
-    /// The old owner has deleted the shard.
+    /// Records that the source has deleted the shard.
     pub fn on_deleted(&self, key: MoveKey) {
         self.entries.lock().remove(&key);
     }
 
-    /// How many attempts in a row came to nothing, until now; 0 also if it is over.
+    /// Returns the number of failed attempts since the last chunk arrived, or 0 if the move is not in
+    /// progress.
     pub fn consecutive_failures(&self, key: MoveKey) -> u32 {
         self.entries.lock().get(&key).map_or(0, |entry| entry.failures)
     }
 
-    /// The group is not led from here: another node finishes what this one drove.
+    /// Drops the moves in progress of a group that this node no longer leads.
     pub fn remove_group(&self, gid: GroupId) {
         self.entries.lock().retain(|key, _| key.gid != gid);
     }
 
-    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's
-    /// state: a last chunk is applied a moment before [`MoveTracker::on_chunk_committed`] hears of it.
+    /// Returns the moves into group `gid`: first the finished ones, then those in progress.
+    ///
+    /// `phase` returns the shard's phase in the state machine, and entries that disagree with it are omitted.
+    /// That happens briefly after a final chunk is applied, before [`MoveTracker::on_chunk_committed`] is
+    /// called.
     pub fn moves_into(
         &self,
         gid: GroupId,
@@ -208,7 +211,8 @@ impl MoveTracker {
     }
 }
 
-/// A move's entry; a new one, if need be, in place of the oldest.
+/// Returns the move's entry, creating it if necessary. At the size limit, evicts the entry with the oldest
+/// configuration.
 fn get_or_insert_entry(
     entries: &mut BTreeMap<MoveKey, MoveEntry>,
     key: MoveKey,
@@ -270,7 +274,7 @@ mod tests {
             (200_000, 800_000, 1_000_000)
         );
         assert_eq!((current.eta_ms, current.elapsed_ms, current.from, current.started_ms), (800, 200, 1, 42));
-        moves.on_failure(KEY, "no answer", 0);
+        moves.on_failure(KEY, "timed out", 0);
         let current = moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
         assert_eq!((current.step.as_str(), current.retries, current.finished), ("rows", 1, false));
         assert_eq!((current.bytes_per_second, current.eta_ms), (0, 0), "a failing move has no estimate");
@@ -296,7 +300,7 @@ mod tests {
         for config in 0..200 {
             let key = MoveKey { config: ConfigNum(config), ..KEY };
             moves.on_chunk_requested(key, GroupId(1), false, 0);
-            moves.finish(key, "taken back");
+            moves.finish(key, "rolled back");
         }
         moves.on_chunk_requested(KEY, GroupId(1), false, 0);
         assert_eq!(moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(), HISTORY_MAX + 1);
@@ -304,10 +308,10 @@ mod tests {
         assert_eq!(
             moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(),
             HISTORY_MAX,
-            "forgotten for good"
+            "only the history remains"
         );
         (0..2000).for_each(|config| {
-            moves.on_failure(MoveKey { config: ConfigNum(config), ..KEY }, "no answer", 0)
+            moves.on_failure(MoveKey { config: ConfigNum(config), ..KEY }, "timed out", 0)
         });
         assert_eq!(
             moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(),

@@ -15,7 +15,7 @@ use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 use super::ShardMoves;
 use crate::kv::reply::{commit, leader_hint};
 
-/// Answers the requests of target groups. Cheap to clone.
+/// Serves the requests of target groups. Cheap to clone.
 ///
 /// Each method takes this node's replica of the group that the request names, or `None` if it hosts none.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ impl MoveSource {
             let hint = Some(leader_hint(gid, group.leader()));
             return GetShardsDataResponse {
                 hint,
-                ..refusal_response(Code::WrongLeader, "another replica leads: ask it")
+                ..refusal_response(Code::WrongLeader, "this replica is not the leader: retry at the leader")
             };
         }
         let first = read_chunk(&group, request);
@@ -73,13 +73,15 @@ impl MoveSource {
             }
             Ok(TransferReply::OutDated) => {
                 self.env.faults.hit(probe::STALE_CONFIG_REFUSED);
-                refusal_response(Code::OutDated, "the move is over here")
+                refusal_response(Code::OutDated, "the move has already finished or was rolled back")
             }
-            Ok(TransferReply::NotReady) => refusal_response(Code::NotReady, "not at that configuration yet"),
+            Ok(TransferReply::NotReady) => {
+                refusal_response(Code::NotReady, "this replica has not caught up with the move yet")
+            }
             Ok(TransferReply::NeedsSeal) => {
-                refusal_response(Code::NotReady, "the seal is not applied here yet")
+                refusal_response(Code::NotReady, "this replica has not applied the seal yet")
             }
-            Err(error) => refusal_response(Code::NotReady, &format!("the replica cannot read: {error}")),
+            Err(error) => refusal_response(Code::NotReady, &format!("failed to read the chunk: {error}")),
         }
     }
 
@@ -139,7 +141,7 @@ fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<
     };
     match group.read_local(query)? {
         QueryResult::Transfer(answer) => Ok(answer),
-        _ => Err(ReadError::Failed("the state machine returned the wrong kind of answer".to_owned())),
+        _ => Err(ReadError::Failed("the state machine returned an unexpected query result".to_owned())),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::controller::topology::Topology;
 use crate::replica::peers::GroupClient;
 use crate::replica::reconciler::ActionError;
 
-/// The chunk size until a chunk has arrived quickly. On a slow link, larger chunks would hit the peer timeout.
+/// The chunk size until the link has proved fast. On a slow link, larger chunks would hit the peer timeout.
 const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
 /// A link is fast if it delivers that many bytes within this time.
 const FAST_LINK_TIME: Duration = Duration::from_millis(250);
@@ -42,7 +42,7 @@ pub struct MoveTarget {
     pulls: Mutex<BTreeMap<ShardId, PullState>>,
 }
 
-/// What is remembered between the chunks of one shard.
+/// The state that is kept between the chunks of one shard.
 #[derive(Default)]
 struct PullState {
     duty_cycle: DutyCycle,
@@ -122,7 +122,7 @@ impl MoveTarget {
     // and writers may be waiting for it, so it is always attempted.
     fn fail_if_unreachable(&self, from: GroupId, seal: bool) -> Result<(), ActionError> {
         match !seal && self.peers.is_unresponsive(from) {
-            true => Err(ActionError(format!("group {from} did not answer a moment ago"))),
+            true => Err(ActionError(format!("a recent request to group {from} timed out; backing off"))),
             false => Ok(()),
         }
     }
@@ -219,7 +219,7 @@ impl MoveTarget {
     }
 
     // Awaits `future`, but stops early if a later configuration returns the shard to the source. The source
-    // then reports the rollback in its answer to the next request.
+    // then reports the rollback in its response to the next request.
     async fn unless_rolled_back<T>(
         &self,
         key: MoveKey,
@@ -263,7 +263,7 @@ impl MoveTarget {
             drop(self.moves.limiter.take_slot(key));
             self.pulls.lock().remove(&shard);
             // This does nothing if the shard has arrived: `on_chunk_committed` has ended the move then.
-            self.moves.progress.finish(key, "taken back");
+            self.moves.progress.finish(key, "rolled back");
         }
     }
 
@@ -291,7 +291,7 @@ impl MoveTarget {
             self.peers.call(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
         match response.code() {
             Code::Ok => Ok(Outcome::SourceDeleted),
-            code => Err(ActionError(format!("group {from} answered {code:?}: {}", response.message))),
+            code => Err(ActionError(format!("group {from} replied {code:?}: {}", response.message))),
         }
     }
 
@@ -338,10 +338,10 @@ fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option
         Code::NotReady => {
             return Err(ActionError(format!("group {from} is not ready: {}", response.message)));
         }
-        code => return Err(ActionError(format!("group {from} answered {code:?}: {}", response.message))),
+        code => return Err(ActionError(format!("group {from} replied {code:?}: {}", response.message))),
     }
     if crc32c::crc32c(&response.chunk) != response.crc32c {
-        return Err(ActionError(format!("a chunk from group {from} arrived damaged")));
+        return Err(ActionError(format!("a chunk from group {from} failed its checksum")));
     }
     Chunk::decode_from(response.chunk).map(Some).map_err(|error| ActionError(error.to_string()))
 }

@@ -22,7 +22,7 @@ const HALVINGS_MAX: u32 = 5;
 /// The longest delay of one write after the first halving. It doubles with each further halving, because a
 /// thousand writers that each wait 50 ms still make 20 000 writes a second.
 const WAIT_INITIAL: Duration = Duration::from_millis(50);
-/// The longest delay of one write. Clients look for another leader after 300 ms of silence.
+/// The longest delay of one write. Clients try another replica after 300 ms without a reply.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// How much unused time is saved up, to absorb late timers.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(5);
@@ -162,14 +162,14 @@ mod tests {
         throttle.on_delta_round(MOVE.0, MOVE.1, MOVE.2, UNTHROTTLED_ROUNDS + 1, 10_000.0);
         let half = time_hundred_writes(&throttle).await;
         assert!((15..=25).contains(&half), "at half the speed: {half} ms");
-        // What is measured now is the slowed speed: it does not count.
+        // The rate that is passed now is already throttled, and must be ignored.
         throttle.on_delta_round(MOVE.0, MOVE.1, MOVE.2, UNTHROTTLED_ROUNDS + 2, 100.0);
         let quarter = time_hundred_writes(&throttle).await;
         assert!((35..=45).contains(&quarter), "at a quarter: {quarter} ms");
         let other = Instant::now();
         throttle.wait(MOVE.0, ShardId(9), other + THROTTLE_TTL).await;
         assert_eq!(other.elapsed(), Duration::ZERO, "other shards are not touched");
-        // What is reported is what was waited for, without what a timer oversleeps.
+        // The reported delay is the intended one, without timer overshoot.
         let reported = throttle.delays(MOVE.0)[0].2.as_millis();
         assert!(
             reported <= half + quarter && 2 * reported >= half + quarter,
@@ -177,10 +177,10 @@ mod tests {
             half + quarter
         );
         tokio::time::advance(THROTTLE_TTL).await;
-        assert_eq!(time_hundred_writes(&throttle).await, 0, "free again");
+        assert_eq!(time_hundred_writes(&throttle).await, 0, "the throttle has expired");
         throttle.on_delta_round(MOVE.0, MOVE.1, MOVE.2, UNTHROTTLED_ROUNDS + 2, 100.0);
         throttle.release(MOVE.0, MOVE.1);
-        assert_eq!(time_hundred_writes(&throttle).await, 0, "sealed");
+        assert_eq!(time_hundred_writes(&throttle).await, 0, "the seal lifts the throttle");
         throttle.retain_moving(MOVE.0, |_| false);
         assert!(throttle.delays(MOVE.0).is_empty());
     }
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(
             throttle.delays(MOVE.0)[0].2.as_millis(),
             5 + 10 + 17 * 12,
-            "what they were spared is not counted"
+            "delays cut short by the seal count only the time waited"
         );
     }
 

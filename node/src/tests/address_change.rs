@@ -1,4 +1,4 @@
-//! All nodes restart at new addresses, knowing only the new addresses of the controllers.
+//! Tests a restart of all nodes at new addresses, where each knows only the new addresses of the controllers.
 
 use super::cluster::{TestCluster, to_bytes};
 

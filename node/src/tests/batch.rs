@@ -1,4 +1,4 @@
-//! Writes that arrive in one message of a stream and share a proposal.
+//! Tests writes that arrive in one stream message and share a Raft proposal.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use flotilla_types::GroupId;
 use super::cluster::{TestCluster, now_ms, put, to_bytes};
 use crate::cloud_migration::freeze::FreezeSpec;
 
-/// Returns a put of the key `k{number}` by a client of its own.
+/// Returns a put of the key `k{number}`, with a client id unique to `number`.
 fn write(number: u64) -> Option<CommandRequest> {
     let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms: now_ms() });
     let op = Some(Op { kind: Some(put(&format!("k{number}"), "v", 0)) });
@@ -21,16 +21,20 @@ fn write(number: u64) -> Option<CommandRequest> {
 /// Sends the commands in one message to the leader, or to a follower, and returns the replies in their order.
 async fn send(cluster: &TestCluster, to_leader: bool, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
     let node = (0..3).find(|node| cluster.replica(*node, GroupId(1)).is_leader() == to_leader);
-    let address = cluster.nodes[node.expect("such a replica")].address().to_string();
+    let address = cluster.nodes[node.expect("a replica with the requested role")].address().to_string();
     let env = Environment::real();
-    let service = env.network.connect(&address, ConnectionClass::Client).expect("connects");
+    let service = env.network.connect(&address, ConnectionClass::Client).expect("connect to the node");
     let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
     let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
     let stream = ShardKvServiceClient::new(service).command_stream(requests).await;
-    let (mut stream, mut replies) = (stream.expect("opens").into_inner(), BTreeMap::new());
+    let (mut stream, mut replies) = (stream.expect("open the stream").into_inner(), BTreeMap::new());
     while let Some(message) = stream.message().await.expect("a message") {
         for tagged in message.replies {
-            assert_eq!(replies.insert(tagged.tag, tagged.reply.expect("a reply")), None, "answered twice");
+            assert_eq!(
+                replies.insert(tagged.tag, tagged.reply.expect("a reply")),
+                None,
+                "a command got two replies"
+            );
         }
     }
     replies.into_values().collect()

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_cloud_migration::job::{FreezeAck, Job, JobFreeze, JobGroup as RecordGroup};
+use flotilla_cloud_migration::job::{FreezeAck, Job, JobFreeze, JobGroup};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, Reply, WriteId, op};
 use flotilla_raft_store::{Disk, Group, RocksDisk, RocksOptions};
@@ -24,7 +24,7 @@ use crate::replica::peers::GroupClient;
 use crate::{Node, NodeOptions, NodeSettings};
 
 const CLUSTER: ClusterId = ClusterId(0xf107);
-/// The longest wait for anything that takes a moment.
+/// The timeout for anything that the tests wait for.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct TestCluster {
@@ -32,7 +32,8 @@ pub struct TestCluster {
     pub shards: u32,
     pub groups: Vec<GroupId>,
     dirs: Vec<TempDir>,
-    /// The nodes' own would be tidied: the controller knows nothing of these tests' migrations.
+    /// One staging area per node, separate from the node's own. Its worker would clean that one up, because
+    /// the controller has no jobs for these tests' migrations.
     staging_areas: Vec<StagingArea>,
     next_id: AtomicU64,
 }
@@ -69,8 +70,8 @@ async fn start_node(options: NodeOptions) -> Node {
     loop {
         match Node::start(options.clone(), Environment::real()).await {
             Ok(node) => return node,
-            // An earlier life lets go of its directory when its last connection has closed.
-            Err(error) => assert!(started.elapsed() < WAIT_TIMEOUT, "the node does not start: {error}"),
+            // A stopped node unlocks its data directory only after its last connection has closed.
+            Err(error) => assert!(started.elapsed() < WAIT_TIMEOUT, "the node failed to start: {error}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -78,12 +79,14 @@ async fn start_node(options: NodeOptions) -> Node {
 
 impl TestCluster {
     pub async fn start(groups: u64, shards: u32) -> Self {
-        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
+        let dirs: Vec<_> =
+            (0..3).map(|_| tempfile::tempdir().expect("create a temporary directory")).collect();
         let nodes = start_nodes(&dirs, shards).await;
         let groups: Vec<_> = (1..=groups).map(GroupId).collect();
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let staging_areas =
-            dirs.iter().map(|dir| StagingArea::open(disk.clone(), &dir.path().join("test")).expect("opens"));
+        let staging_areas = dirs.iter().map(|dir| {
+            StagingArea::open(disk.clone(), &dir.path().join("test")).expect("open the staging area")
+        });
         let staging_areas = staging_areas.collect();
         let cluster = Self { nodes, shards, groups, dirs, staging_areas, next_id: AtomicU64::new(1) };
         cluster.join_groups().await;
@@ -101,7 +104,8 @@ impl TestCluster {
         let kind = Kind::Join(Join { groups: groups.collect() });
         wait_until("the groups join", || async {
             for controller in self.nodes.iter().filter_map(|node| node.replicas().controller()) {
-                // Refused, and remembered as refused, before every node has registered: so each attempt is a new request.
+                // The controller refuses the join until every node has registered, and caches the refusal by
+                // request id. Each attempt therefore needs a new id.
                 let request_id = self.next_id.fetch_add(1, Ordering::Relaxed);
                 let command = Command { request_id, now_ms: now_ms(), kind: Some(kind.clone()) };
                 match controller.propose(command).await {
@@ -148,7 +152,7 @@ impl TestCluster {
         self.nodes[node].replicas().shard_group(gid).expect("every node has every group")
     }
 
-    /// One operation at one node, as if a client had sent it there.
+    /// Executes one operation on `node`, as if a client had sent it there.
     pub async fn execute_on(&self, node: usize, key: &str, op: op::Kind) -> Reply {
         let commands = &self.nodes[node].commands;
         let client = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -158,7 +162,7 @@ impl TestCluster {
         commands.command(CommandRequest { gid, id: Some(id), op, consistency: 0, timeout_ms: 2000 }).await
     }
 
-    /// One operation at whoever leads.
+    /// Executes one operation, trying the nodes in turn until the leader handles it.
     pub async fn execute(&self, key: &str, op: op::Kind) -> Reply {
         let started = Instant::now();
         loop {
@@ -184,7 +188,7 @@ impl TestCluster {
         self.execute(key, op::Kind::Get(Get { key: to_bytes(key) })).await.value
     }
 
-    /// Freezes every group at once. Answers the acknowledgements and how long it took.
+    /// Freezes all groups concurrently. Returns their acknowledgements and the elapsed time.
     pub async fn freeze_all(&self, spec: FreezeSpec) -> (Vec<FreezeAck>, Duration) {
         let started = Instant::now();
         let acks = self.groups.iter().map(|gid| async move {
@@ -202,18 +206,18 @@ impl TestCluster {
 
     pub async fn thaw_all(&self, freeze: u64) {
         let thaws = self.groups.iter().map(|gid| async move {
-            freeze::thaw(self.peers(0), *gid, ConfigNum(1), freeze).await.expect("thaws");
+            freeze::thaw(self.peers(0), *gid, ConfigNum(1), freeze).await.expect("thaw the group");
         });
         join_all(thaws).await;
     }
 
-    /// What the record of a migration says when every group has acknowledged.
+    /// Returns a job as the controller would have it after every group has acknowledged the freeze.
     pub fn frozen_job(&self, spec: FreezeSpec, acks: &[FreezeAck]) -> Job {
-        let groups = self.groups.iter().zip(acks).map(|(gid, ack)| RecordGroup {
+        let groups = self.groups.iter().zip(acks).map(|(gid, ack)| JobGroup {
             gid: gid.get(),
             incarnation: 1,
             ack: Some(*ack),
-            ..RecordGroup::default()
+            ..JobGroup::default()
         });
         Job {
             id: spec.migration,
@@ -241,10 +245,10 @@ pub fn to_bytes(text: &str) -> Bytes {
 
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
-    u64::try_from(since.as_millis()).expect("fits")
+    u64::try_from(since.as_millis()).expect("the time fits in a u64")
 }
 
-/// Waits until something holds.
+/// Polls `condition` until it is true. Panics with the description `what` after [`WAIT_TIMEOUT`].
 pub async fn wait_until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let wait = async {
         while !condition().await {
@@ -253,10 +257,11 @@ pub async fn wait_until<F: Future<Output = bool>>(what: &str, mut condition: imp
     };
     timeout(WAIT_TIMEOUT, wait)
         .await
-        .unwrap_or_else(|_| panic!("{what}: not within {} s", WAIT_TIMEOUT.as_secs()));
+        .unwrap_or_else(|_| panic!("timed out after {} s waiting until {what}", WAIT_TIMEOUT.as_secs()));
 }
 
-// What is looked at here does not depend on the disk's promises, unless its time is to be measured.
+// These tests do not depend on durability, so fsync is off. Set `FLOTILLA_TEST_FSYNC` to get realistic
+// timings.
 fn settings() -> NodeSettings {
     let unsafe_no_fsync = std::env::var_os("FLOTILLA_TEST_FSYNC").is_none();
     NodeSettings {

@@ -1,4 +1,4 @@
-//! Dumps of a frozen cluster, as bytes in the test's hand.
+//! Helpers that dump a frozen test cluster into memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,12 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::TestCluster;
 
-/// The files of a dump, by key in the store: their bytes, and what the record has of them.
+/// The files of a dump by object key: the contents of each, and its entry in the job.
 pub type Dump = BTreeMap<String, (Vec<u8>, DumpFile)>;
 
 pub fn planned_files(job: &Job, gid: GroupId, planned_files: Vec<FilePlan>) -> Vec<DumpFile> {
     let file = |(index, planned): (usize, FilePlan)| DumpFile {
-        index: u32::try_from(gid.get() * 1000).expect("small") + u32::try_from(index).expect("small"),
+        index: u32::try_from(gid.get() * 1000).expect("fits in a u32")
+            + u32::try_from(index).expect("fits in a u32"),
         gid: gid.get(),
         shard: planned.shard,
         file_number: planned.file_number,
@@ -31,19 +32,19 @@ pub fn planned_files(job: &Job, gid: GroupId, planned_files: Vec<FilePlan>) -> V
     planned_files.into_iter().enumerate().map(file).collect()
 }
 
-/// Dumps every group at one node. The files' bytes, by key in the store, and what dumping answered.
+/// Dumps every group on `node`, and reads the files into memory.
 pub async fn dump_on_node(cluster: &TestCluster, node: usize, job: &Job) -> Dump {
     let (staging, stop) = (cluster.staging(node), CancellationToken::new());
     let dumper = cluster.dumper(node);
     let mut all = BTreeMap::new();
     for gid in &cluster.groups {
-        let plan = dumper.plan_files(job, *gid, &stop).await.expect("plans");
+        let plan = dumper.plan_files(job, *gid, &stop).await.expect("plan the files");
         for file in planned_files(job, *gid, plan) {
-            let dumped = dumper.dump_file(job, &file, &stop).await.expect("dumps");
+            let dumped = dumper.dump_file(job, &file, &stop).await.expect("dump the file");
             let path = staging.path(job.id, file.index);
-            let mode = fs::metadata(&path).expect("there").permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "for this user alone");
-            let bytes = fs::read(path).expect("reads");
+            let mode = fs::metadata(&path).expect("the file exists").permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "only the owner may access a dump file");
+            let bytes = fs::read(path).expect("read the file");
             all.insert(
                 file.key.clone(),
                 (bytes, DumpFile { meta: Some(dumped), etag: "\"x\"".to_owned(), ..file }),
@@ -58,10 +59,10 @@ pub fn keys_in(files: &Dump) -> BTreeMap<String, Vec<u8>> {
     for (name, (bytes, file)) in files {
         assert_eq!(bytes.len() as u64, file.meta.as_ref().map_or(0, |dumped: &FileMeta| dumped.length));
         let mut reader = DumpReader::new(&bytes[..], name.clone()).expect("a dump file");
-        while let Some(block) = reader.next_block().expect("a whole block") {
+        while let Some(block) = reader.next_block().expect("a valid block") {
             for row in block.rows.into_iter().filter(|row| row.kind == RowKind::Data) {
                 let key = String::from_utf8(row.key.to_vec()).expect("the test's keys are text");
-                assert!(keys.insert(key, row.value.to_vec()).is_none(), "a key is in one file");
+                assert!(keys.insert(key, row.value.to_vec()).is_none(), "a key must appear in only one file");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Freezing groups from another node: what is refused, what goes on, what a dump of the frozen groups holds.
+//! Tests freezing groups over RPC: refused writes, served reads, the lease, and dumps of the frozen groups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,7 @@ use crate::cloud_migration::freeze::{self, FreezeSpec};
 
 const SPEC: FreezeSpec = FreezeSpec { freeze: 3, migration: 9, lease_ms: 30_000 };
 
-/// Every kind of write.
+/// Returns one write of each kind.
 fn writes(key: &str) -> Vec<op::Kind> {
     let key = to_bytes(key);
     let single = op::Kind::Delete(Delete { key: key.clone() });
@@ -54,7 +54,7 @@ async fn frozen_group_refuses_all_writes_and_serves_reads() {
     assert!(started.elapsed() < Duration::from_secs(1), "thawed in {:?}", started.elapsed());
     assert_eq!(prove().await, Ok(false));
     let late = freeze::freeze(cluster.peers(0), GroupId(1), ConfigNum(1), SPEC).await;
-    assert!(late.expect_err("thawed for good").0.contains("OutDated"));
+    assert!(late.expect_err("a thawed freeze cannot restart").0.contains("OutDated"));
     cluster.stop().await;
 }
 
@@ -66,18 +66,23 @@ async fn freeze_expires_unless_renewed() {
     let frozen = |gid: u64| (0..3).any(|node| cluster.replica(node, GroupId(gid)).machine().is_frozen());
     let started = Instant::now();
     while frozen(1) || started.elapsed() < 2 * Duration::from_millis(spec.lease_ms) {
-        assert!(started.elapsed() < Duration::from_secs(30), "nobody renews the first group's freeze");
-        freeze::renew(cluster.peers(2), GroupId(2), ConfigNum(1), spec.freeze).await.expect("renews");
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "the first group's freeze should expire without renewals"
+        );
+        freeze::renew(cluster.peers(2), GroupId(2), ConfigNum(1), spec.freeze)
+            .await
+            .expect("renew the freeze");
         sleep(Duration::from_millis(100)).await;
     }
-    assert!(frozen(2), "the second one's was renewed");
+    assert!(frozen(2), "the second group's freeze was renewed");
     wait_until("the second group thaws itself", || async { !frozen(2) }).await;
     let late = freeze::renew(cluster.peers(0), GroupId(2), ConfigNum(1), spec.freeze).await;
-    assert!(late.expect_err("it is over").0.contains("OutDated"));
+    assert!(late.expect_err("an expired freeze cannot be renewed").0.contains("OutDated"));
     cluster.stop().await;
 }
 
-/// Puts keys one after the other until it is refused; what was acknowledged, in order.
+/// Puts keys sequentially until the group is read-only. Returns the acknowledged keys in order.
 async fn write_until_refused(cluster: &TestCluster, writer: usize, written: &AtomicUsize) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
@@ -95,8 +100,8 @@ async fn write_until_refused(cluster: &TestCluster, writer: usize, written: &Ato
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dump_has_all_acknowledged_writes_and_is_identical_on_replicas() {
     let cluster = Arc::new(TestCluster::start(4, 32).await);
-    cluster.execute("dead", put("dead", "x", 30)).await;
-    cluster.execute("mortal", put("mortal", "x", 3_600_000)).await;
+    cluster.execute("expired", put("expired", "x", 30)).await;
+    cluster.execute("expires-later", put("expires-later", "x", 3_600_000)).await;
     cluster.put("rewritten", &"1".repeat(5000)).await;
     sleep(Duration::from_millis(50)).await;
 
@@ -106,7 +111,7 @@ async fn dump_has_all_acknowledged_writes_and_is_identical_on_replicas() {
         tokio::spawn(async move { write_until_refused(&cluster, writer, &written).await })
     });
     let writers: Vec<_> = writers.collect();
-    wait_until("the writers write", || async { written.load(Ordering::Relaxed) >= 50 }).await;
+    wait_until("50 writes are acknowledged", || async { written.load(Ordering::Relaxed) >= 50 }).await;
     let (acks, barrier) = cluster.freeze_all(SPEC).await;
     let acknowledged: Vec<String> =
         join_all(writers).await.into_iter().flat_map(|writer| writer.expect("no panic")).collect();
@@ -115,50 +120,64 @@ async fn dump_has_all_acknowledged_writes_and_is_identical_on_replicas() {
         acks.len(),
         acknowledged.len()
     );
-    assert!(acknowledged.len() >= 50, "the writers wrote");
+    assert!(acknowledged.len() >= 50, "too few writes were acknowledged");
 
     let mut job = cluster.frozen_job(SPEC, &acks);
     job.options = Some(JobOptions { file_bytes: 2000, ..JobOptions::default() });
     let first = dump_on_node(&cluster, 0, &job).await;
     for node in 1..3 {
         let other = dump_on_node(&cluster, node, &job).await;
-        assert_eq!(first.keys().collect::<Vec<_>>(), other.keys().collect::<Vec<_>>(), "the same plan");
+        assert_eq!(
+            first.keys().collect::<Vec<_>>(),
+            other.keys().collect::<Vec<_>>(),
+            "every replica must produce the same plan"
+        );
         for (key, file) in &first {
-            assert!(*file == other[key], "{key} is the same from node {node}");
+            assert!(*file == other[key], "{key} differs on node {node}");
         }
     }
-    assert!(first.len() > 32, "some shard was cut: {} files", first.len());
-    // However small files are to be, the record has room for all: of so many shards for two each.
+    assert!(first.len() > 32, "no shard was split: only {} files", first.len());
+    // The job's file limit overrides `file_bytes`. With `FILES_MAX / 2` shards, each shard gets at most two
+    // files.
     let options = Some(JobOptions { file_bytes: 1, ..JobOptions::default() });
     let many_shards = Job { shards: limits::FILES_MAX / 2, options, ..job.clone() };
     let dumper = cluster.dumper(0);
     for gid in &cluster.groups {
-        let plan = dumper.plan_files(&many_shards, *gid, &CancellationToken::new()).await.expect("plans");
-        assert!(plan.iter().all(|file| file.file_number < 2), "group {gid} is cut into {} files", plan.len());
+        let plan =
+            dumper.plan_files(&many_shards, *gid, &CancellationToken::new()).await.expect("plan the files");
+        assert!(
+            plan.iter().all(|file| file.file_number < 2),
+            "group {gid} was split into {} files",
+            plan.len()
+        );
     }
 
     let keys = keys_in(&first);
     let lost: Vec<_> = acknowledged.iter().filter(|key| !keys.contains_key(*key)).collect();
     assert!(lost.is_empty(), "acknowledged before the freeze and not in the dump: {lost:?}");
-    assert!(keys.contains_key("mortal") && !keys.contains_key("dead"), "time to live ends at the freeze");
+    assert!(
+        keys.contains_key("expires-later") && !keys.contains_key("expired"),
+        "the dump must omit exactly the keys that expired before the freeze"
+    );
     cluster.thaw_all(SPEC.freeze).await;
     for key in keys.keys().take(20) {
         assert_eq!(cluster.put(key, "later").await.code(), Code::Ok);
     }
-    // The pin is of before the thaw: a file that is made again is still the same.
+    // The checkpoint predates the thaw, so dumping again gives the same files.
     let redumped = dump_on_node(&cluster, 1, &job).await;
-    assert!(redumped == first, "made again after the thaw");
+    assert!(redumped == first, "the files differ when dumped after the thaw");
 
     for staging in (0..3).map(|node| cluster.staging(node)) {
-        assert_eq!(staging.job_ids().expect("lists"), vec![9]);
-        staging.discard(9).expect("discards");
-        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
+        assert_eq!(staging.job_ids().expect("list the jobs"), vec![9]);
+        staging.discard(9).expect("discard the job");
+        assert_eq!(staging.job_ids().expect("list the jobs"), Vec::<u64>::new());
     }
     let dumper = cluster.dumper(0);
     let lost = dumper.plan_files(&job, GroupId(1), &CancellationToken::new()).await;
-    // That it was thawed in time, the record knows: there this becomes a lost pin.
+    // The dumper cannot tell that the thaw was legitimate. The controller can, and would treat this as a lost
+    // checkpoint.
     assert!(matches!(lost, Err(DumpError::FreezeBroken { .. })), "{lost:?}");
-    Arc::into_inner(cluster).expect("nobody else").stop().await;
+    Arc::into_inner(cluster).expect("the writers have dropped their references").stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +188,7 @@ async fn dump_waits_for_reopened_replica() {
     replica.shutdown().await;
     replica.stopped().await;
     drop(replica);
-    // Its node looks after it now and then.
+    // The node reopens the stopped replica at its next periodic check.
     let dumper = cluster.dumper(0);
     let plan =
         dumper.plan_files(&cluster.frozen_job(SPEC, &acks), GroupId(1), &CancellationToken::new()).await;

@@ -1,4 +1,5 @@
-//! A dump of three groups comes back into a cluster with five groups and other shards.
+//! Tests restoring a dump: into different group and shard counts, into a cluster in use, and after
+//! abandoning.
 
 use std::collections::VecDeque;
 
@@ -16,7 +17,7 @@ use crate::cloud_migration::restore::{ChunkSource, RestoreError, RestoreRun};
 const SPEC: FreezeSpec = FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000 };
 const KEYS: usize = 300;
 
-/// A file of a dump in memory; breaks off after so many pieces.
+/// A dump file in memory. Reading it fails after `fail_after` items.
 struct InMemoryFile {
     chunks: VecDeque<DumpItem>,
     fail_after: usize,
@@ -37,10 +38,10 @@ impl ChunkSource for InMemoryFile {
 fn open_file(dump: &Dump, key: &str, fail_after: usize) -> InMemoryFile {
     let mut reader = DumpReader::new(&dump[key].0[..], key).expect("a dump file");
     let mut chunks = VecDeque::from([DumpItem::Header(Box::new(reader.header().clone()))]);
-    while let Some(block) = reader.next_block().expect("whole") {
+    while let Some(block) = reader.next_block().expect("a valid block") {
         chunks.push_back(DumpItem::Rows(block));
     }
-    chunks.push_back(DumpItem::End(reader.summary().cloned().expect("at the end")));
+    chunks.push_back(DumpItem::End(reader.summary().cloned().expect("the file was read to its end")));
     InMemoryFile { chunks, fail_after }
 }
 
@@ -56,16 +57,16 @@ async fn restore_into(
 
 async fn import_all_files(restore: &RestoreRun, manifest: &Manifest, dump: &Dump) {
     for (index, file) in manifest.files.iter().enumerate() {
-        let index = u32::try_from(index).expect("few");
+        let index = u32::try_from(index).expect("fits in a u32");
         restore
             .importer()
             .import_file(index, file, || open_file(dump, &file.key, usize::MAX))
             .await
-            .expect("takes the file");
+            .expect("import the file");
     }
 }
 
-/// Shard 0 goes to another group, and every node has heard of it.
+/// Moves shard 0 to another group, and waits until every node has the new config.
 async fn move_a_shard(cluster: &TestCluster) {
     let owner = cluster.nodes[0].restorer.topology.current().config.owner(ShardId(0));
     let gid = if owner == GroupId(1) { 2 } else { 1 };
@@ -85,46 +86,49 @@ async fn restores_into_different_group_and_shard_counts() {
     for number in 0..KEYS {
         assert_eq!(old.put(&format!("key{number}"), &format!("value{number}")).await.code(), Code::Ok);
     }
-    old.execute("mortal", put("mortal", "x", 3_600_000)).await;
+    old.execute("expires-later", put("expires-later", "x", 3_600_000)).await;
     let (acks, _) = old.freeze_all(SPEC).await;
     let job = old.frozen_job(SPEC, &acks);
     let dump = dump_on_node(&old, 0, &job).await;
     let files: Vec<_> = dump.values().map(|(_, file)| file.clone()).collect();
-    let manifest = Manifest::from_job(&job, &files).expect("a whole dump");
+    let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
     assert_eq!(manifest.sums.data.rows, KEYS as u64 + 1);
     let first = old.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
     old.stop().await;
 
     let new = TestCluster::start(5, 20).await;
-    let restore = restore_into(&new, 0, &manifest).await.expect("opens");
+    let restore = restore_into(&new, 0, &manifest).await.expect("open the restore");
     assert!(!restore.was_published());
     let refused = new.execute_on(0, "key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
     assert!(matches!(refused.code(), Code::NotReady | Code::WrongLeader), "{refused:?}");
-    // The first attempt breaks off in the middle of a file, before it is known to be whole.
+    // The first attempt fails in the middle of a file, before its end marker.
     let file = &manifest.files[0];
     let broken = restore.importer().import_file(0, file, || open_file(&dump, &file.key, 2)).await;
     assert!(matches!(broken, Err(RestoreError::Dump(ObjstoreError::Cancelled))), "{broken:?}");
     let early = restore.verify().await;
-    assert!(matches!(early, Err(RestoreError::ChecksumMismatch { .. })), "not all is there: {early:?}");
+    assert!(
+        matches!(early, Err(RestoreError::ChecksumMismatch { .. })),
+        "an incomplete import must fail verification: {early:?}"
+    );
 
-    let resumed = restore_into(&new, 1, &manifest).await.expect("opens again");
+    let resumed = restore_into(&new, 1, &manifest).await.expect("reopen the restore");
     import_all_files(&resumed, &manifest, &dump).await;
     import_all_files(&resumed, &manifest, &dump).await;
-    assert_eq!(resumed.verify().await.expect("the same rows"), KEYS as u64 + 1);
-    resumed.publish().await.expect("publishes");
-    resumed.publish().await.expect("again");
-    assert!(restore_into(&new, 2, &manifest).await.expect("it is published").was_published());
-    resumed.abandon("too late").await.expect_err("what is published stays");
+    assert_eq!(resumed.verify().await.expect("the checksums match"), KEYS as u64 + 1);
+    resumed.publish().await.expect("publish the restore");
+    resumed.publish().await.expect("publishing is idempotent");
+    assert!(restore_into(&new, 2, &manifest).await.expect("open the published restore").was_published());
+    resumed.abandon("too late").await.expect_err("a published restore cannot be abandoned");
 
     for number in (0..KEYS).step_by(17) {
         assert_eq!(new.get(&format!("key{number}")).await, Some(to_bytes(&format!("value{number}"))));
     }
     let reply = new.execute("key7", op::Kind::Get(Get { key: to_bytes("key7") })).await;
-    assert_eq!(reply.version, first.version, "versions came along");
+    assert_eq!(reply.version, first.version, "a restore must preserve versions");
     let written = new.put("key7", "later").await;
     assert!(written.code() == Code::Ok && written.version > first.version, "{written:?}");
     move_a_shard(&new).await;
-    let done = restore_into(&new, 2, &manifest).await.expect("it is published under an older configuration");
+    let done = restore_into(&new, 2, &manifest).await.expect("open a restore published at an older config");
     assert!(done.was_published());
     done.await_served().await.expect("every group serves");
     new.stop().await;
@@ -138,9 +142,9 @@ async fn restore_refuses_non_empty_cluster() {
     let job = cluster.frozen_job(SPEC, &acks);
     let files: Vec<_> = dump_on_node(&cluster, 0, &job).await.into_values().map(|(_, file)| file).collect();
     cluster.thaw_all(SPEC.freeze).await;
-    let manifest = Manifest::from_job(&job, &files).expect("a whole dump");
+    let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
     let refused = restore_into(&cluster, 0, &manifest).await.map(drop);
-    assert!(refused.expect_err("not empty").to_string().contains("empty cluster"));
+    assert!(refused.expect_err("the cluster is not empty").to_string().contains("empty cluster"));
     assert_eq!(cluster.get("mine").await, Some(to_bytes("x")));
     cluster.stop().await;
 }
@@ -155,28 +159,28 @@ async fn abandoned_restore_leaves_cluster_empty_and_restorable() {
     let job = old.frozen_job(SPEC, &acks);
     let dump = dump_on_node(&old, 0, &job).await;
     let files: Vec<_> = dump.values().map(|(_, file)| file.clone()).collect();
-    let manifest = Manifest::from_job(&job, &files).expect("a whole dump");
+    let manifest = Manifest::from_job(&job, &files).expect("a complete dump");
     old.stop().await;
 
     let new = TestCluster::start(2, 6).await;
     let mut abandoned = Vec::new();
     for _ in 0..2 {
-        let restore = restore_into(&new, 0, &manifest).await.expect("opens");
+        let restore = restore_into(&new, 0, &manifest).await.expect("open the restore");
         import_all_files(&restore, &manifest, &dump).await;
-        restore.abandon("the dump is damaged").await.expect("gives up");
-        restore.verify().await.expect_err("it is not open any more");
-        assert_eq!(new.get("key1").await, None, "nothing of it is seen");
+        restore.abandon("the dump is damaged").await.expect("abandon the restore");
+        restore.verify().await.expect_err("the restore is no longer open");
+        assert_eq!(new.get("key1").await, None, "abandoned data must not be visible");
         abandoned.push(restore);
     }
-    // Whoever comes late with rows of it changes nothing, and does not decide about what is there now.
-    let restore = restore_into(&new, 1, &manifest).await.expect("opens again");
+    // The drivers of the abandoned attempts can neither publish nor abandon the new attempt.
+    let restore = restore_into(&new, 1, &manifest).await.expect("reopen the restore");
     for late in abandoned {
-        late.publish().await.expect_err("another try is open, with no rows yet");
-        late.abandon("it came to nothing").await.expect_err("another try is open");
+        late.publish().await.expect_err("a stale driver must not publish the new, empty attempt");
+        late.abandon("stale driver").await.expect_err("a stale driver must not abandon the new attempt");
     }
     import_all_files(&restore, &manifest, &dump).await;
-    assert_eq!(restore.verify().await.expect("all of it, once"), KEYS as u64);
-    restore.publish().await.expect("publishes");
+    assert_eq!(restore.verify().await.expect("the checksums match"), KEYS as u64);
+    restore.publish().await.expect("publish the restore");
     assert_eq!(new.get("key1").await, Some(to_bytes("value")));
     let written = new.put("key1", "later").await;
     assert_eq!(written.code(), Code::Ok);

@@ -1,21 +1,24 @@
-//! The `.proto` files and the messages that the pure crates derive by hand say the same: every message, with every
-//! field filled in, is read by a decoder that knows only the `.proto` files, without an unknown field, and written
-//! back byte for byte.
+//! Checks that the handwritten prost messages match the `.proto` files, and that those files are documented.
+//!
+//! Each handwritten message is encoded with every field set. A decoder that knows only the `.proto` files
+//! must find no unknown or missing field, and must re-encode the message to the same bytes.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotilla_proto::{DESCRIPTORS, ctrl_v1 as ctrl, kv_v1 as kv, migration_v1 as migration};
 use prost::Message;
+use prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto};
 use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage};
 
 fn pool() -> DescriptorPool {
-    DescriptorPool::decode(DESCRIPTORS).expect("own descriptors")
+    DescriptorPool::decode(DESCRIPTORS).expect("valid descriptors")
 }
 
-/// Decodes `message` by the `.proto` alone. Gives what differs, or nothing.
+/// Decodes `message` as the `.proto` message `name`, and describes the first mismatch, if any.
 fn find_mismatch(name: &str, message: &impl Message) -> Option<String> {
-    let descriptor = pool().get_message_by_name(name).unwrap_or_else(|| panic!("{name} is in no .proto"));
+    let descriptor =
+        pool().get_message_by_name(name).unwrap_or_else(|| panic!("{name} is not in any .proto file"));
     let bytes = message.encode_to_vec();
     let dynamic = match DynamicMessage::decode(descriptor.clone(), bytes.as_slice()) {
         Ok(dynamic) => dynamic,
@@ -37,7 +40,7 @@ fn find_mismatch(name: &str, message: &impl Message) -> Option<String> {
     if let Some(field) = missing {
         return Some(format!("{name}: field {} of the .proto is not written", field.name()));
     }
-    (dynamic.encode_to_vec() != bytes).then(|| format!("{name}: another encoding"))
+    (dynamic.encode_to_vec() != bytes).then(|| format!("{name}: re-encoding gives different bytes"))
 }
 
 fn assert_matches_proto(name: &str, message: &impl Message) {
@@ -386,7 +389,7 @@ fn migration_messages_match_proto() {
     );
 }
 
-// `NO_KEY` of the .proto is `NoKey` in Rust.
+// Compares names without case and underscores, because `NO_KEY` in the .proto is `NoKey` in Rust.
 fn assert_enum_matches_proto<T: TryFrom<i32> + std::fmt::Debug>(name: &str) {
     let descriptor = pool().get_enum_by_name(name).expect("in the .proto");
     for value in descriptor.values() {
@@ -425,9 +428,126 @@ fn missing_or_unknown_code_is_not_success() {
 
 #[test]
 fn mismatched_message_is_detected() {
-    // A replica read as a lock: other types at the same tags. And a message that leaves a field out.
+    // A `Replica` has different types than a `Lock` at the same tags. A zero field is not encoded at all.
     assert!(find_mismatch("flotilla.ctrl.v1.Lock", &ctrl::Replica { node: 1, member: 2, disk: 3 }).is_some());
     assert!(
         find_mismatch("flotilla.ctrl.v1.Replica", &ctrl::Replica { node: 1, member: 2, disk: 0 }).is_some()
     );
+}
+
+/// The name and source path of an element of a `.proto` file. A path alternates between a field number in
+/// `descriptor.proto` and an index into that field; see `SourceCodeInfo.Location.path` there.
+type Element = (String, Vec<i32>);
+
+/// Pairs each of `items`, which are field `field` of `parent`, with its own [`Element`].
+fn children<'a, T>(
+    parent: &Element,
+    field: i32,
+    items: &'a [T],
+    name: fn(&T) -> &str,
+) -> Vec<(Element, &'a T)> {
+    let element = |index, item| {
+        (format!("{}.{}", parent.0, name(item)), [parent.1.as_slice(), &[field, index]].concat())
+    };
+    (0..).zip(items).map(|(index, item)| (element(index, item), item)).collect()
+}
+
+fn collect_enums(parent: &Element, field: i32, enums: &[EnumDescriptorProto], found: &mut Vec<Element>) {
+    for (element, descriptor) in children(parent, field, enums, |item| item.name()) {
+        let values = children(&element, 2, &descriptor.value, |item| item.name());
+        found.push(element);
+        found.extend(values.into_iter().map(|(value, _)| value));
+    }
+}
+
+fn collect_messages(parent: &Element, field: i32, messages: &[DescriptorProto], found: &mut Vec<Element>) {
+    for (element, message) in children(parent, field, messages, |item| item.name()) {
+        // The compiler synthesizes a message for each map field, and a oneof for each optional field.
+        if message.options.as_ref().is_some_and(|options| options.map_entry()) {
+            continue;
+        }
+        let oneofs = children(&element, 8, &message.oneof_decl, |item| item.name());
+        let oneofs = oneofs.into_iter().filter(|(_, oneof)| !oneof.name().starts_with('_'));
+        let fields = children(&element, 2, &message.field, |item| item.name());
+        found.push(element.clone());
+        found.extend(oneofs.map(|(oneof, _)| oneof));
+        found.extend(fields.into_iter().map(|(field, _)| field));
+        collect_messages(&element, 3, &message.nested_type, found);
+        collect_enums(&element, 4, &message.enum_type, found);
+    }
+}
+
+/// Returns the services, RPCs, messages, fields, oneofs, enums and enum values that have no leading comment.
+fn undocumented(file: &FileDescriptorProto) -> Vec<String> {
+    let (root, mut found) = ((file.package().to_owned(), Vec::new()), Vec::new());
+    for (element, service) in children(&root, 6, &file.service, |item| item.name()) {
+        let methods = children(&element, 2, &service.method, |item| item.name());
+        found.push(element);
+        found.extend(methods.into_iter().map(|(method, _)| method));
+    }
+    collect_messages(&root, 4, &file.message_type, &mut found);
+    collect_enums(&root, 5, &file.enum_type, &mut found);
+    let locations = file.source_code_info.iter().flat_map(|info| &info.location);
+    let documented: BTreeSet<&Vec<i32>> = locations
+        .filter(|location| !location.leading_comments().trim().is_empty())
+        .map(|location| &location.path)
+        .collect();
+    found.into_iter().filter(|(_, path)| !documented.contains(path)).map(|(name, _)| name).collect()
+}
+
+#[test]
+fn every_proto_element_has_a_leading_comment() {
+    let pool = pool();
+    assert_ne!(pool.file_descriptor_protos().count(), 0);
+    let missing: Vec<String> = pool.file_descriptor_protos().flat_map(undocumented).collect();
+    assert!(missing.is_empty(), "add a comment above each of these: {missing:#?}");
+}
+
+#[test]
+fn missing_comment_is_detected_for_every_kind_of_element() {
+    let pool = pool();
+    // Removes the comments of a file one at a time, and returns the elements that are reported.
+    let reported = |name: &str| {
+        let file = pool.get_file_by_name(name).expect("the file exists").file_descriptor_proto().clone();
+        let locations = file.source_code_info.as_ref().expect("source info").location.iter();
+        let mut reported = Vec::new();
+        for (index, _) in locations.enumerate().filter(|(_, location)| location.leading_comments.is_some()) {
+            let mut file = file.clone();
+            file.source_code_info.as_mut().expect("source info").location[index].leading_comments = None;
+            reported.extend(undocumented(&file));
+        }
+        reported
+    };
+    let reported = [reported("freeze.proto"), reported("migration.proto")].concat();
+    for name in [
+        "flotilla.freeze.v1.FreezeService",
+        "flotilla.freeze.v1.FreezeService.Step",
+        "flotilla.freeze.v1.FreezeRequest",
+        "flotilla.freeze.v1.FreezeRequest.gid",
+        "flotilla.freeze.v1.FreezeRequest.step",
+        "flotilla.freeze.v1.FreezeRequest.thaw",
+        "flotilla.migration.v1.JobState",
+        "flotilla.migration.v1.JobState.INIT",
+        "flotilla.migration.v1.DumpFile.FileStage.PLANNED",
+    ] {
+        assert_eq!(reported.iter().filter(|found| *found == name).count(), 1, "{name}");
+    }
+}
+
+#[test]
+fn key_to_shard_examples_in_kv_proto_are_correct() {
+    let text = include_str!("../../proto/kv.proto");
+    for key in ["foo", "{foo}.bar", "user1000"] {
+        let slot = flotilla_types::slot_of_key(key.as_bytes());
+        let example = format!("`{key}` has slot {slot} and is in shard {} of 64", slot.shard(64));
+        assert!(text.contains(&example), "kv.proto lacks the example: {example}");
+    }
+}
+
+#[test]
+fn kv_proto_documents_the_current_metadata() {
+    use flotilla_proto::identity::{CLUSTER_METADATA, PROTOCOL, PROTOCOL_METADATA};
+    let text = include_str!("../../proto/kv.proto");
+    assert!(text.contains(&format!("`{CLUSTER_METADATA}`")));
+    assert!(text.contains(&format!("`{PROTOCOL_METADATA}`: the protocol version, currently `{PROTOCOL}`")));
 }

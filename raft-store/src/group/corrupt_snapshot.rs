@@ -1,8 +1,8 @@
 //! Transfers leadership away from a leader whose snapshot is corrupt.
 //!
-//! Members refuse such a snapshot, and the leader would resend it forever. Another voter can send its own.
-//! This replica keeps running, unlike one that finds corruption while serving, because a group that is
-//! replacing a member may need its vote.
+//! Followers reject such a snapshot, and the leader would resend it forever. After the transfer, the new
+//! leader sends its own snapshot. This replica keeps running, unlike one that finds corruption while serving,
+//! because a group that is replacing a member may need its vote.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
 
-/// Reads this replica's snapshot whenever a member has refused it. Runs until the replica stops.
+/// Verifies this replica's latest snapshot whenever a follower has rejected one. Runs until the replica
+/// stops.
 pub(crate) async fn run(
     raft: Raft,
     replica: Arc<dyn ErasedReplica>,
@@ -30,20 +31,24 @@ pub(crate) async fn run(
         let Some(snapshot) = replica.latest_snapshot() else { continue };
         let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
         if is_corrupt(&error) {
-            let (error, advice) =
-                (error_chain(&error), "when the group has its other replicas, drain this node and wipe it");
-            tracing::error!(replica = %peers.local, error, advice, "the rows of a replica are corrupt: it cannot fill another one");
+            let error = error_chain(&error);
+            let advice = "once the group's other replicas are healthy, drain this node and wipe it";
+            tracing::error!(
+                replica = %peers.local, error, advice,
+                "this replica's snapshot is corrupt; transferring leadership so that another voter sends one"
+            );
             transfer_leadership(&raft, &log, &peers).await;
         }
     }
 }
 
-/// To any voter that can lead at once. If none can, the next refusal comes soon.
+/// Transfers leadership to the first eligible voter. If there is none, the next rejected snapshot triggers
+/// another attempt.
 async fn transfer_leadership(raft: &Raft, log: &ReplicaLog, peers: &PeerClients) {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     for member in members.voter_ids().filter(|member| *member != peers.local.member) {
         if transfer_blocker(raft, log, peers, member).await.is_none() {
-            // It fails only if the replica has stopped.
+            // This fails only if the replica has stopped.
             let _ = raft.trigger().transfer_leader(member).await;
             return;
         }

@@ -1,11 +1,13 @@
 //! Starts an election at once when the leader's process has died, instead of waiting out its lease.
 //!
-//! 1. When a stream from the leader ends, a voter calls the leader's address.
-//! 2. If the connection is refused, the process is gone. In every other case the election timers decide.
-//! 3. The voters compare their last log ids. The most up-to-date one campaigns at once, the next a little
-//!    later.
+//! 1. When a stream from the leader closes, each voter sends an RPC to the leader's address.
+//! 2. If the connection is refused, the leader's process is dead. In every other case, including a host
+//!    failure or a partition, the normal election timeout applies.
+//! 3. The voters compare their last log ids. The most up-to-date one campaigns at once, and the others follow
+//!    at intervals of [`ELECTION_STAGGER`] unless they have seen a new vote by then.
 //!
-//! Safety does not depend on the diagnosis. This is the election of a leader transfer, with ordinary voting.
+//! Safety does not depend on the diagnosis. The election is the same as in a leader transfer: it bypasses the
+//! leader lease, but the usual voting rules apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +27,16 @@ use crate::raft_types::{C, LogId, Raft};
 use crate::transport::handler::LastContact;
 use crate::transport::peer_client::PeerClients;
 
-/// How long an answer may take, and how long after each other voters stand: an election takes less.
+/// The delay between the campaigns of successive voters, which is longer than a normal election. Also the
+/// timeout of this module's RPCs.
 const ELECTION_STAGGER: Duration = Duration::from_millis(100);
-/// How often a leader is called that neither answers nor refuses: the old connection may be what has ended.
+/// Attempts to reach a leader whose RPC fails without a refused connection. The first attempt may have used
+/// the old, broken connection.
 const CONNECT_ATTEMPTS: u32 = 3;
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Looks after the leader whenever one of its streams has `closed_streams`. Runs until the replica stops.
+/// Checks whether the leader has died each time `closed_streams` changes, and campaigns if so. Runs until the
+/// replica stops.
 pub(crate) async fn run(
     raft: Raft,
     log: Arc<ReplicaLog>,
@@ -50,7 +55,7 @@ pub(crate) async fn run(
             continue;
         }
         let rank = election_rank(&log, &peers, &metrics, leader).await;
-        // Any vote since then means that somebody else stands, or leads.
+        // A changed vote means that another voter is campaigning or has already won.
         let vote = metrics.vote;
         if timeout(ELECTION_STAGGER * rank, server_metrics.wait_until(|current| current.vote != vote))
             .await
@@ -58,11 +63,14 @@ pub(crate) async fn run(
         {
             continue;
         }
-        // It refuses us, and yet it speaks to us.
+        // The leader refuses our connections but has sent us a message since, so it is alive.
         if leader_contact.last().is_some_and(|last| last > started) {
             continue;
         }
-        tracing::info!(replica = %peers.local, %leader, rank, "the leader's process is gone: standing for election");
+        tracing::info!(
+            replica = %peers.local, %leader, rank,
+            "the leader refuses connections and is presumed dead; starting an election"
+        );
         if raft.handle_transfer_leader(TransferLeaderRequest::new(vote, local_id, None)).await.is_err() {
             return;
         }
@@ -73,7 +81,7 @@ fn voters(server_metrics: &RaftServerMetrics<C>) -> Vec<MemberId> {
     server_metrics.membership_config.voter_ids().collect()
 }
 
-/// Whether nobody listens at the leader's address.
+/// Returns whether connections to the leader's address are refused.
 async fn is_leader_down(peers: &PeerClients, leader: MemberId, peer: &Peer, term: u64) -> bool {
     for _ in 0..CONNECT_ATTEMPTS {
         match peers.client_for(leader, peer, true).query_last_log_id(term, ELECTION_STAGGER).await {
@@ -85,8 +93,9 @@ async fn is_leader_down(peers: &PeerClients, leader: MemberId, peer: &Peer, term
     false
 }
 
-/// How many of the other voters had better stand first: those with more entries. Among equals each group has another order, so that
-/// a node's groups do not all go to the same one.
+/// Returns how many reachable voters should campaign before this one, because their logs are more up to date.
+/// The tie-break depends on the gid, so that the dead node's groups do not all elect leaders on the same
+/// node.
 async fn election_rank(
     log: &ReplicaLog,
     peers: &PeerClients,

@@ -1,8 +1,10 @@
-//! When a leader sends heartbeats: at the same moments as all other leaders of its node. So an idle node wakes once for all
-//! its groups, and what they have to say to a peer travels in one packet.
+//! Schedules a leader's heartbeats on node-wide ticks, in place of openraft's per-group timer.
 //!
-//! While all members answer, two moments of three are left out. What bounds that is the leader's own lease, which ends `election_ms_max`
-//! after the last heartbeat that a majority answered.
+//! All leaders on a node send their heartbeats at the same instants. An idle node therefore wakes once for
+//! all its groups, and the heartbeats for one peer node share a message.
+//!
+//! While all members reply, the leader skips two of every three ticks. The interval is limited by the
+//! leader's lease, which expires `election_ms_max` after the last heartbeat that a quorum acknowledged.
 
 use std::time::Duration;
 
@@ -15,18 +17,19 @@ use super::options::RaftTimings;
 use crate::raft_types::Raft;
 use crate::transport::peer_client::PeerClients;
 
-/// Between two heartbeats that are not left out, as a rule.
+/// The heartbeat interval while all members reply, with default timings.
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_millis(RaftTimings::IDLE_HEARTBEAT_MS);
-/// How late timers may be, and the groups with what they say.
+/// How long after a tick a heartbeat still belongs to that tick. Allows for timer and scheduling delays.
 const TICK_WINDOW: Duration = Duration::from_millis(5);
 
-/// Sends heartbeats while this replica leads. Runs until the replica stops.
+/// Sends heartbeats while this replica is the leader. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let origin = peers.heartbeat_origin;
     let [interval, idle_interval] =
         [peers.timings.heartbeat_ms, peers.timings.idle_heartbeat_ms()].map(Duration::from_millis);
     let mut deadline = origin;
-    // This changes with votes and members only: a follower sleeps here from one election to the next.
+    // Server metrics change only with the role, vote or membership, so a follower sleeps from one election to
+    // the next.
     let mut server_metrics = raft.server_metrics();
     loop {
         while server_metrics.borrow_and_update().state != ServerState::Leader {
@@ -37,7 +40,7 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
         }
         sleep_until(deadline).await;
         let start_sequence = peers.read_index_acks.next_sequence();
-        // Whoever was deposed meanwhile sends nothing.
+        // openraft ignores the trigger if this replica has lost leadership in the meantime.
         if raft.trigger().heartbeat().await.is_err() {
             return;
         }
@@ -52,17 +55,18 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     }
 }
 
-/// A moment about `delay` from now at which heartbeats are sent. What is not urgent is done then, and wakes nobody by itself.
+/// Returns the idle heartbeat tick closest to `delay` from now. Periodic work scheduled for that instant
+/// causes no extra wake-up.
 pub(crate) fn aligned_deadline(origin: Instant, delay: Duration) -> Instant {
     next_tick(origin, IDLE_INTERVAL, Instant::now() + delay.saturating_sub(IDLE_INTERVAL / 2))
 }
 
-/// Whether a moment at which all groups send theirs has only just begun.
+/// Returns whether `now` is within [`TICK_WINDOW`] after a tick.
 pub(crate) fn is_at_tick(origin: Instant, interval: Duration, now: Instant) -> bool {
     next_tick(origin, interval, now) > now + interval.saturating_sub(TICK_WINDOW)
 }
 
-/// The first moment after `now`.
+/// Returns the first tick strictly after `now`. Ticks are `interval` apart, starting at `origin`.
 pub(crate) fn next_tick(origin: Instant, interval: Duration, now: Instant) -> Instant {
     let ticks = now.saturating_duration_since(origin).as_millis() / interval.as_millis().max(1);
     let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
@@ -90,7 +94,7 @@ mod tests {
         for tick in 1..=5 {
             sleep_until(aligned_deadline(origin, IDLE_INTERVAL)).await;
             assert_eq!(origin.elapsed(), tick * IDLE_INTERVAL);
-            // What is done then takes a while.
+            // Simulates the work done at the tick.
             sleep_until(Instant::now() + Duration::from_millis(3)).await;
         }
     }

@@ -1,46 +1,47 @@
-//! Decides when a leader holds back a small entry so that more commands share it. Time comes from the caller.
+//! Decides when a leader delays a small entry so that more commands can join it. The logic is pure: the
+//! caller supplies the time.
 //!
-//! Every entry costs each member messages and an fsync, however little it holds. With many independent
-//! writers, a leader that proposes at once spends most of its CPU on tiny entries. So it spaces them one and
+//! Every entry costs each member messages and an fsync, however small it is. With many independent writers, a
+//! leader that proposes at once spends most of its CPU on tiny entries. So the leader spaces entries one and
 //! a half commit latencies apart, up to a configured maximum (compare Kafka's `linger.ms` and PostgreSQL's
 //! `commit_delay`).
 //!
 //! The decision uses only what the group itself observes. An entry is proposed at once if
 //!
 //! * fewer than [`PEAK_MIN`] commands were recently in flight together, so one client or a few never wait;
-//! * it holds half of that peak, because writers that wait for their replies cannot send more;
+//! * it already holds half of that peak, because writers that wait for their replies cannot send more; or
 //! * it is large, or commits are faster than the timer's resolution.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// With quicker commits nobody waits: timers count whole milliseconds.
+/// Entries never linger if commits are faster than this, which is the timer's resolution.
 const COMMIT_LATENCY_MIN: Duration = Duration::from_millis(1);
-/// A commit counts as at most this long, so that one stall does not make a fast group linger.
+/// The cap on a commit latency sample, so that one stall does not make a fast group linger.
 const COMMIT_SAMPLE_MAX: Duration = Duration::from_millis(6);
-/// Fewer commands at a time never wait.
+/// The minimum peak of commands in flight at which entries linger.
 const PEAK_MIN: usize = 8;
-/// For so long the most commands at a time are remembered.
+/// The age after which the peak is reset.
 const PEAK_AGE_MAX: Duration = Duration::from_secs(1);
-/// So many commands, or bytes, cost more than their entry.
+/// An entry with this many commands, or `FULL_ENTRY_BYTES`, does not linger: its per-entry overhead is
+/// already amortized.
 const FULL_ENTRY_COMMANDS: usize = 32;
 const FULL_ENTRY_BYTES: usize = 32 * 1024;
-/// The usual time of a commit is an average of about so many.
+/// The window, in samples, of the exponential moving average of commit latency.
 const LATENCY_AVERAGE_WINDOW: u32 = 16;
 
-/// What a leader remembers of its last entries.
+/// Statistics of a leader's recent entries, from which the linger deadline is computed.
 pub(super) struct Linger {
-    /// The longest time after one entry for which the next is held. The timer may add a millisecond.
+    /// The longest delay of an entry, counted from the previous entry. The timer may add a millisecond.
     interval_max: Duration,
-    /// When the last one was sent.
+    /// When the previous entry was proposed.
     sent_at: Instant,
-    /// How many commands are under way.
     commands_in_flight: usize,
-    /// The most that were lately, and when.
+    /// The recent maximum of `commands_in_flight`, reached at `peak_at`.
     peak: usize,
     peak_at: Instant,
-    /// How long a commit usually takes.
+    /// The moving average of the time from proposing an entry to its response.
     commit_latency: Duration,
 }
 
@@ -56,7 +57,8 @@ impl Linger {
         }
     }
 
-    /// Until when so many commands of so many bytes wait for more; none: they go now.
+    /// Returns until when an entry with `commands` commands and `bytes` bytes should wait for more, or `None`
+    /// to propose it now.
     pub fn deadline(&self, commands: usize, bytes: usize, now: Instant) -> Option<Instant> {
         let is_busy = self.peak >= PEAK_MIN && self.commit_latency >= COMMIT_LATENCY_MIN;
         let is_full = commands >= FULL_ENTRY_COMMANDS.min(self.peak / 2) || bytes >= FULL_ENTRY_BYTES;
@@ -64,7 +66,7 @@ impl Linger {
         (is_busy && !is_full && now < deadline).then_some(deadline)
     }
 
-    /// An entry of so many commands goes.
+    /// Records that an entry with `commands` commands was proposed.
     pub fn on_sent(&mut self, commands: usize, now: Instant) {
         (self.sent_at, self.commands_in_flight) = (now, self.commands_in_flight + commands);
         if self.commands_in_flight >= self.peak || now - self.peak_at > PEAK_AGE_MAX {
@@ -72,7 +74,7 @@ impl Linger {
         }
     }
 
-    /// It has its answer, good or bad, after so long.
+    /// Records that an entry with `commands` commands completed, successfully or not, after `elapsed`.
     pub fn on_completed(&mut self, commands: usize, elapsed: Duration) {
         self.commands_in_flight -= commands;
         let elapsed = elapsed.min(COMMIT_SAMPLE_MAX);
@@ -87,7 +89,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// After many entries of so many commands that took so long, the last of them sent `now`.
+    /// Returns the state after 200 entries of `commands` commands, each sent at `now` and committed in
+    /// `elapsed`.
     fn warmed_up(commands: usize, elapsed: Duration, now: Instant) -> Linger {
         let mut linger = Linger::new(3 * MS, now);
         for _ in 0..200 {
@@ -100,7 +103,7 @@ mod tests {
     #[test]
     fn interval_is_one_and_a_half_commit_latencies_up_to_max() {
         let now = Instant::now();
-        let wait = warmed_up(20, 4 * MS / 3, now).deadline(1, 100, now).expect("it waits") - now;
+        let wait = warmed_up(20, 4 * MS / 3, now).deadline(1, 100, now).expect("the entry lingers") - now;
         assert!(wait.abs_diff(2 * MS) < MS / 100, "{wait:?}");
         let slow = warmed_up(20, 100 * MS, now);
         assert_eq!(slow.deadline(1, 100, now + MS), Some(now + 3 * MS), "counted from the last entry");
@@ -113,9 +116,9 @@ mod tests {
         let waits =
             |peak, commands, bytes| warmed_up(peak, 2 * MS, now).deadline(commands, bytes, now).is_some();
         assert!(waits(8, 1, 100) && !waits(7, 1, 100), "few writers");
-        assert!(waits(20, 9, 100) && !waits(20, 10, 100), "half of them");
+        assert!(waits(20, 9, 100) && !waits(20, 10, 100), "half of the peak");
         assert!(waits(500, 31, 100) && !waits(500, 32, 100), "many commands");
-        assert!(!waits(500, 1, FULL_ENTRY_BYTES), "a large one");
+        assert!(!waits(500, 1, FULL_ENTRY_BYTES), "a large entry");
     }
 
     #[test]

@@ -1,8 +1,11 @@
-//! Keeps the log short: triggers a snapshot once enough has been appended, then purges the entries it covers.
+//! Raft log compaction: triggers a snapshot once enough has been appended, then purges the entries it covers.
 //!
-//! The purge keeps a short suffix for followers that lag a little, and whatever [`retention`] asks for. A
-//! snapshot is a checkpoint, and a checkpoint flushes, so the log is never purged past what the data database
-//! would hold after a crash.
+//! The purge keeps a short suffix for followers that lag a little, plus the entries that [`retention`] keeps
+//! for members further behind. A snapshot is a RocksDB checkpoint, which flushes the memtables, so the log is
+//! never purged past what the data database would hold after a crash.
+//!
+//! A checkpoint hard-links SSTs, so their space is not freed when a compaction deletes them. The snapshot is
+//! therefore also refreshed whenever the database reports that it has freed space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,24 +28,24 @@ use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
 
-/// How long to wait for a snapshot before looking again.
+/// How long to wait for a triggered snapshot before continuing without it.
 const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(60);
-/// What is enough for a snapshot on a simulation's bad days.
+/// The snapshot threshold, in entries, when the `EARLY_SNAPSHOT` failpoint fires.
 const FAILPOINT_SNAPSHOT_ENTRIES: u64 = 10;
-/// In how many ways members may be ahead of each other.
+/// The number of phases over which members spread their snapshots and range GC.
 const STAGGER_PHASES: u32 = 4;
-/// All members give back space at the same moment. So much later than the one before it does each renew its snapshot: about what that takes.
+/// The delay per phase before a snapshot refresh, roughly the time to build a snapshot. Without it all
+/// members would refresh together, because they free space at the same time.
 const SNAPSHOT_REFRESH_STAGGER: Duration = Duration::from_millis(400);
-/// A member that has been silent for so long is away, whatever it was sent.
+/// A member that has not replied for this long is treated as offline, even if it was sent a snapshot.
 const MEMBER_INACTIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to look whether log that was kept for a member is still needed.
+/// How often to retry a purge that was deferred for a lagging member.
 const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What came of a purge.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PurgeOutcome {
     Done,
-    /// Some of it has to wait for a member that catches up.
+    /// Some entries were kept for a lagging member, so the purge must be retried.
     Deferred,
     /// The replica has stopped.
     Stopped,
@@ -56,16 +59,20 @@ pub(crate) struct LogCompactor {
     pub peers: PeerClients,
 }
 
-/// When it is a member's turn to do what all of them must, counted from 0.
+/// Returns the member's phase in `0..STAGGER_PHASES`. It staggers expensive work that all members would
+/// otherwise do at the same time.
 pub(super) fn stagger_phase(member: MemberId) -> u32 {
     (member.get() % u64::from(STAGGER_PHASES)) as u32
 }
 
 impl LogCompactor {
-    /// Looks whenever the replica has applied more, or its database has `freed` space.
+    /// Compacts the log whenever the replica has applied entries or its database has `freed` space. Runs
+    /// until the replica stops.
     ///
-    /// All members append the same, and if all built their snapshots at once no majority would be quick meanwhile: so the first one comes
-    /// sooner for some `member`s than for others. The same holds after one that all have built for the same cause.
+    /// All members append the same entries, so they would reach the snapshot threshold together and slow down
+    /// the whole quorum. To prevent that, a member's first snapshot comes earlier by a quarter of the
+    /// threshold per phase. A refresh brings the members back in step, so the offset is applied again after
+    /// each one.
     pub async fn run(
         self,
         member: MemberId,
@@ -76,14 +83,14 @@ impl LogCompactor {
         let mut phases_early = phase;
         let mut retry_at = None;
         loop {
-            // Whether the last snapshot may hold files that the database has let go.
+            // Whether the latest snapshot may still hard-link SSTs that the database has deleted.
             let pins_freed_files = *freed.borrow_and_update() > 0;
             let is_outdated = pins_freed_files && self.has_applied_since_snapshot(progress.borrow().applied);
             if is_outdated {
                 sleep(SNAPSHOT_REFRESH_STAGGER * phase).await;
             }
             let applied = progress.borrow_and_update().applied;
-            // The leader's may have come meanwhile.
+            // Check again: a snapshot from the leader may have been installed during the sleep.
             let purge = if is_outdated && self.has_applied_since_snapshot(applied) {
                 phases_early = phase;
                 Some(self.snapshot_and_purge().await)
@@ -113,12 +120,14 @@ impl LogCompactor {
         }
     }
 
-    /// Another snapshot of the same moment would be the same one: then the next entry is waited for.
+    /// Returns whether `applied` is past the latest snapshot. If it is not, a new snapshot would just reuse
+    /// the existing one, so a refresh has to wait for the next entry.
     pub fn has_applied_since_snapshot(&self, applied: Option<u64>) -> bool {
         applied.map_or(0, |index| index + 1) > self.snapshot_next_index()
     }
 
-    /// Whether enough was appended for a member that is so many phases `phases_early`.
+    /// Returns whether the entry or byte threshold is reached. Both are lowered by a quarter for each of
+    /// `phases_early`.
     fn is_snapshot_due(&self, applied: Option<u64>, phases_early: u32) -> bool {
         let staggered = |limit: u64| limit - limit / u64::from(STAGGER_PHASES) * u64::from(phases_early);
         let applied = applied.map_or(0, |index| index + 1);
@@ -128,12 +137,12 @@ impl LogCompactor {
             || (entries >= FAILPOINT_SNAPSHOT_ENTRIES && self.peers.faults.fires(failpoint::EARLY_SNAPSHOT))
     }
 
-    /// The index after the last snapshot's.
+    /// Returns the index after the latest snapshot's last entry, or 0 if there is no snapshot.
     pub fn snapshot_next_index(&self) -> u64 {
         self.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |id| id.index + 1)
     }
 
-    /// Builds a snapshot of at least what is applied now, and purges.
+    /// Builds a snapshot that covers at least the entries applied so far, then purges the log.
     pub async fn snapshot_and_purge(&self) -> PurgeOutcome {
         let before = self.snapshot_next_index();
         self.log.reset_appended_bytes();
@@ -144,11 +153,12 @@ impl LogCompactor {
             let mut metrics = self.raft.metrics();
             while self.snapshot_next_index() <= before && metrics.changed().await.is_ok() {}
         };
-        // A snapshot that takes longer is waited for by the next look.
+        // On a timeout, purge up to the previous snapshot. A later purge catches up.
         let _ = tokio::time::timeout(SNAPSHOT_BUILD_TIMEOUT, built).await;
         self.purge().await
     }
 
+    /// Purges the entries that the latest snapshot covers, except those kept for followers.
     pub async fn purge(&self) -> PurgeOutcome {
         if mutants::is_injected(Mutant::PurgeBeforeSnapshot)
             && let Some(applied) = self.raft.metrics().borrow_watched().last_applied
@@ -168,7 +178,8 @@ impl LogCompactor {
         }
     }
 
-    /// From where the log stays for other members, although it could go up to `upto`.
+    /// Returns the index below `upto` at which the purge must stop for lagging members, or `None` if it may
+    /// proceed to `upto`. Abandons the slowest member if the log has outgrown its limit.
     fn keep_after(&self, upto: u64) -> Option<u64> {
         let lagging = self.lagging_members(upto);
         if lagging.is_empty() {
@@ -180,15 +191,20 @@ impl LogCompactor {
             ReplicaSizes { data_bytes, log_bytes, snapshot_interval_bytes: self.limits.snapshot_log_bytes };
         let Retention { keep_after, abandoned } = retention::decide(&lagging, sizes);
         if let Some(member) = abandoned {
-            let advice =
-                "it needs a snapshot: look at its disk and network, and at snapshot-bytes-per-second";
-            tracing::warn!(replica = %self.peers.local, %member, log_bytes = log_bytes, log_bytes_max = sizes.log_bytes_max(), advice, "a member takes less than clients write");
+            let advice = "the member needs a new snapshot: check its disk and network, and the \
+                          snapshot-bytes-per-second setting";
+            tracing::warn!(
+                replica = %self.peers.local, %member, log_bytes, log_bytes_max = sizes.log_bytes_max(),
+                advice,
+                "a member cannot keep up with writes; no longer retaining the log for it"
+            );
             self.peers.snapshot_progress.abandon(member);
         }
         keep_after
     }
 
-    /// The members that could go on from an entry before `upto` that is still there, if this replica leads.
+    /// Returns the members that can still catch up from the log, but could not after a purge to `upto`. Empty
+    /// unless this replica is the leader.
     fn lagging_members(&self, upto: u64) -> Vec<LaggingMember> {
         let LogBounds { purged, vote, .. } = self.log.bounds();
         let is_new_leader = purged.map(|id| id.leader_id.term) < vote.map(|vote| vote.leader_id.term);
@@ -197,7 +213,8 @@ impl LogCompactor {
         let active = active_members(&metrics, MEMBER_INACTIVE_TIMEOUT);
         let mut members = metrics.replication.unwrap_or_default();
         members.remove(&self.peers.local.member);
-        // One that has said nothing to a new leader may be the one before it, which has nearly everything.
+        // A new leader has no match index for a member that has not replied yet. That member may be the
+        // previous leader, which has nearly the whole log, so assume that it needs only unpurged entries.
         let matched = |member| members.get(&member)?.map(|id| id.index).or(is_new_leader.then_some(purged));
         let snapshots = self
             .peers
@@ -238,7 +255,7 @@ mod tests {
         };
         assert!(
             tokio::time::timeout(Duration::from_secs(20), satisfied).await.is_ok(),
-            "not in time: {what}"
+            "timed out waiting until: {what}"
         );
     }
 
@@ -254,7 +271,7 @@ mod tests {
         let group = Group::<TestKv>::open(options, &store, &env).await.expect("group");
         let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
         group.initialize([(member, peer)].into()).await.expect("initialize");
-        eventually("it leads", || group.is_leader()).await;
+        eventually("the replica is the leader", || group.is_leader()).await;
         group
     }
 
@@ -268,12 +285,12 @@ mod tests {
             for _ in 0..110 {
                 group.propose(command(PUT, "a", "1")).await.expect("a write");
             }
-            eventually("it is three quarters ahead", || group.status().snapshot > before).await;
+            eventually("the early snapshot is built", || group.status().snapshot > before).await;
         };
         write_quarter_of_threshold().await;
         group.propose(command(PUT, "b", "2")).await.expect("a write");
         group.inner.replica.space_freed.send_modify(|count| *count += 1);
-        eventually("the snapshot is renewed", || group.status().snapshot == group.status().last_log).await;
+        eventually("the snapshot is refreshed", || group.status().snapshot == group.status().last_log).await;
         write_quarter_of_threshold().await;
         group.shutdown().await;
     }
@@ -284,29 +301,29 @@ mod tests {
         let limits = GroupLimits { sideload_bytes_min: 1, keep_entries: 1, ..GroupLimits::default() };
         let group = single_member_group(dir.path(), MemberId(1), limits).await;
         let log = &group.inner.log;
-        group.propose_bulk(command(FILL, "a", vec![0; 300])).await.expect("rows");
+        group.propose_bulk(command(FILL, "a", vec![0; 300])).await.expect("a bulk write");
         group.propose(command(PUT, "b", "1")).await.expect("a write");
         assert!(log.stored_bytes() > log.bytes_after(0));
-        group.snapshot_now().await.expect("it runs");
-        eventually("it is gone", || log.stored_bytes() == log.bytes_after(0)).await;
-        assert!(log.bytes_after(0) > 0, "an entry from before the same snapshot is kept");
+        group.snapshot_now().await.expect("the replica is running");
+        eventually("the SST is purged", || log.stored_bytes() == log.bytes_after(0)).await;
+        assert!(log.bytes_after(0) > 0, "one entry covered by the snapshot is kept");
         group.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     #[allow(
         clippy::await_holding_lock,
-        reason = "only the build waits for it, which has a thread of its own"
+        reason = "only the snapshot build waits for the lock, and it runs on its own thread"
     )]
     async fn space_freed_during_snapshot_build_triggers_another() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
         group.propose(command(PUT, "a", "1")).await.expect("a write");
         let replica = &group.inner.replica;
-        // A build asks for the last snapshot once it has its checkpoint: there it waits.
+        // A build takes this lock after creating its checkpoint, so holding the lock pauses the build there.
         let last = replica.snapshot.lock();
-        group.raft().trigger().snapshot().await.expect("it runs");
-        eventually("the checkpoint is there", || {
+        group.raft().trigger().snapshot().await.expect("the replica is running");
+        eventually("the checkpoint exists", || {
             let mut entries = std::fs::read_dir(replica.dir.path()).expect("a directory").flatten();
             entries.any(|entry| {
                 let unfinished = entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX);
@@ -316,11 +333,12 @@ mod tests {
         .await;
         group.propose(command(PUT, "b", "2")).await.expect("a write");
         replica.space_freed.send_modify(|count| *count += 1);
-        eventually("the keeper asks for another one", || group.inner.log.appended_bytes() == 0).await;
-        // Raft hears of it before this is applied, and builds one at a time.
+        eventually("the compactor triggers another snapshot", || group.inner.log.appended_bytes() == 0).await;
+        // openraft handles that trigger before it applies this write, and ignores it because a build is in
+        // progress.
         group.propose(command(PUT, "c", "3")).await.expect("a write");
         drop(last);
-        eventually("the newest snapshot holds everything", || {
+        eventually("the newest snapshot covers the whole log", || {
             let status = group.status();
             status.snapshot == status.last_log
         })

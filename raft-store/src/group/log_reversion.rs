@@ -1,13 +1,13 @@
 //! Handles members whose log has reverted, because their node was started on an old copy of its disk.
 //!
 //! Nothing on such a disk shows the loss, so the leader polls each member for its last log id. It removes a
-//! member that has less than it acknowledged. The node's membership logic then adds the member back as a
-//! learner, and promotes it once it has caught up.
+//! member whose log is shorter than what that member acknowledged. The node's membership logic then adds the
+//! member back as a learner, and promotes it once it has caught up.
 //!
-//! Left alone, openraft would keep sending entries that follow one the member lacks. Resending the lost
+//! Without this, openraft would keep sending entries whose predecessor the member lacks. Resending the lost
 //! entries is not enough either: the member may also have forgotten votes, so two leaders could each find a
-//! quorum. The removal is therefore committed by the other members alone. If one of them knows a newer
-//! leader, it fails.
+//! quorum. The removal is therefore committed by the other members alone, and fails if one of them knows of a
+//! newer leader.
 //!
 //! The same task completes a joint membership change that an earlier leader left unfinished.
 
@@ -25,10 +25,9 @@ use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
 use crate::transport::peer_client::PeerClients;
 
-/// How often to ask.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Looks after the others while this replica leads. Runs until it stops.
+/// Polls the other members' logs while this replica is the leader. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let mut server_metrics = raft.server_metrics();
     let (mut previous_joint, mut reported) = (None, BTreeSet::new());
@@ -53,39 +52,47 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     }
 }
 
-/// Ends a change of members that a leader before this one began and did not end: openraft leaves that to whoever asked for it. Until
-/// then both the old and the new members must agree to everything.
+/// Leaves a joint configuration that has lasted a whole poll interval, by proposing a no-op membership
+/// change.
+///
+/// openraft leaves the second step of a change to the call that started it, so a leader change can strand the
+/// group in the joint configuration, where every commit needs a quorum of both voter sets.
 async fn finish_joint_change(raft: &Raft, peers: &PeerClients) {
     let no_op_change = ChangeMembers::AddVoterIds(BTreeSet::new());
     if let Err(error) = raft.change_membership(no_op_change, false).await {
-        tracing::warn!(replica = %peers.local, %error, "a change of members stays half-way");
+        tracing::warn!(replica = %peers.local, %error, "cannot leave the joint configuration; will retry");
     }
 }
 
-/// How far a member is.
+/// A member's own report of its log position.
 pub(crate) struct MemberLog {
-    /// Its last entry.
+    /// The id of its last entry, or `None` if its log is empty.
     pub last: Option<LogId>,
-    /// How many it has yet to apply.
+    /// The number of entries in its log that it has not applied yet.
     pub unapplied: u64,
 }
 
-/// Of a member that follows the leader of `vote`. None: it does not, or it does not answer.
+/// Queries a member's log position. Returns `None` if the member does not reply, or does not follow the
+/// leader identified by `vote`.
 pub(crate) async fn query_member_log(
     peers: &PeerClients,
     member: MemberId,
     peer: &Peer,
     vote: Vote,
 ) -> Option<MemberLog> {
-    // A vote that nobody asks for yet: given or not, it changes nothing there, and the answer names the last entry.
+    // A pre-vote changes no state on the member, and its reply carries the last log id whether or not it is
+    // granted.
     let request = VoteRequest::new(Vote::new(vote.leader_id.term, peers.local.member), None);
     let (reply, unapplied) = peers.client_for(member, peer, true).request_vote(request, true).await.ok()?;
-    // As long as it follows this leader, it drops nothing that the two agreed on.
+    // While the member follows this leader, it never legitimately truncates entries that it acknowledged to
+    // it.
     (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, unapplied })
 }
 
-/// Members that have less than they acknowledged, and that the others can do without: a voter only if this leader and those that have
-/// all that they acknowledged are a majority. A change that cannot be committed would stop the group.
+/// Returns the members whose log is shorter than what they acknowledged and that can be removed safely.
+///
+/// A voter is returned only if the leader and the intact voters form a quorum, because a membership change
+/// that cannot commit would block the group.
 async fn find_reverted_members(raft: &Raft, peers: &PeerClients) -> Vec<MemberId> {
     let metrics = raft.metrics().borrow_watched().clone();
     let acknowledged =
@@ -107,11 +114,14 @@ async fn find_reverted_members(raft: &Raft, peers: &PeerClients) -> Vec<MemberId
     reverted.filter(|member| has_quorum || !voters.contains(member)).collect()
 }
 
-/// `should_log`: nobody has been told yet.
+/// Removes `member` from the group. `should_log` is false if this leader has already reported its reversion.
 async fn remove_reverted_member(raft: &Raft, peers: &PeerClients, member: MemberId, should_log: bool) {
     if should_log {
-        let cause = "a member has lost entries that it had acknowledged: its disk is an old copy";
-        tracing::error!(replica = %peers.local, %member, "{cause}; it votes again once it has caught up");
+        tracing::error!(
+            replica = %peers.local, %member,
+            "a member has lost entries that it acknowledged, probably because its disk is an old copy; \
+             removing it from the group until it has caught up again"
+        );
     }
     let is_voter =
         raft.server_metrics().borrow_watched().membership_config.voter_ids().any(|id| id == member);
@@ -119,6 +129,6 @@ async fn remove_reverted_member(raft: &Raft, peers: &PeerClients, member: Member
     let change =
         if is_voter { ChangeMembers::RemoveVoters(members) } else { ChangeMembers::RemoveNodes(members) };
     if let Err(error) = raft.change_membership(change, false).await {
-        tracing::warn!(replica = %peers.local, %member, %error, "it is still a member");
+        tracing::warn!(replica = %peers.local, %member, %error, "cannot remove the reverted member");
     }
 }

@@ -1,4 +1,5 @@
-//! Changing who belongs to a group.
+//! Membership changes and leader transfer. Voters are changed by joint consensus (section 6 of the Raft
+//! paper).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,19 +20,20 @@ use crate::log::replica::{ReplicaLog, next_index};
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
 
-/// How many entries a voter may lack, or have yet to apply, that is to lead: what is on its way arrives before it stands.
+/// The most entries that the target of a leader transfer may have left to receive and apply. Entries in
+/// flight reach the target before it campaigns.
 pub const LEADER_LAG_MAX: u64 = 1000;
 
-/// Who belongs to a group.
+/// A group's Raft membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// Those whose votes count. While members change, those of the old and of the new set.
+    /// The voters. In a joint configuration, the union of the old and new sets.
     pub voters: BTreeMap<MemberId, Peer>,
-    /// Those that only receive the log.
+    /// The members that receive the log but do not vote.
     pub learners: BTreeMap<MemberId, Peer>,
-    /// Whether a change is under way.
+    /// Whether the group is in a joint configuration.
     pub is_joint: bool,
-    /// Whether these members are committed, and no change is under way.
+    /// Whether this membership is committed and not joint.
     pub is_stable: bool,
 }
 
@@ -50,15 +52,22 @@ impl Members {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Who belongs to the group, as far as this replica knows. The newest members known count, committed or not.
+    /// Returns the latest membership in this replica's log, whether committed or not.
     pub fn members(&self) -> Members {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         Members::from_metrics(&metrics)
     }
 
-    /// Makes a new group of `members`, all of them voters. Exactly once in the group's life, under the controller's
-    /// record; a replica whose log is not empty has been initialised and stays as it is.
+    /// Bootstraps the group with `members` as its voters. Does nothing if this replica is already
+    /// initialized.
+    ///
+    /// A group incarnation must be bootstrapped with only one set of members: the initial members that the
+    /// controller recorded.
+    ///
+    /// # Errors
+    /// [`MembershipError::Refused`] if `members` does not include this replica. [`MembershipError::Stopped`]
+    /// if the replica has stopped.
     pub async fn initialize(&self, members: BTreeMap<MemberId, Peer>) -> Result<(), MembershipError> {
         match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -67,27 +76,45 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Adds a member that receives the log and does not vote. Does not wait until it has caught up: see
-    /// [`Group::lag`].
+    /// Adds a learner. Does not wait for it to catch up; use [`Group::lag`] to follow its progress.
+    ///
+    /// # Errors
+    /// The same as [`Group::change_members`].
     pub async fn add_learner(&self, member: MemberId, peer: Peer) -> Result<(), MembershipError> {
         self.raft().add_learner(member, peer, false).await.map(drop).map_err(membership_error)
     }
 
-    /// Makes exactly `voters` the voters. New ones must be learners; those that are left out are removed.
+    /// Replaces the set of voters, and waits until the change is committed. New voters must already be
+    /// learners. Voters that are left out are removed from the group.
+    ///
+    /// # Errors
+    /// - [`MembershipError::NotLeader`] if this replica is not the leader, or loses leadership during the
+    ///   change.
+    /// - [`MembershipError::InProgress`] if an earlier change is not committed yet.
+    /// - [`MembershipError::Refused`] if the resulting membership is invalid.
+    /// - [`MembershipError::Unknown`] if the change may or may not take effect.
+    /// - [`MembershipError::Stopped`] if the replica has stopped.
     pub async fn change_members(&self, voters: BTreeSet<MemberId>) -> Result<(), MembershipError> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.raft().change_membership(change, false).await.map(drop).map_err(membership_error);
         changed.inspect(|()| self.inner.faults.hit(probe::REPLICA_REPLACED))
     }
 
-    /// Removes members that do not vote.
+    /// Removes learners from the group.
+    ///
+    /// # Errors
+    /// [`MembershipError::Refused`] if one of `members` is a voter. Otherwise the same as
+    /// [`Group::change_members`].
     pub async fn remove_learners(&self, members: BTreeSet<MemberId>) -> Result<(), MembershipError> {
         let change = ChangeMembers::RemoveNodes(members);
         self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
     }
 
-    /// Records another address for members that are there. Ids that are not members are refused: this must never
-    /// add anyone.
+    /// Updates the addresses of existing members in the Raft membership. Never adds a member.
+    ///
+    /// # Errors
+    /// [`MembershipError::Refused`] if an id in `peers` is not a member. Otherwise the same as
+    /// [`Group::change_members`].
     pub async fn update_peer_addresses(
         &self,
         peers: BTreeMap<MemberId, Peer>,
@@ -101,7 +128,8 @@ impl<M: StateMachine> Group<M> {
         self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
     }
 
-    /// How many entries each other member is behind, if this replica leads; none for one that was not heard of.
+    /// Returns each member's replication lag in entries, or `None` for a member whose match index is not
+    /// known yet. Empty unless this replica is the leader.
     pub fn lag(&self) -> BTreeMap<MemberId, Option<u64>> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -113,7 +141,9 @@ impl<M: StateMachine> Group<M> {
         replication.iter().map(|(id, matched)| (*id, lag_of(matched))).collect()
     }
 
-    /// Whether this leader brings a member up to date that is far behind. Another leader would begin with a new snapshot.
+    /// Returns whether this leader is sending a snapshot to an active member, or has an active member more
+    /// than [`LEADER_LAG_MAX`] entries behind. A leader change would restart that catch-up with a new
+    /// snapshot.
     pub fn is_catching_up_member(&self) -> bool {
         let active = self.active_members(self.member_timeout());
         let is_far_behind =
@@ -121,28 +151,38 @@ impl<M: StateMachine> Group<M> {
         self.lag().into_iter().any(|(member, lag)| active.contains(&member) && is_far_behind(member, lag))
     }
 
-    /// The members that answered this leader within so long, itself included; none on a replica that does not lead.
+    /// Returns the members that replied to this leader within `timeout`, including the leader. Empty unless
+    /// this replica is the leader.
     pub fn active_members(&self, timeout: Duration) -> BTreeSet<MemberId> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         active_members(&metrics, timeout)
     }
 
-    /// How long a member may be silent before this leader counts it as away.
+    /// Returns how long a member may go without replying before the leader considers it inactive.
     pub fn member_timeout(&self) -> Duration {
         Duration::from_millis(3 * self.inner.timings.election_ms_max)
     }
 
-    /// Whether this replica was the leader at some moment after the call, which a majority has confirmed.
+    /// Returns whether a quorum confirmed that this replica was the leader at some point after the call
+    /// began. Waits at most `read_ms_max`.
     pub async fn confirm_leadership(&self) -> bool {
         let timeout = Duration::from_millis(self.inner.timings.read_ms_max);
         let confirmed = self.inner.reads.leadership.confirm();
         matches!(tokio::time::timeout(timeout, confirmed).await, Ok(Ok(_)))
     }
 
-    /// Asks `member` to lead, and waits until this replica does not, or the time is up. Whether it worked; it has if
-    /// `member` is this replica. Only a voter that answers and has nearly everything is asked: from then on this leader takes no
-    /// commands, whether the other one takes over or not.
+    /// Transfers leadership to `member`. Returns `true` once another member is known to be the leader, or
+    /// `false` after `leader_transfer_ms_max`. Returns `true` at once if `member` is this replica.
+    ///
+    /// The target is checked first, because the leader stops accepting proposals when a transfer starts,
+    /// whether or not the target takes over.
+    ///
+    /// # Errors
+    /// - [`MembershipError::NotLeader`] if this replica is not the leader.
+    /// - [`MembershipError::Refused`] if `member` is not a voter, does not reply, has lost entries, or is
+    ///   more than [`LEADER_LAG_MAX`] entries behind.
+    /// - [`MembershipError::Stopped`] if the replica stops.
     pub async fn transfer_leader(&self, member: MemberId) -> Result<bool, MembershipError> {
         let mut progress = self.watch();
         if progress.borrow().role != Role::Leader {
@@ -154,7 +194,8 @@ impl<M: StateMachine> Group<M> {
         }
         if let Some(reason) = transfer_blocker(self.raft(), &self.inner.log, &self.inner.peers, member).await
         {
-            return Err(MembershipError::Refused(format!("{member} cannot lead: {reason}")));
+            let message = format!("cannot transfer leadership to member {member}: {reason}");
+            return Err(MembershipError::Refused(message));
         }
         self.raft().trigger().transfer_leader(member).await.map_err(|_| MembershipError::Stopped)?;
         let timeout = Duration::from_millis(self.inner.timings.leader_transfer_ms_max);
@@ -173,12 +214,16 @@ impl<M: StateMachine> Group<M> {
         Ok(transferred)
     }
 
-    /// Asks the voter that is least behind to lead, and waits as [`Group::transfer_leader`] does; the next one if that cannot. Whether
-    /// it worked; also if there is nobody else to lead.
+    /// Transfers leadership to the eligible voter with the least lag, as [`Group::transfer_leader`] does.
+    /// Also returns `true` if there is no other active voter to transfer to.
+    ///
+    /// # Errors
+    /// The same as [`Group::transfer_leader`]. [`MembershipError::Refused`] means that every active voter was
+    /// ineligible.
     pub async fn transfer_leader_to_best(&self) -> Result<bool, MembershipError> {
         let mut candidates = self.members().voters.into_keys().collect();
         let mut outcome = Ok(true);
-        // A silent one could not take over.
+        // Inactive voters are skipped, because they could not take over.
         while let Some(target) = self.best_transfer_target(&candidates) {
             outcome = self.transfer_leader(target).await;
             if !matches!(outcome, Err(MembershipError::Refused(_))) {
@@ -189,8 +234,10 @@ impl<M: StateMachine> Group<M> {
         outcome
     }
 
-    /// Waits until the present leader has committed an entry of its own, at most so long. All writers wait for that entry, and without this
-    /// replica it might take longer.
+    /// Waits up to `timeout` for the current leader to commit an entry of its own term.
+    ///
+    /// A former leader calls this before it shuts down. All writes wait for that first commit, which may take
+    /// longer without this replica's acknowledgement.
     pub async fn wait_for_new_leader_commit(&self, timeout: Duration) {
         let (mut committed, term) = (self.raft().watch_commit_progress(), self.watch().borrow().term);
         let committed_in_term = async {
@@ -200,23 +247,26 @@ impl<M: StateMachine> Group<M> {
                 }
             }
         };
-        // Whoever leaves does so all the same.
+        // A timeout is not an error: the caller shuts down either way.
         let _ = tokio::time::timeout(timeout, committed_in_term).await;
     }
 
-    /// The one of these that is least behind, other than this replica, and answers.
+    /// Returns the active member of `members` with the least lag, excluding this replica.
     pub fn best_transfer_target(&self, members: &BTreeSet<MemberId>) -> Option<MemberId> {
         let (lag, active) = (self.lag(), self.active_members(self.member_timeout()));
         let is_eligible = |id: &&MemberId| **id != self.id().member && active.contains(id);
         let lag_of = |id: &&MemberId| lag.get(id).copied().flatten().unwrap_or(u64::MAX);
-        // Among equals each group has another order: a node that leaves does not hand everything to the same one.
+        // The tie-break depends on the gid, so that a node that shuts down spreads its leaders over its
+        // peers.
         let count = members.len().max(1) as u64;
         let tie_break = |id: &&MemberId| id.get().wrapping_add(self.id().gid.get()) % count;
         members.iter().filter(is_eligible).min_by_key(|id| (lag_of(id), tie_break(id))).copied()
     }
 }
 
-/// Why a member could not take over now. What it acknowledged once does not say what it has: it may be another process by now, on
+/// Returns why `member` cannot take over leadership now, or `None` if it can.
+///
+/// The member is queried directly. Its match index is not reliable, because it may since have restarted from
 /// an old copy of its disk.
 pub(super) async fn transfer_blocker(
     raft: &Raft,
@@ -232,11 +282,11 @@ pub(super) async fn transfer_blocker(
     let Some(MemberLog { last, unapplied }) =
         log_reversion::query_member_log(peers, member, &peer, metrics.vote).await
     else {
-        return Some("it does not answer; retry when it does".to_owned());
+        return Some("it does not reply to this leader; retry when it is reachable".to_owned());
     };
     let acknowledged = metrics.replication.and_then(|all| all.get(&member).copied().flatten());
     match local_next.saturating_sub(next_index(&last)).saturating_add(unapplied) {
-        _ if last < acknowledged => Some("it has forgotten entries that it had".to_owned()),
+        _ if last < acknowledged => Some("it has lost entries that it acknowledged".to_owned()),
         lag if lag > LEADER_LAG_MAX => {
             Some(format!("it is {lag} entries behind; retry when it has caught up"))
         }
@@ -244,7 +294,7 @@ pub(super) async fn transfer_blocker(
     }
 }
 
-/// See [`Group::heard`].
+/// See [`Group::active_members`].
 pub(super) fn active_members(metrics: &RaftMetrics<C>, timeout: Duration) -> BTreeSet<MemberId> {
     let Some(heartbeats) = &metrics.heartbeat else { return BTreeSet::new() };
     let others = heartbeats

@@ -1,17 +1,25 @@
-//! One replica of a Raft group, as its node uses it.
+//! [`Group`]: the handle through which a node drives one replica of a Raft group.
 //!
 //! ```text
 //!   Group::open -> follower of an unknown leader -> initialize (once per group), or added as a learner
 //!       |      propose, read, members ...  (leader only)
 //!       |      read_local, machine, watch  (every replica)
-//!       '-> shutdown: transfers leadership and closes    |   stopped(): it failed, and why
+//!       '-> shutdown: transfers leadership and closes    |   stopped(): the reason for a failure
 //! ```
 //!
-//! * Starting: [`options`], [`open`].
+//! A write goes through a bounded queue, is batched with concurrent writes into one log entry, and returns
+//! the state machine's response once this replica has applied it. A read goes through another bounded queue,
+//! shares one ReadIndex round with concurrent reads, and then runs against the applied state.
+//!
+//! openraft implements elections, replication and membership changes. This module replaces its heartbeat
+//! timer and its snapshot policy with tasks that suit many groups per node. The tasks run until
+//! [`Group::shutdown`] or [`Group::crash`], one of which the owner must call.
+//!
+//! * Startup: [`options`], [`open`].
 //! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`].
-//! * Keeping the log short: [`log_compaction`], [`retention`].
-//! * Leadership: [`heartbeat`], [`ticks`], [`fast_failover`].
-//! * Damaged members: [`log_reversion`], [`corrupt_snapshot`].
+//! * Log compaction: [`log_compaction`], [`retention`].
+//! * Heartbeats and elections: [`heartbeat`], [`ticks`], [`fast_failover`].
+//! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +66,8 @@ use propose::ProposalQueue;
 use read::ReadQueue;
 use status::{RaftState, Role};
 
-/// How long an election takes at most, if it goes well. Who has the votes and is not heard by then may be dead.
+/// The longest duration of a successful election. A candidate that has not appeared as leader by then may
+/// have died.
 const ELECTION_DURATION_MAX: Duration = Duration::from_millis(50);
 
 /// A handle to one replica of a group. Cheap to clone.
@@ -98,52 +107,75 @@ pub(crate) struct GroupInner<M: StateMachine> {
     claim: Mutex<Option<ReplicaClaim>>,
 }
 
-/// What a replica can say of itself.
+/// A point-in-time status report of one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
-    /// What it is, how far it has got, and whom it follows.
+    /// The role, term, leader, and the commit and applied indexes.
     pub progress: RaftState,
-    /// The index of the last entry of its log.
+    /// The index of the last log entry, or `None` if the log is empty.
     pub last_log: Option<u64>,
-    /// The index of its last snapshot.
+    /// The last index that the latest snapshot covers, or `None` without a snapshot.
     pub snapshot: Option<u64>,
-    /// The index up to which its log was purged.
+    /// The index of the last purged entry, or `None` if nothing was purged.
     pub purged: Option<u64>,
-    /// Who belongs to the group.
+    /// The latest membership known to this replica.
     pub members: Members,
-    /// What its data database takes, about.
+    /// The approximate size of the data database.
     pub data_bytes: u64,
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Which replica this is.
+    /// Returns this replica's id.
     pub fn id(&self) -> ReplicaId {
         self.inner.replica.id
     }
 
-    /// Replicates a command and answers what applying it answered.
+    /// Replicates a command and returns the state machine's response, once a quorum has fsynced the entry and
+    /// this replica has applied it.
+    ///
+    /// # Errors
+    /// After [`ProposeError::Unknown`] (for example a commit timeout) the command may have been applied, or
+    /// may still be. After any other [`ProposeError`] it is never applied.
     pub async fn propose(&self, command: M::Command) -> Result<M::Response, ProposeError> {
         let mut responses = self.propose_many(vec![command]).await?;
         responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
     }
 
-    /// Replicates commands in one log entry, applied one after the other with nothing in between.
+    /// Replicates `commands` in one log entry and returns their responses in order. They are applied
+    /// consecutively, with no other command in between.
+    ///
+    /// # Errors
+    /// The same as [`Group::propose`]. An error applies to all of the commands.
     pub async fn propose_many(&self, commands: Vec<M::Command>) -> Result<Vec<M::Response>, ProposeError> {
         self.inner.proposals.propose(commands).await
     }
 
-    /// Reads what is true now: the answer holds at some moment between the call and its return.
+    /// Runs a linearizable read on the leader, using ReadIndex. The result reflects the state at some point
+    /// between the call and its return.
+    ///
+    /// # Errors
+    /// - [`ReadError::NotLeader`] if this replica is not the leader.
+    /// - [`ReadError::NoQuorum`] if the read is not confirmed in time.
+    /// - [`ReadError::Overloaded`] if the read queue is full.
+    /// - [`ReadError::Failed`] if storage fails or the query panics.
+    /// - [`ReadError::Stopped`] if the replica has stopped.
     pub async fn read(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
         self.inner.reads.read(query).await
     }
 
-    /// Reads what this replica has applied, which may be old.
+    /// Reads this replica's applied state without contacting other members. The result may be stale.
+    ///
+    /// # Errors
+    /// [`ReadError::Failed`] if the query panics or storage fails. A storage failure also stops the replica.
     pub fn read_local(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
         self.read_local_at(query).map(|(_, result)| result)
     }
 
-    /// As [`Group::read_local`], with the index of the last entry applied at that moment: equal on two replicas, the
-    /// answers must be equal too.
+    /// Like [`Group::read_local`], but also returns the applied index at which the query ran. Two replicas
+    /// must return the same result at the same index.
+    ///
+    /// # Errors
+    /// The same as [`Group::read_local`].
     pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::QueryResult), ReadError> {
         let replica = &self.inner.replica;
         let query = match read::try_point_read(replica, query) {
@@ -160,30 +192,34 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Calls `read` with what this replica has applied, the machine and its rows of one moment. The rows are held for so long. For whoever
-    /// reads much of them, once: it drives nothing out of the cache.
+    /// Calls `read` with the state machine and a read snapshot of its data, both at the same applied index.
+    /// The read snapshot is held until `read` returns. Intended for large one-off scans: it does not fill the
+    /// block cache.
     pub fn with_scan_view<T>(&self, read: impl FnOnce(&M, &dyn flotilla_types::Reader) -> T) -> T {
         self.inner.replica.read_no_fill_cache(read)
     }
 
-    /// The machine of this replica's applied state.
+    /// Returns the in-memory state of the state machine as of the last applied entry.
     pub fn machine(&self) -> Arc<M> {
         self.inner.replica.machine()
     }
 
-    /// What this replica's applied state calls for.
+    /// Returns the actions that the applied state requires; see [`StateMachine::actions`].
     pub fn actions(&self) -> Vec<M::Action> {
         self.machine().actions()
     }
 
-    /// Whether this replica believes that it leads.
+    /// Returns whether this replica considers itself the leader. A partitioned leader may already have been
+    /// replaced; use [`Group::confirm_leadership`] to be sure.
     pub fn is_leader(&self) -> bool {
         self.inner.progress.borrow().role == Role::Leader
     }
 
-    /// The time to stamp into a command: what this node's clock shows, in milliseconds since 1970 UTC. 0, which lets no
-    /// time pass, on a replica that does not lead, and while a majority of the members does not agree. A new leader waits
-    /// here for the first answers of the others, which it needs for the command as well, but not for long.
+    /// Returns the timestamp for a new command: this node's wall clock, in milliseconds since the Unix epoch.
+    ///
+    /// Returns 0, which does not advance replicated time, if this replica is not the leader or no quorum's
+    /// clocks agree with its own. A new leader waits up to `election_ms_max` for the first clock samples from
+    /// its followers. That adds little, since the command cannot commit without their replies either.
     pub async fn command_timestamp(&self) -> u64 {
         let try_timestamp = || {
             let now_ms = self.inner.clock.now_ms();
@@ -214,15 +250,17 @@ impl<M: StateMachine> Group<M> {
         if self.inner.clocks.should_warn(status) {
             tracing::warn!(
                 replica = %self.id(),
-                "the clocks of most members differ from this leader's by more than 10 s: nothing expires until they \
-                 agree; correct this node's clock, or the others'"
+                "this leader's clock is not within 10 s of a quorum of its group; nothing expires until the \
+                 clocks agree. Correct the clock of this node or of its peers"
             );
         }
         status
     }
 
-    /// Who leads, if known: this replica while a majority answers it, or a leader that was heard not long ago.
-    /// [`RaftState::leader`] stays while nothing newer is known, also on a replica that is cut off.
+    /// Returns the leader if there is recent evidence that it is alive: this replica if a quorum has recently
+    /// acknowledged it, or a leader that recently contacted this replica.
+    ///
+    /// In contrast, [`RaftState::leader`] keeps the last known leader indefinitely on a partitioned replica.
     pub fn leader(&self) -> Option<LeaderInfo> {
         let timeout = Duration::from_millis(2 * self.inner.timings.election_ms_max);
         let is_live = match self.is_leader() {
@@ -232,14 +270,17 @@ impl<M: StateMachine> Group<M> {
         is_live.then(|| self.inner.progress.borrow().leader.clone()).flatten()
     }
 
-    /// Who is about to lead: this replica has just given it its vote. Whoever asks there waits for the end of the election and goes on
-    /// at once; here the news would come later.
+    /// Returns the candidate that this replica has just voted for, which is probably about to win.
+    ///
+    /// A client that is redirected there waits for the election to end and is served at once. This replica
+    /// would learn the result later.
     pub fn pending_leader(&self) -> Option<LeaderInfo> {
         let is_recent = self.inner.handler.vote_requested.is_within(ELECTION_DURATION_MAX);
         self.inner.progress.borrow().voted_for.clone().filter(|_| is_recent)
     }
 
-    /// Whether a majority has answered this leader within so long. Raft lets a leader that is cut off believe in itself.
+    /// Returns whether a quorum has acknowledged this leader within `timeout`. A partitioned leader keeps its
+    /// role, so the role alone does not show that.
     fn has_recent_quorum_ack(&self, timeout: Duration) -> bool {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -247,14 +288,15 @@ impl<M: StateMachine> Group<M> {
         is_sole_voter || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= timeout)
     }
 
-    /// Whether this replica follows a leader that has fallen silent: some heartbeats are missing.
+    /// Returns whether this replica is a follower that has missed a heartbeat from its leader.
     pub fn is_leader_silent(&self) -> bool {
         let timeout = Duration::from_millis(self.inner.timings.leader_silence_ms_max());
         let is_follower = self.inner.progress.borrow().role == Role::Follower;
         is_follower && !self.inner.handler.leader_contact.is_within(timeout)
     }
 
-    /// How many of the entries that its leader calls committed this replica has yet to apply; none: it is getting a snapshot.
+    /// Returns how far the applied index is behind the leader's commit index, in entries. Returns `None`
+    /// while the replica is receiving a snapshot.
     pub fn apply_lag(&self) -> Option<u64> {
         let committed =
             crate::log::replica::next_index(&self.raft().metrics().borrow_watched().cluster_committed);
@@ -262,12 +304,13 @@ impl<M: StateMachine> Group<M> {
         (self.inner.handler.snapshot_permit.available_permits() > 0).then_some(lag)
     }
 
-    /// The replica's state, present and to come.
+    /// Returns a watch channel of the replica's Raft state.
     pub fn watch(&self) -> watch::Receiver<RaftState> {
         self.inner.progress.clone()
     }
 
-    /// What the replica can say of itself. It counts its files for that: [`Group::watch`] is cheaper.
+    /// Returns a full status report. It queries the database for its size, so prefer [`Group::watch`] on hot
+    /// paths.
     pub fn status(&self) -> ReplicaStatus {
         let db = self.inner.replica.view.read().db.clone();
         let data_bytes = blocking(move || db.engine.size_bytes());
@@ -284,7 +327,11 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Builds a snapshot now and purges the log as the limits say.
+    /// Builds a snapshot if any entry was applied since the last one, then purges the log according to the
+    /// [`GroupLimits`].
+    ///
+    /// # Errors
+    /// [`StoreError::Stopped`] if the replica has stopped.
     pub async fn snapshot_now(&self) -> Result<(), StoreError> {
         let compactor = LogCompactor {
             raft: self.raft().clone(),
@@ -293,7 +340,7 @@ impl<M: StateMachine> Group<M> {
             limits: self.inner.limits.clone(),
             peers: self.inner.peers.clone(),
         };
-        // Raft's own numbers lag behind what was answered; the replica's do not.
+        // Use the replica's applied index: openraft's metrics may lag behind responses already returned.
         let has_new_entries =
             compactor.has_applied_since_snapshot(self.inner.replica.applied_next.borrow().checked_sub(1));
         let purge =
@@ -306,38 +353,42 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Asks this replica to stand for election now.
+    /// Starts an election, beginning with a pre-vote. Does not wait for the result.
+    ///
+    /// # Errors
+    /// [`StoreError::Stopped`] if the replica has stopped.
     pub async fn campaign(&self) -> Result<(), StoreError> {
         let stopped = |_| StoreError::Stopped { replica: self.id(), reason: self.stop_reason() };
         self.raft().trigger().elect(true).await.map_err(stopped)
     }
 
-    /// Waits until the replica has stopped, and says why: shut down, or a failure of its storage, after which it
-    /// neither serves nor votes.
+    /// Waits until the replica has stopped and returns the reason: a shutdown or a storage failure. A stopped
+    /// replica neither serves requests nor votes.
     pub async fn stopped(&self) -> String {
         let mut stopped = self.inner.stop_reason.clone();
         let reason = stopped.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        reason.ok().flatten().unwrap_or_else(|| "the replica is gone".to_owned())
+        reason.ok().flatten().unwrap_or_else(|| "the replica's tasks have exited".to_owned())
     }
 
-    /// Whether it stopped because its stored bytes contradict themselves. Opening them again would not mend them.
+    /// Returns whether the replica stopped because its data is corrupt, in which case reopening it does not
+    /// help.
     pub fn is_corrupt(&self) -> bool {
         self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.corrupt)
     }
 
-    /// Hands leadership over if others can take it, stops, and closes the replica's files. The data stays; reads fail
-    /// from then on.
+    /// Shuts the replica down gracefully: transfers leadership if possible, stops its tasks, then flushes and
+    /// closes its database. The data stays on disk. Later reads fail.
     pub async fn shutdown(&self) {
         if self.is_leader() && self.transfer_leader_to_best().await == Ok(false) {
-            tracing::info!(replica = %self.id(), "nobody took over in time");
+            tracing::info!(replica = %self.id(), "leader transfer timed out; shutting down anyway");
         }
         self.stop_tasks().await;
         self.flush();
         self.close();
     }
 
-    /// Stops and closes without handing over or flushing: what a simulation calls a crash, after it has cut the replica
-    /// off from its disk and its peers.
+    /// Stops and closes the replica without a leader transfer or a flush. To simulate a crash, the simulator
+    /// calls this after disconnecting the replica from its disk and its peers.
     pub async fn crash(&self) {
         self.stop_tasks().await;
         self.close();
@@ -346,7 +397,7 @@ impl<M: StateMachine> Group<M> {
     async fn stop_tasks(&self) {
         self.inner.handler.stop.cancel();
         if let Err(error) = self.raft().shutdown().await {
-            tracing::warn!(replica = %self.id(), %error, "raft did not stop cleanly");
+            tracing::warn!(replica = %self.id(), %error, "Raft did not stop cleanly");
         }
         self.inner.spawner.stop().await;
     }
@@ -356,21 +407,22 @@ impl<M: StateMachine> Group<M> {
         self.inner.claim.lock().take();
     }
 
-    /// Writes what is in memory to the disk, as far as that is possible: so that the next start has little to apply again, and the
-    /// next checkpoint little to write.
+    /// Flushes the data database, so that the next start has few entries to reapply and the next checkpoint
+    /// has little to write. A failure is only logged.
     pub fn flush(&self) {
         let db = self.inner.replica.view.read().db.clone();
         if let Err(error) = blocking(|| db.engine.flush()) {
-            tracing::warn!(replica = %self.id(), error = %error_chain(&error), "cannot flush");
+            let error = error_chain(&error);
+            tracing::warn!(replica = %self.id(), %error, "cannot flush the data database");
         }
     }
 
-    /// The node's storage below this replica.
+    /// Returns the node's store, which holds this replica.
     pub fn store(&self) -> &Arc<Store> {
         &self.inner.store
     }
 
-    /// Waits until this replica knows a leader, at most so long.
+    /// Waits until this replica knows of a leader and returns it, or returns `None` after `timeout`.
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(flotilla_types::MemberId, Peer)> {
         let mut progress = self.watch();
         let known = tokio::time::timeout(timeout, progress.wait_for(|progress| progress.leader.is_some()));
@@ -378,7 +430,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     fn stop_reason(&self) -> String {
-        self.inner.stop_reason.borrow().clone().unwrap_or_else(|| "it does not answer".to_owned())
+        self.inner.stop_reason.borrow().clone().unwrap_or_else(|| "Raft is not responding".to_owned())
     }
 
     pub(crate) fn raft(&self) -> &Raft {

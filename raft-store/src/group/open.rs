@@ -1,4 +1,4 @@
-//! From the disk to a running replica.
+//! Opens a replica: recovers its log and data, checks that they are consistent, and starts its tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +35,16 @@ use crate::transport::peer_client::PeerClients;
 use crate::transport::sst_staging::SstStager;
 
 impl<M: StateMachine> Group<M> {
-    /// Opens a replica, or makes a new one if this disk never had it, and starts it. It takes part once peers can
-    /// reach it: see [`crate::RaftServer::register`].
+    /// Opens and starts a replica, creating it if this disk has never held it. Peers can reach it once it is
+    /// passed to [`crate::RaftServer::register`].
+    ///
+    /// # Errors
+    /// - [`StoreError::InvalidSettings`] if the timings are inconsistent.
+    /// - [`StoreError::AlreadyOpen`] if the replica is already open.
+    /// - [`StoreError::Destroyed`] if it was destroyed on this disk.
+    /// - [`StoreError::Corrupt`] if its log or data is damaged, or the two do not match.
+    /// - [`StoreError::Io`] on an I/O failure.
+    /// - [`StoreError::Stopped`] if openraft fails to start.
     pub async fn open(
         options: GroupOptions<M>,
         store: &Arc<Store>,
@@ -125,7 +133,6 @@ fn start_raft(
     Box::pin(Runtime::scope(seed, Box::pin(raft)))
 }
 
-/// The ways to the other members.
 fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> PeerClients {
     PeerClients {
         network: env.network.clone(),
@@ -144,7 +151,8 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
     }
 }
 
-/// Says that this replica leads, and looks whether the others remember; or looks whether another one still leads.
+/// Spawns the tasks for heartbeats, election ticks, fast failover, and the detection of reverted logs and
+/// corrupt snapshots.
 fn spawn_peer_tasks(handler: &GroupHandler, log: &Arc<ReplicaLog>, peers: &PeerClients, spawner: &Spawner) {
     let raft = &handler.raft;
     spawner.spawn(log_reversion::run(raft.clone(), peers.clone()));
@@ -168,8 +176,8 @@ fn spawn_peer_tasks(handler: &GroupHandler, log: &Arc<ReplicaLog>, peers: &PeerC
 
 type StatusWatchers = (watch::Receiver<RaftState>, watch::Receiver<Option<String>>);
 
-/// What the replica is, as others may watch it, and why it has stopped. Not under the group's spawner: this must live to
-/// say so.
+/// Spawns the tasks that publish the Raft state and the stop reason, and that stop the replica on a storage
+/// failure. They use the node's spawner, because they must outlive the group's tasks to report the stop.
 fn spawn_status_tasks<M: StateMachine>(
     env: &Environment,
     raft: &Raft,
@@ -183,32 +191,35 @@ fn spawn_status_tasks<M: StateMachine>(
     (progress, stopped)
 }
 
-/// Ends a replica whose rows have failed: it neither serves nor votes any more.
+/// Shuts Raft down when the data database fails, so that the replica neither serves nor votes.
 async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Replica<M>>) {
     let (id, mut failure) = (replica.id, replica.failure.subscribe());
-    // Not to outlive the replica.
+    // Do not keep the replica alive: dropping it closes the channel and ends this task.
     drop(replica);
     if let Ok(failure) = failure.wait_for(Option::is_some).await.map(|failure| failure.clone())
         && let Some(failure) = failure
     {
         let advice = match failure.corrupt {
             true if failure.reason.contains(UNKNOWN_COMMAND_ERROR) => {
-                "start its node with the newer software: its disk is sound"
+                "upgrade this node to the version that the other nodes run; its disk is intact"
             }
             true => {
-                "its rows are corrupt: it is replaced after node-lost-after-ms, or at once by flotilla ctl remove-replica and \
-                 add-replica; drain a node whose disk is bad"
+                "the replica's data is corrupt: it is replaced automatically after node-lost-after-ms, or at \
+                 once with `flotilla ctl remove-replica` and `add-replica`; drain the node if its disk is bad"
             }
-            false => "its node opens it again",
+            false => "the node will reopen the replica",
         };
-        tracing::error!(replica = %id, reason = failure.reason, advice, "the rows of a replica have failed: it stops");
+        tracing::error!(
+            replica = %id, reason = failure.reason, advice,
+            "the replica's state machine storage failed; stopping the replica"
+        );
         drop(raft.shutdown().await);
     }
 }
 
 type ReplicaStorage<M> = (Arc<ReplicaLog>, Arc<Replica<M>>);
 
-/// Opens the log and the data of a replica and checks that they belong together.
+/// Opens a replica's log and data database, and checks that they are consistent with each other.
 async fn open_storage<M: StateMachine>(
     id: ReplicaId,
     machine_options: M::Options,
@@ -217,7 +228,7 @@ async fn open_storage<M: StateMachine>(
     faults: &Failpoints,
 ) -> Result<ReplicaStorage<M>, StoreError> {
     let name = || format!("replica {id}");
-    // What an earlier opening has queued comes first.
+    // Wait for any log writes that a previous instance of this replica left in the queue.
     store
         .writer
         .write(Vec::new())
@@ -229,7 +240,7 @@ async fn open_storage<M: StateMachine>(
         return Err(StoreError::Destroyed(id));
     }
     if !is_registered && store.has_data(id) {
-        return Err(StoreError::corrupt(name(), "its data is here and the log has forgotten it"));
+        return Err(StoreError::corrupt(name(), "its data exists but the Raft log has no record of it"));
     }
     let mut log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), entry_cache_bytes_max)?;
     log.faults = faults.clone();
@@ -237,7 +248,7 @@ async fn open_storage<M: StateMachine>(
     if purged.is_some() && !store.has_data(id) {
         return Err(StoreError::corrupt(
             name(),
-            "its data is missing and its log does not reach back to the start",
+            "its data is missing and cannot be rebuilt, because the start of its log was purged",
         ));
     }
     if !is_registered {
@@ -249,23 +260,25 @@ async fn open_storage<M: StateMachine>(
         Replica::<M>::open(id, machine_options, dir, db)
     })?;
     replica.faults = faults.clone();
-    // A snapshot that was received but not yet installed counts: opening Raft installs it.
+    // A snapshot that was received but not yet installed counts, because openraft installs it at startup.
     let applied = replica.view.read().applied.last;
     let snapshot = replica.snapshot.lock().as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
     if applied.max(snapshot) < purged {
         let detail = format!(
-            "its log starts after entry {}, its data ends before",
+            "its log is purged up to entry {}, but its data ends before that entry",
             next_index(&purged).saturating_sub(1)
         );
         return Err(StoreError::corrupt(name(), detail));
     }
     if let Some(newest) = applied.max(snapshot).filter(|id| Some(*id) > log.bounds().last) {
-        // The data is ahead of a log that failed, so the log restarts after the data. A snapshot must cover
-        // what is purged: otherwise this replica could not bring another member up to date.
+        // The data is ahead of the log, which happens if a log write failed. Restart the log after the data.
+        // A snapshot must cover the purged prefix, or this replica could not catch up another member as
+        // leader.
         if applied > snapshot {
             blocking(|| replica.build_snapshot()).map_err(|error| StoreError::from_io(name(), error))?;
         }
-        // What was applied is committed. Entries of an older term in its place are not.
+        // Applied entries are committed. Any entries of an older term that the log has in their place are
+        // not, so drop the whole log.
         log.truncate_after(None);
         log.purge(newest);
     }

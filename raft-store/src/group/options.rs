@@ -1,4 +1,4 @@
-//! How a group is opened: who it is, how patient it is, how much it takes.
+//! A replica's timings and limits, and the openraft configuration derived from them.
 
 use flotilla_types::StateMachine;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -6,75 +6,83 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
 
-/// What [`crate::Group::open`] needs.
+/// Options for [`crate::Group::open`].
 #[derive(Clone)]
 pub struct GroupOptions<M: StateMachine> {
-    /// Which replica.
+    /// The replica to open or create.
     pub replica: ReplicaId,
-    /// What the machine must know before its first row.
+    /// The options passed to [`StateMachine::open`].
     pub machine_options: M::Options,
-    /// How patient it is.
+    /// Raft intervals and timeouts.
     pub timings: RaftTimings,
-    /// How much it takes.
+    /// Size limits of entries, queues and the log.
     pub limits: GroupLimits,
 }
 
 impl<M: StateMachine> GroupOptions<M> {
-    /// Default timings and limits.
+    /// Returns options with the default timings and limits.
     pub fn new(replica: ReplicaId, machine_options: M::Options) -> Self {
         Self { replica, machine_options, timings: RaftTimings::default(), limits: GroupLimits::default() }
     }
 }
 
-/// How long a replica waits for what, in milliseconds.
+/// A replica's intervals and timeouts, in milliseconds.
 ///
-/// After a leader dies, the gap is about one lease (`election_ms_max`) and one election timeout.
+/// If a leader fails without closing its connections, the group is unavailable for about one leader lease
+/// (`election_ms_max`) plus one election timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftTimings {
-    /// Between two heartbeats; while all is well, two of three are left out.
+    /// The heartbeat interval. It is tripled while all members reply, if the leader lease allows that.
     pub heartbeat_ms: u64,
-    /// The shortest election timeout.
+    /// The lower bound of the randomized election timeout.
     pub election_ms_min: u64,
-    /// The longest election timeout, and the leader's lease.
+    /// The upper bound of the randomized election timeout, and the duration of the leader lease. Followers
+    /// reject vote requests during the lease; reads never rely on it.
     pub election_ms_max: u64,
-    /// How old the oldest unanswered append may be before its stream is given up.
+    /// The timeout of an AppendEntries request. When it expires, the replication stream is closed and
+    /// reopened.
     pub append_ms_max: u64,
-    /// How long a snapshot may stand still between two chunks.
+    /// The longest gap between two chunks before a snapshot transfer is aborted.
     pub snapshot_chunk_ms_max: u64,
-    /// How long a peer may take to install a snapshot that it has received, beside the time that it needs to read it.
+    /// The timeout for a follower to install a received snapshot. An allowance for verifying the snapshot,
+    /// proportional to its size, is added.
     pub snapshot_install_ms_max: u64,
-    /// How long a proposal waits, first in the queue and then for its commit.
+    /// The timeout of a proposal. It applies separately to the time in the queue and to the wait for the
+    /// commit.
     pub propose_ms_max: u64,
-    /// How long a read waits for a majority and for its index to be applied.
+    /// The timeout for a read to confirm leadership with a quorum and for its read index to be applied.
     pub read_ms_max: u64,
-    /// How long a leader that is shut down waits for another one to take over.
+    /// How long a leader transfer waits for the new leader, for example during a graceful shutdown.
     pub leader_transfer_ms_max: u64,
-    /// The longest interval for which a leader with many concurrent writers holds back a small entry, so that
-    /// more writes share it. 0 turns that off.
+    /// The longest interval for which a leader with many concurrent writers delays a small entry, so that
+    /// more writes can join it. 0 disables lingering.
     pub linger_ms_max: u64,
 }
 
 impl RaftTimings {
-    /// The usual interval of heartbeats.
+    /// The default heartbeat interval.
     pub(crate) const HEARTBEAT_MS: u64 = 100;
 
-    /// The same while all members answer.
+    /// The default heartbeat interval while all members reply.
     pub(crate) const IDLE_HEARTBEAT_MS: u64 = 3 * Self::HEARTBEAT_MS;
 
-    /// Between two heartbeats while all members answer: two of three are left out, if the lease allows it. When the next one is not answered,
-    /// the one after it must still come in the leader's lease: past that openraft sends none for a while.
+    /// Returns the heartbeat interval while all members reply: three times `heartbeat_ms` if the lease allows
+    /// it, otherwise `heartbeat_ms`.
+    ///
+    /// If one heartbeat times out, the next must still be sent within the leader lease. Once the lease has
+    /// expired, openraft suspends heartbeats for a while (`quorum_loss_probe_interval`).
     pub(crate) fn idle_heartbeat_ms(&self) -> u64 {
         let idle_ms = Self::IDLE_HEARTBEAT_MS / Self::HEARTBEAT_MS * self.heartbeat_ms;
         let next_try_ms = idle_ms + self.heartbeat_reply_ms_max() + self.heartbeat_ms;
         if next_try_ms <= self.election_ms_max { idle_ms } else { self.heartbeat_ms }
     }
 
-    /// How long a follower may hear nothing before a heartbeat is missing.
+    /// Returns how long a follower can go without contact before a heartbeat counts as missed.
     pub(crate) fn leader_silence_ms_max(&self) -> u64 {
         self.idle_heartbeat_ms() + 3 * self.heartbeat_ms / 2
     }
 
-    /// How long openraft waits for the answer to a heartbeat.
+    /// Returns openraft's timeout for a heartbeat reply.
     pub(crate) fn heartbeat_reply_ms_max(&self) -> u64 {
         (5 * self.heartbeat_ms / 2).min(self.election_ms_min.saturating_sub(1))
     }
@@ -97,36 +105,40 @@ impl Default for RaftTimings {
     }
 }
 
-/// Bounds of one group.
+/// Size limits of one group's entries, queues and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLimits {
-    /// Where a log entry stops taking more commands. A single larger command has an entry of its own.
+    /// The target maximum size of a log entry. A larger proposal gets an entry of its own.
     pub entry_bytes: usize,
-    /// The most commands in a log entry.
+    /// The maximum number of commands batched into one entry. A single proposal is never split.
     pub entry_commands_max: usize,
-    /// The longest encoded command.
+    /// The maximum encoded size of one proposal, including its SST.
     pub command_bytes_max: usize,
-    /// The most entries in flight. Further commands wait and share the next entry.
+    /// The maximum number of entries in flight. Further commands queue up and share the next entry.
     pub entries_in_flight_max: usize,
-    /// The most proposals that wait.
+    /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,
-    /// The most bytes of proposals that wait.
+    /// The maximum total size of the proposals that are queued or in flight.
     pub queue_bytes_max: usize,
-    /// The most reads that wait.
+    /// The maximum number of queued reads.
     pub queue_reads_max: usize,
-    /// What the newest entries of the log may take in memory.
+    /// The capacity of the in-memory cache of the newest log entries.
     pub entry_cache_bytes_max: usize,
-    /// A snapshot is built when so many entries were applied since the last one,
+    /// The number of entries applied since the last snapshot that triggers a new one. Some members take their
+    /// first snapshot earlier, so that members do not all build snapshots at the same time.
     pub snapshot_entries: u64,
-    /// or when so many bytes were appended since. The first one comes sooner on some members, so that they take turns.
+    /// The number of bytes appended since the last snapshot that triggers a new one. Staggered like
+    /// `snapshot_entries`.
     pub snapshot_log_bytes: u64,
-    /// After a snapshot at most so many entries stay in the log, for followers that lag a little,
+    /// The maximum number of entries that a purge keeps for slightly lagging followers. A leader may keep
+    /// more for a member that is offline or receiving a snapshot.
     pub keep_entries: u64,
-    /// and at most so many bytes, and at most half of `entry_cache_bytes_max`.
+    /// The size limit of the entries kept under `keep_entries`. Capped at half of `entry_cache_bytes_max`.
     pub keep_bytes: usize,
-    /// So many bytes of rows that one command brings travel as a table.
+    /// The minimum size of a command's bulk key-value pairs for them to be sideloaded as an SST.
     pub sideload_bytes_min: usize,
-    /// Replicas whose database has so many bytes sweep one after the other: it keeps a processor and the disk busy for a while.
+    /// The database size from which members stagger their range GC, because it keeps a CPU and the disk busy
+    /// for a while.
     pub staggered_gc_bytes_min: u64,
 }
 
@@ -145,41 +157,47 @@ impl Default for GroupLimits {
             snapshot_log_bytes: 32 * 1024 * 1024,
             keep_entries: 10_000,
             keep_bytes: 32 * 1024 * 1024,
-            // A table costs each replica some syncs: not worth it for a few rows.
+            // An SST costs each replica extra fsyncs, which is not worthwhile for a few keys.
             sideload_bytes_min: 512 * 1024,
             staggered_gc_bytes_min: 128 * 1024 * 1024,
         }
     }
 }
 
-/// openraft's settings; each one that differs from its default says why.
+/// Builds and validates openraft's configuration.
 pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraft::Config, StoreError> {
     let config = openraft::Config {
         cluster_name: name,
-        // Heartbeats are sent by `heartbeat`, for all groups at once. From this openraft only derives how long it waits for an answer,
-        // and how often a follower looks whether its leader has fallen silent: five times in this interval.
+        // `group::heartbeat` sends the heartbeats of all groups together. openraft uses `heartbeat_interval`
+        // only as the reply timeout, and to derive how often a follower checks its election timeout (five
+        // times per interval).
         enable_heartbeat: false,
         heartbeat_interval: timings.heartbeat_reply_ms_max(),
         election_timeout_min: timings.election_ms_min,
         election_timeout_max: timings.election_ms_max,
-        // The keeper builds snapshots, by bytes too; and purges what they made superfluous.
+        // `group::log_compaction` triggers snapshots and purges, because it also has to consider sizes in
+        // bytes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1024,
         max_payload_entries: 1024,
         install_snapshot_timeout: timings.snapshot_install_ms_max,
-        // After a failure; twice as long after each further one. Streams have pauses of their own (`transport::append_stream`). This one comes before
-        // the first request of the next stream, and if another member is away, all writers wait for it.
+        // The initial delay after a replication failure, doubled on each further failure. Keep it short: it
+        // precedes the first request of the next stream, so if another member is down, all writes wait for
+        // it. `transport::append_stream` has its own backoff for unreachable peers.
         backoff: "10ms".to_owned(),
-        // Followers sync while the leader does.
+        // Replicate entries in parallel with the leader's own fsync.
         broadcast_submitted_on_append: Some(true),
-        // A member without a majority must not raise the term of the others.
+        // A member that cannot reach a quorum must not disrupt the others by raising the term.
         enable_pre_vote: Some(true),
-        // A restarted leader's old entry would be its read index: reads could be stale.
+        // A restarted leader that resumed its term would use its old no-op entry as the read index, so reads
+        // could be stale.
         enable_leader_restore: Some(false),
-        // An old leader that reaches some members must not keep a connected majority from electing.
+        // A leader that has lost its quorum but still reaches some members must not keep renewing its lease
+        // there, which would prevent a connected quorum from electing a new leader.
         quorum_loss_probe_interval: Some((4 * timings.election_ms_max).max(2_000)),
-        // A member that lost its log is wiped and gets a new id; nobody's log goes back.
+        // A member that lost its disk rejoins with a new id, so a follower's log must never shrink.
+        // `group::log_reversion` handles a disk restored from an old copy.
         allow_log_reversion: Some(false),
         ..openraft::Config::default()
     };

@@ -1,10 +1,12 @@
-//! Proposing: commands that arrive while entries are under way share the next entry; an idle group makes none wait, a busy one may
-//! ([`super::linger`]).
+//! The write path: batches proposals into log entries.
+//!
+//! At most `entries_in_flight_max` entries are in flight. Commands that arrive meanwhile are queued and share
+//! the next entry. An idle group proposes at once; a busy one may delay a small entry ([`super::linger`]).
 //!
 //! ```text
-//!   propose -> bounded queue -> coalescer: drain -> one entry (at most `entries_in_flight_max` under way) -> openraft
-//!      ^                                                                                                  |
-//!      '----------------------------------- responses, in the entry's order <-----------------------------'
+//!   propose -> bounded queue -> ProposalBatcher -> one entry -> openraft (replicate, commit, apply)
+//!      ^                                                           |
+//!      '---------------- responses, in command order <-------------'
 //! ```
 
 use std::collections::VecDeque;
@@ -30,25 +32,25 @@ use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
 use crate::raft_types::{C, Commands, Raft};
 
-/// What an overloaded caller is told to wait.
+/// The retry delay suggested in [`ProposeError::Overloaded`].
 const RETRY_AFTER_MS: u64 = 20;
 
 type ProposeResult<M> = Result<Vec<<M as StateMachine>::Response>, ProposeError>;
 
-/// Commands that travel in one entry, and who waits for them.
+/// One caller's commands and reply channel. The commands are never split across entries.
 struct Proposal<M: StateMachine> {
     commands: Vec<Bytes>,
-    /// What the only command brings; empty: nothing.
+    /// The sideloaded SST, or empty. A proposal with an SST has exactly one command and gets its own entry.
     sst: Bytes,
     bytes: usize,
-    /// Whether all of the commands [may wait](flotilla_types::Hints::may_linger) for others.
+    /// Whether all of the commands [may linger](flotilla_types::Hints::may_linger).
     may_linger: bool,
     queued_at: Instant,
     reply: oneshot::Sender<ProposeResult<M>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// The way into a group's queue.
+/// The sending side of a group's proposal queue, which is bounded by count and by bytes.
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
     byte_permits: Arc<Semaphore>,
@@ -59,7 +61,7 @@ pub(crate) struct ProposalQueue<M: StateMachine> {
 }
 
 impl<M: StateMachine> ProposalQueue<M> {
-    /// The queue, and the task that must run.
+    /// Returns the queue and its batching task, which the caller must spawn.
     pub fn new(
         raft: Raft,
         progress: watch::Receiver<RaftState>,
@@ -79,15 +81,17 @@ impl<M: StateMachine> ProposalQueue<M> {
         (proposals, batcher.run(linger))
     }
 
-    /// Proposes commands that are to be applied one after the other, all in one entry.
+    /// Proposes `commands` in one entry and waits for their responses.
     pub async fn propose(&self, commands: Vec<M::Command>) -> ProposeResult<M> {
         if commands.iter().any(M::is_sideloaded) {
-            return Err(ProposeError::Invalid("a command without the rows that it brings".to_owned()));
+            return Err(ProposeError::Invalid(
+                "a sideloaded command was proposed without its SST".to_owned(),
+            ));
         }
         self.submit(commands, Bytes::new()).await
     }
 
-    /// Proposes a command with the table of the rows that it brings.
+    /// Proposes a sideloaded command together with its SST.
     pub async fn propose_with_sst(
         &self,
         command: M::Command,
@@ -129,13 +133,13 @@ impl<M: StateMachine> ProposalQueue<M> {
             .unwrap_or_else(|_| Err(ProposeError::Unknown("the replica stopped".to_owned())));
         match result {
             Ok(_) if self.faults.fires(failpoint::LOST_PROPOSAL_RESPONSE) => {
-                Err(ProposeError::Unknown("the answer was lost".to_owned()))
+                Err(ProposeError::Unknown("the response was lost".to_owned()))
             }
             result => result,
         }
     }
 
-    /// Spares what would be refused anyway. openraft has the last word.
+    /// Fails early if this replica is not the leader. This is only an optimization: openraft checks again.
     fn check_leader(&self) -> Result<(), ProposeError> {
         let progress = self.progress.borrow();
         match progress.role {
@@ -146,8 +150,9 @@ impl<M: StateMachine> ProposalQueue<M> {
     }
 }
 
-/// A committed command that cannot be decoded would stop every replica of the group for good. An encoder may write
-/// what its decoder refuses, such as messages nested too deeply.
+/// Checks that the encoded commands can be decoded. A committed command that cannot would permanently stop
+/// every replica of the group, and prost can encode messages that it refuses to decode, such as deeply nested
+/// ones.
 fn check_decodable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeError> {
     let decode_error = commands.iter().find_map(|command| M::Command::decode_from(command.clone()).err());
     match decode_error {
@@ -159,7 +164,8 @@ fn check_decodable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeErr
 struct ProposalBatcher<M: StateMachine> {
     raft: Raft,
     receiver: mpsc::Receiver<Proposal<M>>,
-    /// Taken from the queue, for the next entry: they linger, or did not fit into the last.
+    /// Proposals taken from the queue for the next entry. They are lingering, or did not fit into the
+    /// previous entry.
     pending: VecDeque<Proposal<M>>,
     limits: GroupLimits,
     timeout: Duration,
@@ -177,7 +183,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                 biased;
                 Some((commands, elapsed)) = in_flight.next() => linger.on_completed(commands, elapsed),
                 () = std::future::ready(()), if has_capacity && deadline.is_none() && !self.pending.is_empty() => {
-                    // What has arrived on other connections is read meanwhile, and joins the entry.
+                    // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
                     let entry = self.next_entry();
                     if !entry.is_empty() {
@@ -189,7 +195,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                 }
                 proposal = self.receiver.recv(), if has_capacity => match proposal {
                     Some(proposal) => self.pending.push_back(proposal),
-                    // Whoever waits for an answer holds the queue open: nobody misses those that linger.
+                    // A waiting caller keeps the queue open, so no caller is waiting for `pending` any more.
                     None => break,
                 },
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {}
@@ -198,7 +204,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
         while in_flight.next().await.is_some() {}
     }
 
-    /// Until when those that wait do so for more; none: there are none, or they go as soon as there is room.
+    /// Returns until when the pending proposals linger. Returns `None` if there are none, or if they should
+    /// be proposed as soon as an in-flight slot is free.
     fn linger_deadline(&self, linger: &Linger) -> Option<Instant> {
         if self.pending.is_empty() || !self.pending.iter().all(|proposal| proposal.may_linger) {
             return None;
@@ -207,7 +214,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
         linger.deadline(count_commands(&self.pending), bytes, Instant::now())
     }
 
-    /// What is queued, up to the bounds of an entry. Proposals nobody waits for any more are dropped.
+    /// Takes queued proposals up to the limits of one entry. Rejects those that timed out in the queue, and
+    /// drops those whose caller has cancelled.
     fn next_entry(&mut self) -> Vec<Proposal<M>> {
         let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
         let tiny = self.faults.fires(failpoint::TINY_ENTRY);
@@ -237,12 +245,11 @@ impl<M: StateMachine> ProposalBatcher<M> {
     }
 }
 
-/// How many commands they have.
 fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
     proposals.into_iter().map(|proposal| proposal.commands.len()).sum()
 }
 
-/// Writes one entry and answers its proposals.
+/// Proposes one entry, waits until it is applied, and sends each proposal its result.
 async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, timeout: Duration) {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
@@ -251,7 +258,7 @@ async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>,
     let batch = pb::CommandBatch { commands: commands.collect() };
     let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
     let written = tokio::time::timeout(timeout, write_to_raft::<M>(raft, batch, sst)).await;
-    let timed_out = || Err(ProposeError::Unknown("no commit in time".to_owned()));
+    let timed_out = || Err(ProposeError::Unknown("timed out waiting for the commit".to_owned()));
     match written.unwrap_or_else(|_| timed_out()) {
         Ok(responses) => send_responses(entry, responses),
         Err(error) => {
@@ -286,7 +293,7 @@ fn send_responses<M: StateMachine>(entry: Vec<Proposal<M>>, responses: Vec<M::Re
     let mut responses = responses.into_iter();
     for proposal in entry {
         let own_responses = responses.by_ref().take(proposal.commands.len()).collect();
-        // Whoever has gone needs no answer.
+        // The caller may have cancelled.
         let _ = proposal.reply.send(Ok(own_responses));
     }
 }

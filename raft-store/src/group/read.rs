@@ -1,5 +1,13 @@
-//! Linearizable reads: reads that wait share one confirmation of leadership, and a read only joins a confirmation
-//! that begins after it arrived.
+//! Linearizable reads with batched ReadIndex (section 6.4 of Ongaro's dissertation).
+//!
+//! 1. The read task takes all queued reads as one batch.
+//! 2. It gets a read index from openraft, and waits until a quorum has acknowledged a heartbeat or append
+//!    that was sent after the batch was taken.
+//! 3. It waits until the state machine has applied the read index.
+//! 4. The queries run against the applied state.
+//!
+//! A read never joins a round that is already in flight. That round's acknowledgements may predate the read,
+//! and a new leader may have committed writes in between.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -23,7 +31,7 @@ use crate::state::view::Replica;
 use crate::transport::read_index_acks::{ReadIndexAcks, has_quorum};
 
 const RETRY_AFTER_MS: u64 = 20;
-/// The most reads that share one snapshot of the rows.
+/// The maximum number of reads that share one read snapshot.
 const BATCH_MAX: usize = 256;
 
 type ReadResult<M> = Result<<M as StateMachine>::QueryResult, ReadError>;
@@ -33,14 +41,14 @@ struct PendingRead<M: StateMachine> {
     reply: oneshot::Sender<ReadResult<M>>,
 }
 
-/// The way into a group's queue of reads.
+/// The sending side of a group's bounded read queue.
 pub(crate) struct ReadQueue<M: StateMachine> {
     queue: mpsc::Sender<PendingRead<M>>,
     pub leadership: Arc<LeadershipCheck>,
 }
 
 impl<M: StateMachine> ReadQueue<M> {
-    /// The queue, and the task that must run.
+    /// Returns the queue and its read task, which the caller must spawn.
     pub fn new(
         leadership: Arc<LeadershipCheck>,
         replica: Arc<Replica<M>>,
@@ -74,8 +82,8 @@ impl<M: StateMachine> ReadQueue<M> {
     }
 }
 
-/// One confirmation at a time; what arrives meanwhile waits for the next. The queries of a batch run in a task of
-/// their own, so that the next confirmation need not wait for them.
+/// Runs one ReadIndex round at a time. Reads that arrive during a round wait for the next. A batch's queries
+/// run in a separate task, so that the next round does not wait for them.
 async fn run<M: StateMachine>(
     executor: Arc<ReadExecutor<M>>,
     mut receiver: mpsc::Receiver<PendingRead<M>>,
@@ -107,17 +115,18 @@ async fn run<M: StateMachine>(
     }
 }
 
-/// Whether this replica leads: asked of the others, not of itself.
+/// Confirms this replica's leadership with a quorum.
 pub(crate) struct LeadershipCheck {
     raft: Raft,
     read_index_acks: Arc<ReadIndexAcks>,
     progress: watch::Receiver<RaftState>,
-    /// As long as openraft itself would wait: whoever reads next waits behind this.
+    /// The timeout for the quorum's acknowledgements. It is no longer than openraft's own, because later
+    /// reads queue behind this round.
     timeout: Duration,
 }
 
 impl LeadershipCheck {
-    /// `read_index_acks` is where the replica's links note who answers.
+    /// `read_index_acks` must be the instance in which the replica's peer clients record replies.
     pub fn new(
         raft: Raft,
         read_index_acks: Arc<ReadIndexAcks>,
@@ -128,22 +137,26 @@ impl LeadershipCheck {
         Arc::new(Self { raft, read_index_acks, progress, timeout })
     }
 
-    /// Returns when a majority has followed this leader after the call; with the index of the last entry that may have
-    /// been committed before.
+    /// Waits until a quorum has acknowledged this leader after the call began. Returns the read index, which
+    /// is at least the index of every entry committed before the call.
     pub async fn confirm(&self) -> Result<u64, ReadError> {
         if mutants::is_injected(Mutant::LateAckConfirmsRead) {
             return self.mutant_confirm_by_any_reply().await;
         }
         let start_sequence = self.read_index_acks.next_sequence();
-        // Sends heartbeats. That it returns proves too little: see `transport::read_index_acks`.
+        // This sends heartbeats. Its success alone does not prove leadership: see
+        // `transport::read_index_acks`.
         let (read_log_id, _) = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await.map_err(read_error)?;
         let acked = self.wait_for_quorum_acks(read_log_id.log_id().leader_id.term, start_sequence);
         let acked = tokio::time::timeout(self.timeout, acked).await;
         acked.unwrap_or(Err(ReadError::NoQuorum)).map(|()| read_log_id.index())
     }
 
-    /// The same under [`Mutant::LateAckConfirmsRead`], for which the links count whatever comes. openraft is not asked: it sees through most
-    /// late answers. What earlier leaders committed is known first, as ever: to forget that is another mistake.
+    /// The deliberately wrong version of `confirm` for [`Mutant::LateAckConfirmsRead`], under which append
+    /// streams count late replies as fresh.
+    ///
+    /// It bypasses openraft's ReadIndex, which would reject most late replies and hide the bug. It still
+    /// waits for a commit in the current term, because omitting that would be a different bug.
     async fn mutant_confirm_by_any_reply(&self) -> Result<u64, ReadError> {
         let (start_sequence, term) = (self.read_index_acks.next_sequence(), self.progress.borrow().term);
         self.raft.trigger().heartbeat().await.map_err(|_| ReadError::Stopped)?;
@@ -155,7 +168,8 @@ impl LeadershipCheck {
         Ok(last.map_or(0, |id| id.index))
     }
 
-    /// Returns when a majority has followed in `term` after `start_sequence` was drawn.
+    /// Waits until a quorum has acknowledged requests of `term` that were sent after `start_sequence` was
+    /// taken. Fails if this replica loses leadership or stops.
     async fn wait_for_quorum_acks(&self, term: u64, start_sequence: u64) -> Result<(), ReadError> {
         let (mut acks, mut server_metrics) = (self.read_index_acks.watch(), self.raft.server_metrics());
         let mut progress = self.progress.clone();
@@ -169,7 +183,7 @@ impl LeadershipCheck {
             tokio::select! {
                 biased;
                 Ok(()) = acks.changed() => {}
-                // Who votes may change meanwhile.
+                // The set of voters may change during the wait.
                 Ok(()) = server_metrics.changed() => {}
                 current = &mut deposed => return Err(match current.as_deref() {
                     Err(_) | Ok(RaftState { role: Role::Stopped, .. }) => ReadError::Stopped,
@@ -187,7 +201,7 @@ struct ReadExecutor<M: StateMachine> {
 }
 
 impl<M: StateMachine> ReadExecutor<M> {
-    /// Returns when this replica was the leader after the call and has applied all that was committed before it.
+    /// Confirms leadership, then waits until the read index is applied.
     async fn confirm(&self) -> Result<(), ReadError> {
         if mutants::is_injected(Mutant::StaleRead) {
             return Ok(());
@@ -201,7 +215,8 @@ impl<M: StateMachine> ReadExecutor<M> {
         confirmed.await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
-    /// The same under [`Mutant::LateAckConfirmsRead`]: in a term, an answer counts for a whole lease from when it comes, however late it is.
+    /// The deliberately wrong version of `confirm` for [`Mutant::LateAckConfirmsRead`]. It treats a
+    /// confirmation as a lease that starts when the reply arrives, however late that is.
     async fn mutant_confirm_by_lease(&self, lease: &mut Option<(u64, Instant)>) -> Result<(), ReadError> {
         let (role, term) = {
             let progress = self.leadership.progress.borrow();
@@ -229,7 +244,7 @@ fn execute_batch<M: StateMachine>(replica: &Replica<M>, reads: Vec<PendingRead<M
     let mut scans = Vec::new();
     for read in reads {
         match try_point_read(replica, read.query) {
-            // Whoever has gone needs no answer.
+            // The caller may have cancelled.
             Ok((_, result)) => drop(read.reply.send(result)),
             Err(query) => scans.push(PendingRead { query, ..read }),
         }
@@ -245,7 +260,8 @@ fn execute_batch<M: StateMachine>(replica: &Replica<M>, reads: Vec<PendingRead<M
     });
 }
 
-/// Answers a brief query, with the index of the last entry applied; gives any other back. The machine that says which it is also answers.
+/// Runs `request` if it is a point read, and returns the applied index and the result. Any other query is
+/// handed back as `Err`. The query is classified and run against the same state.
 pub(crate) fn try_point_read<M: StateMachine>(
     replica: &Replica<M>,
     request: M::Query,
@@ -256,7 +272,7 @@ pub(crate) fn try_point_read<M: StateMachine>(
     })
 }
 
-/// Runs one query. A panic in it is the query's failure, not the replica's; rows that cannot be read are the replica's.
+/// Runs one query. A panic fails only the query. A storage error also stops the replica.
 pub(crate) fn run_query<M: StateMachine>(
     replica: &Replica<M>,
     machine: &M,

@@ -1,26 +1,29 @@
-//! How much of its log a leader keeps for members that are behind. Pure.
+//! The policy for how much log a leader retains for lagging members. It does no I/O.
 //!
-//! What is purged they get as a snapshot, which is all rows. So a large group keeps more:
+//! A member that needs purged entries must be sent a snapshot of the whole database, so a group with more
+//! data retains more log:
 //!
-//! * For a member that is away, a quarter of what the rows take. Restarted, it would otherwise be sent gigabytes for the writes of a few
-//!   seconds, and be of no use to its group meanwhile.
-//! * For one that gets a snapshot, everything since. Otherwise each snapshot would be followed by another one for as long as clients write.
-//! * For nobody much more than the rows take: a disk must not fill for a member that takes less than clients write.
+//! * For an offline member, up to a quarter of the data size. Otherwise a restart of a few seconds could cost
+//!   a snapshot of gigabytes, during which the member cannot help commit entries.
+//! * For a member that is receiving a snapshot, all entries after that snapshot. Otherwise it would need one
+//!   snapshot after another for as long as clients keep writing.
+//! * Never much more than the data size. Beyond that the slowest member is abandoned, so that a member that
+//!   cannot keep up with writes does not fill the leader's disk.
 
 use flotilla_types::MemberId;
 
-/// For a member that is away one part in so many of the rows' bytes is kept.
+/// The log retained for an offline member is at most the data size divided by this.
 const OFFLINE_RETENTION_DIVISOR: u64 = 4;
-/// Beyond the rows' bytes a log may grow by what is enough for so many snapshots.
+/// The log may exceed the data size by this many snapshot intervals.
 const SPARE_SNAPSHOT_INTERVALS: u64 = 8;
 
-/// A member that needs entries which are due to be purged, and are still there.
+/// A member that needs entries which are still in the log but are due to be purged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LaggingMember {
     pub member: MemberId,
-    /// The last entry that it has, or will have with its snapshot.
+    /// The index of the last entry that the member has, or will have once its snapshot is installed.
     pub matched_index: u64,
-    /// Bytes of the log after that.
+    /// The size of the log after `matched_index`.
     pub lag_bytes: u64,
     pub is_receiving_snapshot: bool,
 }
@@ -30,23 +33,23 @@ pub(crate) struct LaggingMember {
 pub(crate) struct ReplicaSizes {
     pub data_bytes: u64,
     pub log_bytes: u64,
-    /// So much log is followed by a snapshot.
+    /// The amount of appended log that triggers a snapshot.
     pub snapshot_interval_bytes: u64,
 }
 
 impl ReplicaSizes {
-    /// The most log that is kept for anybody.
+    /// Returns the log size above which the slowest member is abandoned.
     pub fn log_bytes_max(self) -> u64 {
         self.data_bytes.saturating_add(self.snapshot_interval_bytes.saturating_mul(SPARE_SNAPSHOT_INTERVALS))
     }
 }
 
-/// What to do.
+/// The result of [`decide`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Retention {
-    /// Entries after this one stay.
+    /// Entries after this index must be kept. `None` if no member holds back the purge.
     pub keep_after: Option<u64>,
-    /// Who is not waited for any more.
+    /// The member for which the log is no longer retained, because the log has reached its size limit.
     pub abandoned: Option<MemberId>,
 }
 
@@ -54,7 +57,8 @@ pub(crate) fn decide(lagging: &[LaggingMember], sizes: ReplicaSizes) -> Retentio
     let is_full = sizes.log_bytes > sizes.log_bytes_max();
     let slowest = lagging.iter().min_by_key(|lagging| lagging.matched_index);
     let abandoned = slowest.filter(|_| is_full).map(|lagging| lagging.member);
-    // The snapshot of a small group takes no longer than the log since the last one.
+    // A small group retains nothing for an offline member: sending its snapshot costs little more than
+    // sending one snapshot interval of log.
     let is_worth_retaining = |lagging: &LaggingMember| {
         lagging.lag_bytes.max(sizes.snapshot_interval_bytes) <= sizes.data_bytes / OFFLINE_RETENTION_DIVISOR
     };
@@ -68,7 +72,7 @@ pub(crate) fn decide(lagging: &[LaggingMember], sizes: ReplicaSizes) -> Retentio
 mod tests {
     use super::*;
 
-    /// Each member: its last entry, which is also its number; what it needs; whether it gets a snapshot.
+    /// Each member is `(matched_index, lag_bytes, is_receiving_snapshot)`. Its match index doubles as its id.
     fn decide_for(
         members: &[(u64, u64, bool)],
         data_bytes: u64,
@@ -90,13 +94,13 @@ mod tests {
     fn offline_member_retains_log_up_to_quarter_of_data_size() {
         assert_eq!(decide_for(&[(5, 250, false)], 1000, 250), (Some(5), None));
         assert_eq!(decide_for(&[(5, 251, false), (7, 20, false)], 1000, 251), (Some(7), None));
-        assert_eq!(decide_for(&[(5, 1, false)], 39, 1), (None, None), "a small one");
+        assert_eq!(decide_for(&[(5, 1, false)], 39, 1), (None, None), "a small group");
     }
 
     #[test]
     fn snapshot_receiver_retains_log_up_to_limit() {
         assert_eq!(decide_for(&[(5, 1080, true)], 1000, 1080), (Some(5), None));
         assert_eq!(decide_for(&[(5, 1081, true), (7, 900, true)], 1000, 1081), (Some(7), Some(5)));
-        assert_eq!(decide_for(&[(5, 300, false)], 1000, 1081), (None, Some(5)), "its stream holds the log");
+        assert_eq!(decide_for(&[(5, 300, false)], 1000, 1081), (None, Some(5)), "its stream blocks purging");
     }
 }

@@ -10,6 +10,9 @@ use crate::error::{ProposeError, error_chain};
 impl<M: StateMachine> Group<M> {
     /// Like [`Group::propose`], for a command that may carry many key-value pairs. If the state machine
     /// [splits them off](flotilla_types::Hints::split_sideloaded), they are replicated as an SST.
+    ///
+    /// # Errors
+    /// The same as [`Group::propose`].
     pub async fn propose_bulk(&self, command: M::Command) -> Result<M::Response, ProposeError> {
         let Some((stripped, sst)) = blocking(|| self.build_sst(&command)) else {
             return self.propose(command).await;
@@ -19,7 +22,8 @@ impl<M: StateMachine> Group<M> {
         self.inner.proposals.propose_with_sst(stripped, sst).await
     }
 
-    /// Returns the command without its pairs, and their staged SST. `None` means: propose the command whole.
+    /// Returns the command without its pairs, and the staged SST of those pairs. Returns `None` if the
+    /// command should be proposed inline instead.
     fn build_sst(&self, command: &M::Command) -> Option<(M::Command, Bytes)> {
         let view = self.inner.replica.view.read().clone();
         let bulk = view.machine.split_sideloaded(command, self.inner.limits.sideload_bytes_min)?;

@@ -1,4 +1,4 @@
-//! Publishes this replica's role, leader and indexes for others to watch.
+//! Publishes this replica's role, leader and indexes on a watch channel.
 
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_types::MemberId;
@@ -11,38 +11,38 @@ use crate::error::LeaderInfo;
 use crate::raft_types::{C, LogId, Raft};
 use crate::state::view::StorageFailure;
 
-/// What a replica is in Raft's eyes.
+/// A replica's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Role {
-    /// Has not heard of its log or of anybody yet.
+    /// Has no term or membership yet: it is still loading its log, or is new and has not been contacted.
     #[default]
     Starting,
     /// Receives the log and does not vote.
     Learner,
-    /// Follows a leader.
+    /// Receives the log and votes.
     Follower,
-    /// Asks to be elected.
+    /// Is campaigning for leadership.
     Candidate,
-    /// Leads.
+    /// Considers itself the leader.
     Leader,
-    /// Stopped.
+    /// Has been shut down or has failed.
     Stopped,
 }
 
-/// A replica's present state.
+/// A replica's current Raft state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RaftState {
-    /// What it is.
+    /// The replica's role.
     pub role: Role,
-    /// The term it knows of.
+    /// The current term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The last known leader of the current term. It may be unreachable or already replaced.
     pub leader: Option<LeaderInfo>,
-    /// Whom it has given its vote, while nobody is known to lead.
+    /// The other member that this replica has voted for, while the election has no known winner.
     pub voted_for: Option<LeaderInfo>,
-    /// The index of the last applied entry; none if nothing was applied.
+    /// The applied index, or `None` if nothing has been applied.
     pub applied: Option<u64>,
-    /// The index of the last entry known to be committed.
+    /// The commit index, or `None` if no entry is known to be committed.
     pub committed: Option<u64>,
 }
 
@@ -67,7 +67,7 @@ fn raft_state(
     let is_election_pending = server_metrics.current_leader.is_none()
         && !server_metrics.vote.committed
         && voted_for != server_metrics.id;
-    // What openraft says before it has read the disk must not pass for a term and members.
+    // openraft reports a learner in term 0 until it has loaded its state. Do not present that as a real role.
     let starting = term == 0 && server_metrics.membership_config.log_id().is_none();
     RaftState {
         role: match server_metrics.state {
@@ -82,10 +82,10 @@ fn raft_state(
     }
 }
 
-/// Turns openraft's metrics into [`RaftState`] until the replica has stopped; then says why.
+/// Publishes openraft's metrics as [`RaftState`] until the replica stops, then publishes the stop reason.
 ///
-/// It watches the pieces: the metrics as a whole are sent anew whenever Raft has done anything, be it only that time has
-/// passed, and would wake this task several times for each entry.
+/// The task watches the server, commit and apply channels separately. The combined metrics channel is updated
+/// on every openraft event, including ticks, and would wake the task several times per entry.
 pub(crate) async fn publish_raft_state(
     raft: Raft,
     sender: watch::Sender<RaftState>,
@@ -95,7 +95,7 @@ pub(crate) async fn publish_raft_state(
 ) {
     let (mut server_metrics, metrics) = (raft.server_metrics(), raft.metrics());
     let (mut applied, mut committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
-    // Not to outlive the replica.
+    // Do not keep Raft alive: this task ends when Raft's channels close.
     drop(raft);
     loop {
         let current = raft_state(&server_metrics.borrow_watched(), applied.get(), committed.get());
@@ -122,7 +122,7 @@ pub(crate) async fn publish_raft_state(
         (progress.leader, progress.voted_for) = (None, None);
     });
     let reason = match &metrics.borrow_watched().running_state {
-        Ok(()) => "raft is gone".to_owned(),
+        Ok(()) => "the Raft task has exited".to_owned(),
         Err(fatal) => crate::error::error_chain(fatal),
     };
     let reason = failure.borrow().as_ref().map_or(reason, |failure| failure.reason.clone());

@@ -1,5 +1,6 @@
-//! When openraft's timer runs: only while an election may be near. It serves nothing else, since heartbeats have a timer of
-//! their own (see [`super::heartbeat`]), and it would wake every replica twenty times a second.
+//! Pauses openraft's tick timer unless an election may be due. Heartbeats have their own timer
+//! ([`super::heartbeat`]), so ticks are needed only for elections, and they would wake every replica twenty
+//! times a second.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::raft_types::Raft;
 use crate::transport::handler::LastContact;
 use crate::transport::peer_client::PeerClients;
 
-/// Stops the timer while this replica leads, and while it has heard its leader within `election_ms_min`: it would not stand for election
-/// sooner, nor soon after. Runs until the replica stops.
+/// Pauses ticks while this replica is the leader, or has heard from its leader within `election_ms_min`. No
+/// election timeout can expire during that time or soon after it. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, leader_contact: LastContact, peers: PeerClients) {
     let [election_timeout, idle_interval] =
         [peers.timings.election_ms_min, peers.timings.idle_heartbeat_ms()].map(Duration::from_millis);
@@ -24,7 +25,8 @@ pub(crate) async fn run(raft: Raft, leader_contact: LastContact, peers: PeerClie
             (metrics.state == ServerState::Leader, metrics.vote.committed)
         };
         let now = Instant::now();
-        // At a moment at which the node wakes anyway. Elections come later: after a lease and an election timeout.
+        // Round up to a heartbeat tick, when the node wakes anyway. This delays no election, which starts
+        // only after the leader lease plus an election timeout.
         let deadline = leader_contact
             .last()
             .map(|at| next_tick(peers.heartbeat_origin, idle_interval, at + election_timeout));

@@ -1,25 +1,36 @@
-//! What the log needs of the store below it.
+//! The interface of the key-value store that holds the Raft log: RocksDB in production, a model in the
+//! simulator.
 
 use std::io;
 
 use bytes::Bytes;
 use flotilla_types::WriteBatch;
 
-/// Looks at one row of a scan; `false` ends it.
+/// A callback that receives each key and value of a scan. Returning `false` ends the scan.
 pub type ScanVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<bool>;
 
-/// An ordered store whose writes are on disk when they return. One thread writes, many read.
+/// An ordered key-value store with synchronous, durable writes. One thread writes while many read.
 pub trait LogEngine: Send + Sync + 'static {
-    /// The value stored under `key`.
+    /// Returns the value stored under `key`, if any.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::InvalidData`] if the stored data is corrupt, or with another I/O error if
+    /// it cannot be read.
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Visits the rows with `start <= key < end`, ascending.
+    /// Calls `visit` for each pair with `start <= key < end`, in ascending key order.
+    ///
+    /// # Errors
+    /// Fails like [`LogEngine::get`], or with the first error that `visit` returns.
     fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()>;
 
-    /// Applies the operations in order, all or none, and returns when they would survive a power cut.
-    /// After an error the engine is never written again.
+    /// Applies the batch's operations in order and atomically. Returns once they would survive a power loss.
+    ///
+    /// # Errors
+    /// Fails if the write or the fsync fails. The batch may or may not be durable then, and the caller must
+    /// not write to the engine again.
     fn write(&self, batch: WriteBatch) -> io::Result<()>;
 
-    /// How many bytes it takes on disk, about.
+    /// Returns the approximate size on disk.
     fn size_bytes(&self) -> u64;
 }

@@ -4,41 +4,45 @@ use std::collections::VecDeque;
 
 use crate::raft_types::{Entry, Payload};
 
-/// So many tables stay in memory: those under way, and one that is being applied. Whoever wants an older one reads its file.
+/// The number of sideloaded SSTs kept in memory: enough for those being replicated, plus one being applied.
+/// Older SSTs are read from their files.
 const CACHED_SSTS_MAX: usize = 3;
 
-/// Consecutive entries up to the log's last one.
+/// A contiguous suffix of the log. An entry is evicted only after it is durable.
 #[derive(Default)]
 pub(crate) struct EntryCache {
     entries: VecDeque<CachedEntry>,
     bytes: usize,
-    /// The indexes of the entries whose tables are in memory.
+    /// The indexes of the entries whose SSTs are still in memory, ascending.
     sst_indexes: VecDeque<u64>,
-    /// Entries before this index still count, but are not read here: some have lost their tables.
+    /// The first index that the cache may serve. Earlier entries still count toward `bytes`, but some of them
+    /// have had their SSTs evicted.
     readable_from: u64,
 }
 
 struct CachedEntry {
     entry: Entry,
     bytes: usize,
-    /// The operation that wrote it: may be forgotten only once that is on disk.
+    /// The sequence number of the log operation that writes the entry.
     op_sequence: u64,
 }
 
 impl EntryCache {
-    /// The index of the first entry that can be read here.
+    /// Returns the index of the first entry that the cache can serve.
     pub fn first_index(&self) -> Option<u64> {
         let first = self.entries.get(self.position(self.readable_from).unwrap_or(0))?;
         Some(first.entry.log_id.index)
     }
 
-    /// Where an entry stands, or will; none: before all that are kept.
+    /// Returns the offset of `index` in `entries`, which may be past the end. Returns `None` if the cache is
+    /// empty or starts after `index`.
     fn position(&self, index: u64) -> Option<usize> {
         let offset = index.checked_sub(self.entries.front()?.entry.log_id.index)?;
         Some(usize::try_from(offset).unwrap_or(usize::MAX))
     }
 
-    /// The operation that writes an entry; none: it is not kept, so nothing of it waits for the disk.
+    /// Returns the sequence number of the operation that writes the entry at `index`. Returns `None` if the
+    /// entry is not cached, which means that no write of it is pending.
     pub fn op_sequence(&self, index: u64) -> Option<u64> {
         Some(self.entries.get(self.position(index)?)?.op_sequence)
     }
@@ -55,7 +59,8 @@ impl EntryCache {
         self.entries.push_back(CachedEntry { entry, bytes, op_sequence });
     }
 
-    /// The kept entries with `start <= index < end`, until `bytes_max` is reached; at least one if there is one.
+    /// Returns the cached entries with `start <= index < end`, up to `bytes_max` in total. The first entry is
+    /// returned even if it exceeds that limit.
     pub fn range(&self, start: u64, end: u64, bytes_max: usize) -> Vec<Entry> {
         let skip = self.position(start.max(self.readable_from)).unwrap_or(0);
         let mut bytes = 0;
@@ -71,7 +76,7 @@ impl EntryCache {
             .collect()
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries at and after `index`.
     pub fn truncate(&mut self, index: u64) {
         self.sst_indexes.retain(|sst_index| *sst_index < index);
         self.readable_from = self.readable_from.min(index);
@@ -80,14 +85,15 @@ impl EntryCache {
         }
     }
 
-    /// Forgets the entries up to `index`.
+    /// Removes the entries up to and including `index`.
     pub fn purge(&mut self, index: u64) {
         while self.entries.front().is_some_and(|cached| cached.entry.log_id.index <= index) {
             self.bytes -= self.entries.pop_front().map_or(0, |cached| cached.bytes);
         }
     }
 
-    /// Forgets the oldest entries that are on disk until at most `bytes_max` remain, and the oldest tables.
+    /// Evicts the oldest entries until at most `bytes_max` remain, and the oldest SSTs until at most
+    /// [`CACHED_SSTS_MAX`] remain. Stops early at an entry that is not durable yet.
     pub fn evict(&mut self, bytes_max: usize, durable_sequence: u64) {
         while self.bytes > bytes_max
             && self.entries.front().is_some_and(|cached| cached.op_sequence <= durable_sequence)
@@ -107,7 +113,8 @@ impl EntryCache {
         }
     }
 
-    /// The smallest index such that the entries from it on take at most `bytes_max`; none if all that are kept do.
+    /// Returns the first index of the longest suffix that fits in `bytes_max`, or `None` if the whole cache
+    /// fits.
     pub fn suffix_start(&self, bytes_max: usize) -> Option<u64> {
         let mut bytes = 0;
         for cached in self.entries.iter().rev() {
@@ -129,7 +136,7 @@ mod tests {
     use crate::raft_types::Commands;
 
     fn push(cache: &mut EntryCache, index: u64) {
-        let payload = Payload::Normal(Commands { batch: "batch".into(), sst: "table".into() });
+        let payload = Payload::Normal(Commands { batch: "batch".into(), sst: "sst".into() });
         cache.push(
             Entry { log_id: convert::log_id_from_pb(&pb::LogId { term: 1, index }), payload },
             10,

@@ -1,15 +1,15 @@
-//! Every key of the log database.
+//! The key layout of the log database.
 //!
-//! | key | bytes | value | mutability |
+//! | key | bytes | value | written |
 //! |---|---|---|---|
-//! | [`LogKey::Format`] | `00` | the layout's version | written once |
-//! | [`LogKey::BatchSequence`] | `01` | the number of the last batch | overwritten by every batch |
-//! | [`LogKey::State`] | `02 gid incarnation member` | vote, committed, purged, last | overwritten by the replica's batches |
-//! | [`LogKey::Tombstone`] | `03 gid incarnation member` | empty | written once, in the batch that removes the replica; kept for ever |
-//! | [`LogKey::Entry`] | `10 gid incarnation member index` | a log entry | written once, truncated or purged |
-//! | [`LogKey::Sst`] | `11 gid incarnation member index term` | the table of an entry that has one, as it is | with its entry |
+//! | [`LogKey::Format`] | `00` | the format version | once |
+//! | [`LogKey::BatchSequence`] | `01` | the last batch's sequence number | by every batch |
+//! | [`LogKey::State`] | `02 gid incarnation member` | vote, committed, purged, last | by every operation |
+//! | [`LogKey::Tombstone`] | `03 gid incarnation member` | empty | on removal; never deleted |
+//! | [`LogKey::Entry`] | `10 gid incarnation member index` | a log entry | once; later truncated or purged |
+//! | [`LogKey::Sst`] | `11 gid incarnation member index term` | a sideloaded SST | with its entry |
 //!
-//! Numbers are big-endian u64, so that keys sort like them.
+//! Numbers are encoded as big-endian `u64`, so keys sort in numeric order.
 
 use flotilla_types::engine::prefix_end;
 
@@ -18,17 +18,18 @@ use crate::ids::ReplicaId;
 /// A key of the log database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LogKey {
-    /// The layout's version.
+    /// The version of the on-disk format.
     Format,
-    /// The number of the last batch.
+    /// The sequence number of the last write batch.
     BatchSequence,
-    /// What a replica has promised, and the bounds of its log.
+    /// A replica's hard state and the bounds of its log.
     State(ReplicaId),
-    /// A replica was here and was removed: it never comes back, whoever asks for it.
+    /// Marks a replica as destroyed, so that it can never be created on this disk again.
     Tombstone(ReplicaId),
-    /// One entry of a replica's log.
+    /// The entry at an index of a replica's log.
     Entry(ReplicaId, u64),
-    /// The rows that come with the entry of this index and term. No other entry ever has both.
+    /// The sideloaded SST of the entry with this index and term. The two identify an entry uniquely, so the
+    /// key never refers to different contents.
     Sst(ReplicaId, u64, u64),
 }
 
@@ -37,7 +38,7 @@ const BATCH_SEQUENCE: u8 = 0x01;
 const STATE: u8 = 0x02;
 const TOMBSTONE: u8 = 0x03;
 const ENTRY: u8 = 0x10;
-/// The first byte of the keys of tables, which may be kept as files.
+/// The first byte of SST keys. An engine may store the values of these keys as separate files.
 pub(crate) const SST: u8 = 0x11;
 
 impl LogKey {
@@ -78,12 +79,12 @@ impl LogKey {
         }
     }
 
-    /// The range of all the state rows.
+    /// Returns the key range that holds the state records of all replicas.
     pub fn state_range() -> (Vec<u8>, Vec<u8>) {
         (vec![STATE], vec![STATE + 1])
     }
 
-    /// The ranges of all of a replica's entries, and of their tables.
+    /// Returns the key ranges that hold a replica's entries and its sideloaded SSTs.
     pub fn entry_ranges(replica: ReplicaId) -> [(Vec<u8>, Vec<u8>); 2] {
         [ENTRY, SST].map(|kind| {
             let start = replica_key(kind, replica);

@@ -1,5 +1,7 @@
-//! What stands under the keys of the log, and under the replica's own row of a data database. Each value carries
-//! a CRC32C over its key and its bytes, so that a row that rots, or turns up under another key, is noticed.
+//! The records stored in the log database and under a data database's applied-state key.
+//!
+//! A record is a little-endian CRC32C followed by a protobuf message. The checksum covers the key as well as
+//! the message, so it detects both a corrupt value and a value stored under the wrong key.
 
 use std::io;
 
@@ -7,55 +9,55 @@ use bytes::{BufMut, Bytes};
 use flotilla_proto::raft_v1 as pb;
 use prost::Message;
 
-/// The layout's version in [`super::keys::LogKey::FormatVersion`].
+/// The on-disk format version, stored under [`super::keys::LogKey::Format`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct FormatVersion {
     #[prost(uint32, tag = "1")]
     pub version: u32,
 }
 
-/// The number of the last batch.
+/// The sequence number of the last write batch. Opening the log compares it with the sync marker.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BatchSequence {
     #[prost(uint64, tag = "1")]
     pub number: u64,
 }
 
-/// What a replica has promised, and the bounds of its log.
+/// A replica's hard state and the bounds of its log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ReplicaLogRecord {
-    /// The last vote.
+    /// The latest vote, which includes the current term.
     #[prost(message, optional, tag = "1")]
     pub vote: Option<pb::Vote>,
-    /// A committed entry; may lag.
+    /// The last entry known to be committed. May lag behind the real commit index.
     #[prost(message, optional, tag = "2")]
     pub committed: Option<pb::LogId>,
-    /// The last entry that was purged: the log starts after it.
+    /// The last purged entry. The log starts after it.
     #[prost(message, optional, tag = "3")]
     pub purged: Option<pb::LogId>,
-    /// The last entry.
+    /// The last entry of the log. Equals `purged` if all entries are purged.
     #[prost(message, optional, tag = "4")]
     pub last: Option<pb::LogId>,
 }
 
-/// What is left of a replica that was removed: that it was here.
+/// The empty record that marks a replica as destroyed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ReplicaTombstone {}
 
-/// What a data database holds: the replica's own row in it.
+/// The applied position of a data database, written in the same batch as the data.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AppliedState {
-    /// The last entry whose effects are in the rows.
+    /// The last entry applied to the database.
     #[prost(message, optional, tag = "1")]
     pub last: Option<pb::LogId>,
-    /// The members as of that entry.
+    /// The group's membership as of that entry.
     #[prost(message, optional, tag = "2")]
     pub membership: Option<pb::StoredMembership>,
 }
 
 const CRC_BYTES: usize = 4;
 
-/// A message as it is stored under `key`.
+/// Encodes `message` with a checksum, for storage under `key`.
 pub(crate) fn encode_record(key: &[u8], message: &impl Message) -> Bytes {
     let mut buffer = Vec::with_capacity(CRC_BYTES + message.encoded_len());
     buffer.put_u32_le(0);
@@ -65,10 +67,14 @@ pub(crate) fn encode_record(key: &[u8], message: &impl Message) -> Bytes {
     buffer.into()
 }
 
-/// The message stored under `key`; an error if it is not the one that was sealed there.
+/// Decodes the record stored under `key`.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::InvalidData`] if the record is too short, fails its checksum or does not
+/// decode.
 pub(crate) fn decode_record<T: Message + Default>(key: &[u8], stored: &Bytes) -> io::Result<T> {
     let corrupt = |detail: &str| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("the row under key {} {detail}", hex(key)))
+        io::Error::new(io::ErrorKind::InvalidData, format!("the record under key {} {detail}", hex(key)))
     };
     let Some((crc, body)) = stored.split_first_chunk::<CRC_BYTES>() else {
         return Err(corrupt("is too short"));

@@ -1,9 +1,13 @@
-//! One replica's part of the log: its promises, the bounds of its log and its newest entries in memory, its rows in
-//! the shared database.
+//! One replica's part of the shared log.
 //!
-//! * Memory changes first, rows are queued under the same lock: the queue's order is the order of the changes.
-//! * What is not yet on disk is in the tail; only what is on disk leaves it.
-//! * A reader that went to the database while the log was truncated or purged starts again: it never mixes two logs.
+//! The hard state, the log bounds and the newest entries are kept in memory. Every change is also queued for
+//! the [writer](super::writer), which persists it in the node's log database.
+//!
+//! - A change updates memory and queues its writes under one lock, so the disk sees changes in the same
+//!   order.
+//! - Every entry that is not durable yet is in the entry cache. Only durable entries are evicted.
+//! - A read from the database is retried if the log was truncated or purged in the meantime, so it never
+//!   mixes entries from before and after that change.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,12 +32,15 @@ use crate::error::StoreError;
 use crate::ids::ReplicaId;
 use crate::raft_types::{Entry, LogId, Vote};
 
-/// How many bytes one read returns when the caller sets no bound of its own.
+/// The default size limit of one read from the log.
 pub(crate) const READ_BYTES_MAX: usize = 1024 * 1024;
-/// A purge of more entries than this is one range tombstone instead of many point ones.
+/// Deleting more entries than this writes one range tombstone instead of a point tombstone per entry.
 const POINT_DELETES_MAX: u64 = 64;
-/// So many bytes of a table bring the next snapshot as much nearer as one of an entry. The rows share its file, so a purge frees nothing,
-/// and it is applied again in no time; but each snapshot links and opens all tables there are.
+/// A sideloaded SST counts toward the snapshot threshold with its size divided by this.
+///
+/// An early snapshot gains little: the data database shares the SST's file, so purging the entry frees no
+/// space, and applying the entry again is cheap. Each snapshot, however, must hard-link and open every SST of
+/// the database.
 const SST_BYTES_DIVISOR: usize = 32;
 
 /// One replica's log. Shared by openraft's tasks.
@@ -43,7 +50,7 @@ pub(crate) struct ReplicaLog {
     writer: Arc<LogWriter>,
     entry_cache_bytes_max: usize,
     state: Mutex<ReplicaLogState>,
-    /// The last operation that is on disk.
+    /// The sequence number of this replica's last durable operation. Set by the log writer.
     durable_sequence: Arc<AtomicU64>,
     pub faults: Failpoints,
 }
@@ -55,21 +62,23 @@ struct ReplicaLogState {
     purged: Option<LogId>,
     last: Option<LogId>,
     entry_cache: EntryCache,
-    /// Where the log starts if not right after `purged`. Raft leaves no such hole; openraft's storage suite does.
+    /// The first index, if the log does not start right after `purged`. Raft never leaves such a gap, but
+    /// openraft's storage test suite does.
     first_index: u64,
-    /// The last operation queued.
+    /// The sequence number of the last queued operation.
     op_sequence: u64,
-    /// Grows whenever entries disappear.
+    /// Incremented by every truncation and purge, so that a concurrent read can detect them.
     generation: u64,
     /// Bytes appended since the last snapshot or restart.
     appended_bytes: u64,
-    /// The same before earlier snapshots, as far as they are not purged: the index after those entries, and their bytes.
+    /// The earlier snapshot intervals that are not fully purged. Each is the index after the interval's last
+    /// entry, and the interval's `appended_bytes`.
     snapshot_spans: VecDeque<(u64, u64)>,
-    /// The tables that were appended since the restart and are still there: each one's index and bytes.
+    /// The index and size of each sideloaded SST that was appended since the restart and is still in the log.
     ssts: VecDeque<(u64, u64)>,
 }
 
-/// The bounds of a log and what it has promised.
+/// A copy of a replica's hard state and log bounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogBounds {
     pub vote: Option<Vote>,
@@ -79,7 +88,11 @@ pub(crate) struct LogBounds {
 }
 
 impl ReplicaLog {
-    /// Reads what is there; nothing, for a new replica.
+    /// Loads the replica's state from `engine`. An unknown replica starts with an empty log.
+    ///
+    /// # Errors
+    /// Fails with [`StoreError::Corrupt`] if the state record, the first entry or the last entry is corrupt
+    /// or inconsistent, and with [`StoreError::Io`] if they cannot be read.
     pub fn open(
         id: ReplicaId,
         engine: Arc<dyn LogEngine>,
@@ -102,7 +115,7 @@ impl ReplicaLog {
         Ok(log)
     }
 
-    /// The first and the last entry that the state promises must be there.
+    /// Checks that the first and last entries named by the state record exist.
     fn verify_bounds(&self) -> Result<(), StoreError> {
         let LogBounds { purged, last, .. } = self.bounds();
         let (first, end) = (next_index(&purged), next_index(&last));
@@ -115,7 +128,9 @@ impl ReplicaLog {
             let found = found.map_err(|error| StoreError::from_io(log_name(self.id), error))?;
             let found = found.last().map(|entry| entry.log_id);
             if found.is_none() || (index == end - 1 && found != last) {
-                return Err(corrupt(format!("entry {index} should be {last:?} and is {found:?}")));
+                return Err(corrupt(format!(
+                    "found {found:?} at index {index}, but the log should end at {last:?}"
+                )));
             }
         }
         Ok(())
@@ -126,24 +141,27 @@ impl ReplicaLog {
         LogBounds { vote: state.vote, committed: state.committed, purged: state.purged, last: state.last }
     }
 
-    /// The index after the last entry.
+    /// Returns the index after the last entry.
     pub fn next_index(&self) -> u64 {
         next_index(&self.state.lock().last)
     }
 
-    /// The failure to find an entry that should be there.
+    /// Returns the corruption error for an entry that should be in the log but is not.
     pub fn missing_entry_error(&self, index: u64) -> io::Error {
         missing_entry_error(self.id, index)
     }
 
-    /// Makes the replica known to the log, durably.
+    /// Durably writes the replica's state record, which lists the replica in the log database.
     pub async fn register(&self) -> io::Result<()> {
         let ops = vec![self.state.lock().to_write_op(self.id)];
         self.writer.write(ops).await
     }
 
-    /// Durable when it returns. That whoever has this replica's vote was elected is no new promise: that is only remembered, and rides on
-    /// the next batch, with the leader's first entry. All clients wait for that entry, and would wait for one more sync on each member.
+    /// Saves the vote, and returns once it is durable.
+    ///
+    /// If the term and the candidate are unchanged, the vote only records that this candidate has won. Safety
+    /// does not depend on that flag, so it is written with the next batch, which holds the new leader's first
+    /// entry. An fsync of its own would lengthen every failover, because all clients wait for that entry.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
         let (done, receiver) = tokio::sync::oneshot::channel();
         {
@@ -155,14 +173,15 @@ impl ReplicaLog {
             }
             self.submit(&mut state, Vec::new(), Completion::Signal(done));
         }
-        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer died")))
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 
-    /// Only remembered: it rides on the next batch.
+    /// Updates the commit index in memory. It is persisted with the replica's next write.
     pub fn save_committed(&self, committed: Option<LogId>) {
         self.state.lock().committed = committed;
     }
 
+    /// Appends `entries`, which are readable immediately. Completes `done` once they are durable.
     pub fn append(&self, entries: impl IntoIterator<Item = Entry>, mut done: Completion) {
         if mutants::is_injected(Mutant::LogNotSynced) {
             done = done.mutant_complete_early();
@@ -200,7 +219,7 @@ impl ReplicaLog {
         state.entry_cache.evict(self.entry_cache_bytes_max, self.durable_sequence.load(Ordering::Acquire));
     }
 
-    /// Returns when an entry that was appended is on disk.
+    /// Waits until the appended entry at `index` is durable. An empty write serves as a barrier in the queue.
     pub async fn wait_durable(&self, index: u64) -> io::Result<()> {
         let is_pending = self.state.lock().entry_cache.op_sequence(index)
             > Some(self.durable_sequence.load(Ordering::Acquire));
@@ -221,7 +240,7 @@ impl ReplicaLog {
         self.submit(&mut state, ops, Completion::None);
     }
 
-    /// Removes the entries up to `upto`, whether the log reaches that far or not.
+    /// Removes the entries up to and including `upto`, which may be beyond the end of the log.
     pub fn purge(&self, upto: LogId) {
         let mut state = self.state.lock();
         let (first, end) = (next_index(&state.purged), (upto.index + 1).min(next_index(&state.last)));
@@ -257,6 +276,8 @@ impl ReplicaLog {
         }
     }
 
+    /// Queues `ops` together with the updated state record. Taking `state` ensures that the caller holds the
+    /// lock.
     fn submit(&self, state: &mut ReplicaLogState, mut ops: Vec<WriteOp>, done: Completion) {
         state.op_sequence += 1;
         ops.push(state.to_write_op(self.id));
@@ -267,8 +288,11 @@ impl ReplicaLog {
         });
     }
 
-    /// The entries of the log within `range`, from its start until `bytes_max` is reached; at least one if there is
-    /// one. May wait for the disk when the range begins below the tail.
+    /// Returns the entries in `range`, up to about `bytes_max` in total. The first entry is returned even if
+    /// it exceeds that limit. `range` is clamped to the bounds of the log.
+    ///
+    /// Blocks on the disk if the range starts before the entry cache. Such a read stops where the cache
+    /// starts, unless `bytes_max` is `usize::MAX`.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         loop {
             let (generation, range, cache_start) = {
@@ -330,51 +354,53 @@ impl ReplicaLog {
         Ok(entries)
     }
 
-    /// The table that lies apart from its entry.
+    /// Reads an entry's sideloaded SST and verifies it against the checksum stored in the entry.
     fn read_sst(&self, id: Option<&pb::LogId>, crc: u32) -> io::Result<Bytes> {
         let id = convert::log_id_from_pb(id.unwrap_or(&pb::LogId::default()));
         let sst =
             self.engine.get(&self.sst_key(&id))?.ok_or_else(|| missing_entry_error(self.id, id.index))?;
         if crc32c::crc32c(&sst) != crc {
             let message =
-                format!("the table of entry {} of the log of replica {} is damaged", id.index, self.id);
+                format!("the SST of log entry {} of replica {} fails its checksum", id.index, self.id);
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         Ok(sst)
     }
 
-    /// Bytes appended since the last call of [`ReplicaLog::reset_appended_bytes`], or since the replica was opened; those of tables count
-    /// less.
+    /// Returns the bytes appended since the last [`ReplicaLog::reset_appended_bytes`], or since the replica
+    /// was opened. SST sizes are divided by [`SST_BYTES_DIVISOR`].
     pub fn appended_bytes(&self) -> u64 {
         self.state.lock().appended_bytes
     }
 
+    /// Starts a new snapshot interval.
     pub fn reset_appended_bytes(&self) {
         let mut state = self.state.lock();
         let span = (next_index(&state.last), std::mem::take(&mut state.appended_bytes));
         state.snapshot_spans.push_back(span);
     }
 
-    /// About how many bytes follow an entry: from the snapshot before it on, but only what was appended since the replica was opened.
-    /// Those of tables count less.
+    /// Estimates the size of the log after `index`, rounded up to whole snapshot intervals. Counts only
+    /// entries appended since the replica was opened. SST sizes are divided by [`SST_BYTES_DIVISOR`].
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state.lock();
         let snapshot_spans = state.snapshot_spans.iter().filter(|(end, _)| *end > index + 1);
         state.appended_bytes + snapshot_spans.map(|(_, bytes)| bytes).sum::<u64>()
     }
 
-    /// The same of the whole log, with its tables in full.
+    /// Estimates the size of the whole log like [`ReplicaLog::bytes_after`], but adds the full size of its
+    /// SSTs.
     pub fn stored_bytes(&self) -> u64 {
         let sst_bytes: u64 = self.state.lock().ssts.iter().map(|(_, bytes)| bytes).sum();
         self.bytes_after(0) + sst_bytes
     }
 
-    /// Up to where the log may be purged so that at most `count` entries and about `bytes` remain; none if all of it
-    /// may stay.
+    /// Returns the index up to which to purge so that at most `count` entries and about `bytes` remain.
+    /// Returns `None` if the whole log is within those limits.
     pub fn purge_limit(&self, count: u64, bytes: usize) -> Option<u64> {
         let state = self.state.lock();
         let by_count = next_index(&state.last).saturating_sub(count);
-        // The tail does not reach back further than its own bound: a larger one would never bind.
+        // Only cached entries have a known size, so a byte limit as large as the cache would never apply.
         state
             .entry_cache
             .suffix_start(bytes.min(self.entry_cache_bytes_max / 2))
@@ -398,22 +424,22 @@ impl ReplicaLogState {
     }
 }
 
-/// What the log knows of a replica; nothing if it was never here.
+/// Reads a replica's state record. Returns `None` if the replica is not in this log database.
 pub(crate) fn read_log_record(engine: &dyn LogEngine, id: ReplicaId) -> io::Result<Option<ReplicaLogRecord>> {
     let key = LogKey::State(id).encode();
     engine.get(&key)?.map(|stored| decode_record(&key, &stored)).transpose()
 }
 
-/// The index after `id`.
+/// Returns the index after `id`, or 0 for `None`.
 pub(crate) fn next_index(id: &Option<LogId>) -> u64 {
     id.as_ref().map_or(0, |id| id.index + 1)
 }
 
 fn missing_entry_error(id: ReplicaId, index: u64) -> io::Error {
-    let message = format!("entry {index} of the log of replica {id} is missing");
+    let message = format!("entry {index} is missing from the Raft log of replica {id}");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn log_name(id: ReplicaId) -> String {
-    format!("the log of replica {id}")
+    format!("the Raft log of replica {id}")
 }

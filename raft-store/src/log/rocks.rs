@@ -1,4 +1,4 @@
-//! The log in RocksDB, WAL on. Tables lie beside it.
+//! The log engine on RocksDB, with the WAL enabled. Sideloaded SSTs are stored as files beside the database.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -16,34 +16,41 @@ use super::sideload::{SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal;
 use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
 
-/// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
+/// The mean memtable size. It is small because RocksDB recycles a WAL file only after a memtable switch, and
+/// an fsync is twice as fast when overwriting a recycled file as when growing a new one.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// By how much a node's may be smaller or larger.
+/// The maximum random deviation of a node's memtable size from the mean.
 const WRITE_BUFFER_JITTER_BYTES: u64 = 4 * 1024 * 1024;
-/// A buffer grows by so much, and is full at a multiple of it. With RocksDB's megabyte there were eight sizes in effect, so in one cluster
-/// of three, two of three nodes had the same.
+/// A memtable grows in arena blocks, so its effective size is a multiple of this. RocksDB's default of 1 MiB
+/// left only eight distinct sizes, so in a third of all three-node clusters two nodes flushed at the same
+/// time.
 const ARENA_BLOCK_BYTES: usize = 64 * 1024;
-/// When all but one are full, RocksDB slows the writer down to 16 MB/s and less, and so every group: a flush is to end before that.
+/// The maximum number of memtables. When all but one are full, RocksDB throttles writes to 16 MB/s or less,
+/// which slows every group. This limit leaves a flush enough time to finish first.
 const WRITE_BUFFERS_MAX: i32 = 12;
-/// So many are written out as one table: most entries are purged by then, and are never written a second time.
+/// The number of memtables flushed together into one SST. Most of their entries are purged by then, and never
+/// reach an SST.
 const WRITE_BUFFERS_TO_MERGE: i32 = 4;
-/// By the time that there are so many tables, most of their entries are purged, and a merge copies little. Until then they take up to
-/// half a gigabyte. Their size alone is not to bring a merge about.
+/// The number of L0 files that triggers a compaction. Most of their entries are purged by then, so the
+/// compaction copies little. Until then the files take up to about 512 MiB.
 const L0_COMPACTION_TRIGGER: i32 = 8;
+/// Large enough that the size of L0 alone never triggers a compaction.
 const LEVEL_BASE_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
-/// A log database.
+/// A node's log database.
 pub(crate) struct RocksLog {
-    /// Closed first, while the database's lock keeps others out.
+    /// Declared before `db` so that it is dropped while the database's file lock is still held.
     ssts: SideloadedSsts,
     db: DB,
     fsync: bool,
 }
 
 impl RocksLog {
-    /// Opens or creates it. Without `fsync` a power cut loses acknowledged writes.
+    /// Opens or creates the log database in `dir`. Without `fsync`, a power loss can lose acknowledged
+    /// writes.
     pub fn open(dir: &Path, fsync: bool, sideload_dir: &SideloadDir) -> io::Result<Self> {
-        // Without syncs, pages may reach the disk in any order.
+        // Without fsync, pages may reach the disk in any order, so a hole in the WAL does not prove
+        // corruption.
         if fsync {
             wal::check(dir)?;
         }
@@ -61,8 +68,8 @@ impl RocksLog {
     }
 }
 
-/// Of another size in each process. The members of a group write the same, and if all wrote their buffers out at once, no majority
-/// would be quick meanwhile.
+/// Returns a random memtable size. The replicas of a group write the same entries, so with equal sizes they
+/// would all flush at once, which slows a whole quorum and raises commit latency.
 fn jittered_write_buffer_bytes() -> usize {
     let random = RandomState::new().hash_one(()) % (2 * WRITE_BUFFER_JITTER_BYTES);
     WRITE_BUFFER_BYTES - WRITE_BUFFER_JITTER_BYTES as usize + random as usize
@@ -79,9 +86,10 @@ fn options(write_buffer_bytes: usize) -> Options {
     options.set_level_zero_slowdown_writes_trigger(4 * L0_COMPACTION_TRIGGER);
     options.set_level_zero_stop_writes_trigger(8 * L0_COMPACTION_TRIGGER);
     options.set_recycle_log_file_num(WRITE_BUFFERS_MAX as usize);
-    // What follows the first bad record was never acknowledged, or else `wal` or the mark tells.
+    // Recovery stops at the first bad record. If that drops acknowledged writes, `wal::check` or the sync
+    // marker detects it.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // What lives so short is not worth a processor's time, and large entries are compressed already.
+    // Entries are too short-lived to be worth the CPU time, and large entries are already compressed.
     options.set_compression_type(DBCompressionType::None);
     options.set_keep_log_file_num(4);
     options

@@ -1,4 +1,4 @@
-//! Sideloading: the SST of a log entry is a file of its own beside the log database.
+//! Sideloading, as in CockroachDB: a log entry's SST is stored as a separate file beside the log database.
 //!
 //! The data database ingests the same file through a hard link, so bulk data is written once. A file is
 //! complete and fsynced before its entry is written, and is deleted after its entry. Opening the log deletes
@@ -21,32 +21,36 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::keys::SST;
 
-/// The directory beside the log's own files.
+/// The subdirectory of the log database that holds the SSTs.
 const DIR_NAME: &str = "tables";
-/// What is being written.
+/// The name under which the log writer writes an SST before renaming it.
 const TEMP_FILE_NAME: &str = "unfinished";
 const STAGED_PREFIX: &str = "staged-";
-/// Larger tables come while no client is at work, and there it is quicker if the leader and its followers write at the same time.
+/// Larger SSTs are not staged. They occur only when there is no client traffic to delay, and then it is
+/// faster for the leader and its followers to write them in parallel, each in its log writer.
 const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
-/// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
+/// Direct I/O requires the length and the buffer address to be multiples of the sector size. Few disks have
+/// sectors larger than this.
 const SECTOR_BYTES: usize = 4096;
 
-/// Where the tables of a node's log are: known once the log is open. Cheap to clone.
+/// A handle to the directory of a node's sideloaded SSTs. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct SideloadDir {
+    /// Empty until the log is opened.
     dir: Arc<Mutex<PathBuf>>,
-    /// How many databases take rows that no client can read yet.
+    /// The number of data databases that are bulk loading.
     bulk_loaders: Arc<AtomicUsize>,
     staging: Arc<StagedFiles>,
 }
 
-/// Tables that are on disk before their entries.
+/// SST files that were written before their entries were appended.
 #[derive(Default)]
 struct StagedFiles {
     fsync: AtomicBool,
     next_id: AtomicU64,
-    /// By the address and the length of the table in memory: nothing else can be there while it lives.
+    /// The staged files, keyed by the address and length of the SST's buffer. The key is unique for as long
+    /// as the buffer is alive.
     files: Mutex<BTreeMap<(usize, usize), PathBuf>>,
 }
 
@@ -56,7 +60,7 @@ impl StagedFiles {
     }
 }
 
-/// A table whose file goes with it, unless the log has taken that.
+/// The buffer of a staged SST. Dropping it deletes the staged file, unless the log writer has taken the file.
 struct StagedSst(Bytes, Arc<StagedFiles>);
 
 impl AsRef<[u8]> for StagedSst {
@@ -67,13 +71,17 @@ impl AsRef<[u8]> for StagedSst {
 
 impl Drop for StagedSst {
     fn drop(&mut self) {
-        // What stays goes at the next start.
+        // If the removal fails, the next start deletes the file.
         let _ = self.1.take(&self.0).map(fs::remove_file);
     }
 }
 
 impl SideloadDir {
-    /// Writes a table that is about to be appended, and gives the same bytes. If that fails the log's writer does it, and hears why.
+    /// Writes an SST that is about to be appended to a temporary file, and returns the same bytes. The caller
+    /// must append the returned buffer, whose address identifies the file.
+    ///
+    /// Staging is best effort. If it is skipped or fails, the log writer writes the file and reports any
+    /// error.
     pub fn stage(&self, sst: Bytes) -> Bytes {
         let dir = self.dir.lock().clone();
         if sst.len() > STAGED_BYTES_MAX
@@ -86,7 +94,7 @@ impl SideloadDir {
         let path = dir.join(format!("{STAGED_PREFIX}{}", staging.next_id.fetch_add(1, Ordering::Relaxed)));
         let fsync = staging.fsync.load(Ordering::Relaxed);
         if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &sst, fsync)) {
-            tracing::warn!(%error, "cannot write a table ahead of its entry: the log's writer tries again");
+            tracing::warn!(%error, "cannot stage a sideloaded SST; the Raft log writer will write it instead");
             let _ = fs::remove_file(&path);
             return sst;
         }
@@ -95,12 +103,14 @@ impl SideloadDir {
         Bytes::from_owner(StagedSst(sst, staging.clone()))
     }
 
-    /// Gives the table under this key another name as well; false: it is not there (yet).
+    /// Hard-links the SST stored under `key` to `to`. Returns `false` if that fails, for example because the
+    /// file is not written yet.
     pub fn hard_link(&self, key: &[u8], to: &Path) -> bool {
         fs::hard_link(self.dir.lock().join(file_name(key)), to).is_ok()
     }
 
-    /// A database begins or ends to take rows that no client can read yet. While any does, no table is written ahead of its entry.
+    /// Records that a data database has started or finished bulk loading. Staging is off while any database
+    /// is bulk loading.
     pub fn set_bulk_loading(&self, loading: bool) {
         match loading {
             true => self.bulk_loaders.fetch_add(1, Ordering::Relaxed),
@@ -109,17 +119,18 @@ impl SideloadDir {
     }
 }
 
-/// The rows of the log under [`SST`]. One thread writes.
+/// The file-backed store for log keys that start with [`SST`]. Only the log writer modifies it.
 pub(crate) struct SideloadedSsts {
     dir: PathBuf,
     fsync: bool,
     sideload_dir: SideloadDir,
-    /// Every table's key and how many bytes it has.
+    /// The size in bytes of each SST, by key.
     sizes: Mutex<BTreeMap<Bytes, u64>>,
 }
 
 impl SideloadedSsts {
-    /// Opens those of the log in `log_dir`, and removes what `has_entry` does not know.
+    /// Opens the SST directory in `log_dir`. Deletes temporary files, and SSTs for whose key `has_entry`
+    /// returns `false`.
     pub fn open(
         log_dir: &Path,
         fsync: bool,
@@ -141,7 +152,7 @@ impl SideloadedSsts {
         Ok(Self { dir, fsync, sideload_dir: sideload_dir.clone(), sizes: Mutex::new(bytes) })
     }
 
-    /// The table under this key.
+    /// Reads the SST stored under `key`, if any.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         match fs::read(self.dir.join(file_name(key))) {
             Ok(sst) => Ok(Some(sst.into())),
@@ -150,20 +161,22 @@ impl SideloadedSsts {
         }
     }
 
-    /// How many bytes all of them have.
+    /// Returns the total size of all SSTs.
     pub fn bytes(&self) -> u64 {
         self.sizes.lock().values().sum()
     }
 
-    /// Takes what concerns tables out of a batch. New ones are on disk when this returns; those that it gives back are to be removed once
-    /// the rest of the batch is on disk, too.
+    /// Removes the SST operations from `batch` and durably writes the new SSTs.
+    ///
+    /// Returns the keys of the SSTs that the batch deletes. The caller must pass them to [`Self::remove`]
+    /// after the rest of the batch is durable, so that no entry ever lacks its SST.
     pub fn write_from_batch(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
         let (mut added, mut obsolete) = (BTreeMap::new(), BTreeSet::new());
         let is_sst_op = |op: &WriteOp| match op {
             WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_sst_key(key),
             WriteOp::DeleteRange { start, .. } => is_sst_key(start),
         };
-        // Most writes of the log: they stay where they are.
+        // Fast path: most batches have no SST operations.
         if !batch.ops.iter().any(is_sst_op) {
             return Ok(obsolete);
         }
@@ -194,10 +207,11 @@ impl SideloadedSsts {
         Ok(obsolete)
     }
 
-    /// A file that has its name is whole, and never changes: a data database may have it, too.
+    /// Puts the SST in place by rename. A file under its final name is therefore complete and never modified,
+    /// which matters because a data database may hold a hard link to it.
     fn write(&self, key: &Bytes, sst: &[u8]) -> io::Result<()> {
         let name = self.dir.join(file_name(key));
-        // What stays all the same goes at the next start.
+        // If the removal fails too, the next start deletes the staged file.
         let rename = |staged| fs::rename(&staged, &name).inspect_err(|_| drop(fs::remove_file(&staged)));
         if self.sideload_dir.staging.take(sst).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
             fs::rename(self.write_temp_file(sst)?, name)?;
@@ -212,14 +226,14 @@ impl SideloadedSsts {
         Ok(temp_path)
     }
 
-    /// Removes tables without entries. What cannot be removed now goes at the next start.
+    /// Deletes SSTs whose entries are gone. Files that cannot be deleted now are deleted at the next start.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
         for key in keys {
             self.sizes.lock().remove(&key);
             if let Err(error) = fs::remove_file(self.dir.join(file_name(&key)))
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(%error, "cannot remove a table of the log, the next start will");
+                tracing::warn!(%error, "cannot delete an obsolete sideloaded SST; it will be deleted at the next start");
             }
         }
     }
@@ -228,7 +242,7 @@ impl SideloadedSsts {
 fn write_file(path: &Path, bytes: &[u8], fsync: bool) -> io::Result<()> {
     let file = match write_direct(path, bytes) {
         Ok(file) => file,
-        // Not every file system can. What else may have gone wrong is met here again.
+        // Not every file system supports direct I/O. Any other failure recurs below and is reported.
         Err(_) => {
             let mut file = File::create(path)?;
             file.write_all(bytes)?;
@@ -253,7 +267,7 @@ fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Whether a row is a table.
+/// Returns whether `key` is the key of a sideloaded SST.
 pub(crate) fn is_sst_key(key: &[u8]) -> bool {
     key.first() == Some(&SST)
 }
@@ -284,9 +298,9 @@ mod tests {
     fn write(ssts: &SideloadedSsts, change: impl FnOnce(&mut WriteBatch)) {
         let mut batch = WriteBatch::default();
         change(&mut batch);
-        batch.put("other", "row");
-        let obsolete = ssts.write_from_batch(&mut batch).expect("a sound disk");
-        assert_eq!(batch.ops.len(), 1, "the rest is for the database");
+        batch.put("other", "value");
+        let obsolete = ssts.write_from_batch(&mut batch).expect("the write succeeds");
+        assert_eq!(batch.ops.len(), 1, "only the non-SST operation remains in the batch");
         ssts.remove(obsolete);
     }
 
@@ -302,21 +316,23 @@ mod tests {
         };
         let ssts = open();
         drop(sideload_dir.stage(Bytes::from(vec![1; 100])));
-        assert!(files().is_empty(), "it was never appended");
+        assert!(files().is_empty(), "a staged SST that is never appended is deleted");
         let sst = sideload_dir.stage(Bytes::from(vec![2; 100]));
         let staged = files();
         write(&ssts, |batch| batch.put(key(1), sst.clone()));
-        assert_eq!((files(), staged.len()), (staged, 1), "the same file");
-        // Appended again, or only a part of one: the writer does it.
+        assert_eq!((files(), staged.len()), (staged, 1), "the staged file is renamed, not rewritten");
+        // An SST that is appended a second time, or a slice of one, has no staged file. The log writer writes
+        // it.
         let other = sideload_dir.stage(Bytes::from(vec![3; 100]));
         write(&ssts, |batch| {
             batch.put(key(2), sst.clone());
             batch.put(key(3), other.slice(..50));
         });
         drop(sst);
-        let read_all = [1, 2, 3].map(|last| ssts.get(&key(last)).expect("reads").expect("there").to_vec());
+        let read_all =
+            [1, 2, 3].map(|last| ssts.get(&key(last)).expect("reads").expect("the SST exists").to_vec());
         assert_eq!(read_all, [vec![2; 100], vec![2; 100], vec![3; 50]]);
-        // A crash; what was staged before it is not relied on.
+        // Reopening, as after a crash, deletes staged files. The log writer then writes the SST itself.
         let ssts = open();
         assert!(files().is_empty());
         write(&ssts, |batch| batch.put(key(4), other.clone()));
@@ -328,12 +344,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let sideload_dir = SideloadDir::default();
         let ssts = SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
-        fs::remove_dir(dir.path().join(DIR_NAME)).expect("it is empty");
+        fs::remove_dir(dir.path().join(DIR_NAME)).expect("remove the empty directory");
         let sst = sideload_dir.stage(Bytes::from(vec![1; 100]));
         let mut batch = WriteBatch::default();
         batch.put(key(1), sst.clone());
         ssts.write_from_batch(&mut batch).expect_err("the entry must not be acknowledged");
-        fs::create_dir(dir.path().join(DIR_NAME)).expect("a sound disk");
+        fs::create_dir(dir.path().join(DIR_NAME)).expect("the write succeeds");
         write(&ssts, |batch| batch.put(key(1), sst));
         assert_eq!(ssts.get(&key(1)).expect("reads"), Some(vec![1; 100].into()));
     }
@@ -383,9 +399,17 @@ mod tests {
             put(batch, 3, b"third");
         });
         assert_eq!(read_all(&ssts), [None, None, Some(Bytes::from("third")), None]);
-        assert_eq!(fs::read(&linked).expect("it stays"), b"again", "what was taken over never changes");
+        assert_eq!(
+            fs::read(&linked).expect("the hard link remains"),
+            b"again",
+            "a linked file is never modified"
+        );
         drop(ssts);
-        assert_eq!(fs::read_dir(dir.path().join(DIR_NAME)).expect("list").count(), 1, "the others are gone");
+        assert_eq!(
+            fs::read_dir(dir.path().join(DIR_NAME)).expect("list").count(),
+            1,
+            "the other SSTs are deleted"
+        );
         fs::write(dir.path().join(DIR_NAME).join(TEMP_FILE_NAME), "half").expect("write");
         let ssts = open(&[3]);
         assert_eq!((read_all(&ssts)[2].is_some(), ssts.bytes()), (true, 5));

@@ -1,4 +1,4 @@
-//! openraft's face of a replica's log.
+//! Adapts a replica's log to openraft's `RaftLogStorage` and `RaftLogReader`.
 
 use std::fmt::Debug;
 use std::io;
@@ -16,7 +16,7 @@ use crate::invariants;
 use crate::raft_types::{C, Entry, LogId, Vote};
 use crate::state::erased::ErasedReplica;
 
-/// A replica's log, as openraft writes and reads it. Cheap to clone.
+/// openraft's handle to a replica's log. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub log: Arc<ReplicaLog>,
@@ -57,7 +57,7 @@ impl RaftLogReader<C> for LogStore {
         let read = |(log, range): (Arc<ReplicaLog>, Range<u64>)| async move {
             let end = range.end.min(log.next_index());
             let entries = log.read(range.start..end, READ_BYTES_MAX)?;
-            // What is applied comes from here: a hole must not pass for the end or be skipped.
+            // This stream feeds apply, so a gap must be an error. It must not be skipped or end the stream.
             if range.start < end && entries.first().is_none_or(|first| first.log_id.index != range.start) {
                 return Err(log.missing_entry_error(range.start));
             }
@@ -81,7 +81,8 @@ impl RaftLogReader<C> for LogStore {
         let entries = self.log.read(start..end, bytes_max)?;
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),
-            // A leader that was deposed and has got a snapshot meanwhile: its readers end soon.
+            // `start` was purged: this replica was deposed as leader and has since installed a snapshot. Its
+            // replication tasks are about to stop, so this is not an error.
             Some(_) if start < next_index(&self.log.bounds().purged) => Ok(Vec::new()),
             Some(_) => Err(self.log.missing_entry_error(start)),
             None => Ok(entries),

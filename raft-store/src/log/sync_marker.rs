@@ -1,4 +1,4 @@
-//! The sync marker, which tells a log that lost fsynced writes from one with a torn tail.
+//! The sync marker, which distinguishes a log that lost fsynced writes from one with a torn tail.
 //!
 //! RocksDB recovers its WAL up to the first bad record and then opens normally. After a power cut that is
 //! right, because what follows was never acknowledged. After corruption it silently drops votes and
@@ -21,13 +21,13 @@ const SLOT_BYTES: u64 = 4096;
 const MAGIC: &[u8; 8] = b"flotmark";
 const RECORD_BYTES: usize = 20;
 
-/// The open mark file.
+/// The open sync marker file.
 pub(crate) struct SyncMarker {
     file: Box<dyn File>,
 }
 
 impl SyncMarker {
-    /// Makes the file, durably, saying round 0.
+    /// Durably creates the file, with sequence number 0.
     pub fn create(files: &dyn FileSystem, path: &Path) -> io::Result<Self> {
         let file = files.open(path, OpenMode::Create)?;
         file.set_len(2 * SLOT_BYTES)?;
@@ -38,17 +38,22 @@ impl SyncMarker {
         Ok(marker)
     }
 
-    /// Opens the file and reads the round.
+    /// Opens the file and returns the highest sequence number in an intact slot.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::InvalidData`] if neither slot is intact, or if the file cannot be opened
+    /// with that I/O error.
     pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, u64)> {
         let file = files.open(path, OpenMode::Update)?;
         let slots = [0, 1].map(|slot| read_slot(&*file, slot));
         let newest = slots.into_iter().flatten().max();
-        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "both slots of the mark are damaged");
+        let corrupt =
+            || io::Error::new(io::ErrorKind::InvalidData, "both slots of the sync marker are corrupt");
         Ok((Self { file }, newest.ok_or_else(corrupt)?))
     }
 
-    /// Makes good what a power cut has torn, now that the log has turned out to reach up to `recovered`. Otherwise the
-    /// one sound slot could be the next to be torn.
+    /// Rewrites a slot that a power loss has torn. `recovered` is the sequence number of the last batch in
+    /// the log. Without the repair, the next write could tear the only intact slot.
     pub fn repair(&self, recovered: u64) -> io::Result<()> {
         let torn = [0, 1].into_iter().find(|slot| read_slot(&*self.file, *slot).is_none());
         let Some(slot) = torn else { return Ok(()) };
@@ -58,12 +63,12 @@ impl SyncMarker {
                 self.write(sequence)?;
                 self.sync()
             }
-            // A new file: its second slot was never written.
+            // The file is new, and its second slot was never written.
             None => Ok(()),
         }
     }
 
-    /// Says that `sequence` is on disk.
+    /// Records that batch `sequence` is durable. Does not fsync the marker.
     pub fn write(&self, sequence: u64) -> io::Result<()> {
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(MAGIC);
@@ -73,7 +78,7 @@ impl SyncMarker {
         self.file.write_all_at(&record, (sequence % 2) * SLOT_BYTES)
     }
 
-    /// Makes the mark itself durable: at a clean stop.
+    /// Fsyncs the marker. Called on a clean shutdown and after a repair.
     pub fn sync(&self) -> io::Result<()> {
         self.file.sync()
     }
@@ -117,13 +122,13 @@ mod tests {
         marker.repair(0).expect("nothing to repair");
         for (recovered, torn) in [(1, 1), (2, 0), (10, 1), (11, 1), (12, 1)] {
             marker.file.write_all_at(b"torn", torn * SLOT_BYTES).expect("damage");
-            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("the other slot");
+            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("the other slot is intact");
             assert!(marked <= recovered);
             marker.repair(recovered).expect("repair");
             let next = recovered + 1;
             marker.file.write_all_at(b"torn", (next % 2) * SLOT_BYTES).expect("the next write is torn too");
-            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("still one");
-            assert!(marked <= recovered, "the mark leads");
+            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("one slot is still intact");
+            assert!(marked <= recovered, "the marker is ahead of the log");
             marker.repair(recovered).expect("repair");
         }
     }

@@ -1,15 +1,21 @@
-//! How rot in RocksDB's WAL is told from a torn end where the mark lags (see [`super::sync_marker`]).
+//! Distinguishes corruption in RocksDB's WAL from a torn tail, for batches that the [sync
+//! marker](super::sync_marker) does not cover.
 //!
-//! The writer syncs each record before it begins the next one, so a power cut spoils nothing but the last. Where a record begins
-//! behind a bad place of the same file, that place was once on disk.
+//! The log writer fsyncs each WAL record before it starts the next, so a power loss can damage only the last
+//! record. If an intact record starts after a bad fragment in the same file, the bad fragment had been
+//! fsynced and the WAL is corrupt.
+//!
+//! The parser follows RocksDB's recyclable WAL format (`db/log_format.h`):
 //!
 //! ```text
-//!   file       blocks of 32 KiB, each beginning with a fragment: nothing that a client wrote is taken for one
-//!   fragment   checksum 4, length 2, kind 1, number of the file 4, then a record or a piece of one
+//!   file       32 KiB blocks; each starts with a fragment header, so user data is never parsed as one
+//!   fragment   checksum (4 bytes), length (2), type (1), log number (4), then a record or part of one
 //! ```
 //!
-//! What a file that is used again still holds of its earlier life bears another number. In the block in which the file ends a bad
-//! place passes for a torn end: where the next record begins, only the bad one says.
+//! Stale fragments in a recycled file carry an older log number and count as bad.
+//!
+//! After a bad fragment, parsing resumes at the next block, because the fragment's length cannot be trusted.
+//! Corruption in the last written block therefore looks like a torn tail.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -17,10 +23,15 @@ use std::{fs, io};
 
 pub(crate) const BLOCK_BYTES: usize = 32 * 1024;
 const HEADER_BYTES: usize = 11;
-/// The kinds of fragments that a record begins with: all of it, or its first piece.
+/// The fragment types that start a record: `kRecyclableFullType` and `kRecyclableFirstType`.
 const RECORD_START_TYPES: [u8; 2] = [5, 6];
 
-/// Fails if a WAL in a log's directory has rotted. To be asked before the log is opened: that removes what follows a bad place.
+/// Checks every WAL file in `dir`. Must run before RocksDB opens the database, because recovery discards
+/// everything after the first bad record.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::InvalidData`] if a WAL is corrupt, or with the I/O error if one cannot be
+/// read.
 pub(crate) fn check(dir: &Path) -> io::Result<()> {
     let files = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -29,22 +40,24 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
     for file in files {
         let path = file?.path();
         let Some(number) = wal_number(&path) else { continue };
-        // Only the number's lower half is in the fragments.
+        // Fragment headers hold only the low 32 bits of the log number.
         if is_corrupt(number as u32, &fs::read(&path)?) {
-            let message = format!("{} is damaged where it was once synced", path.display());
+            let message = format!("WAL file {} has a corrupt record that had been fsynced", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
     }
     Ok(())
 }
 
-/// The number of a WAL: a later one has a greater one. None: it is another file.
+/// Returns the log number in a WAL file's name, or `None` if `path` is not a WAL file.
 fn wal_number(path: &Path) -> Option<u64> {
     path.file_name().and_then(OsStr::to_str)?.strip_suffix(".log")?.parse().ok()
 }
 
+/// Returns whether an intact record starts after a bad fragment in `wal`, the contents of WAL file `number`.
 pub(crate) fn is_corrupt(number: u32, wal: &[u8]) -> bool {
-    // Used again, under a name that a power cut took back: nothing in it is needed any more, and RocksDB passes it over.
+    // A newer log number means that the file was recycled and a power loss undid its rename. Its contents are
+    // no longer needed, and RocksDB skips them.
     let first_log_number =
         wal.first_chunk().map(|[.., a, b, c, d]: &[u8; HEADER_BYTES]| u32::from_le_bytes([*a, *b, *c, *d]));
     if first_log_number.is_some_and(|first_log_number| first_log_number > number) {
@@ -52,7 +65,7 @@ pub(crate) fn is_corrupt(number: u32, wal: &[u8]) -> bool {
     }
     let mut saw_bad_fragment = false;
     for mut block in wal.chunks(BLOCK_BYTES) {
-        // Less than a head at the end of a block stays empty.
+        // A block's trailer is padding if it is too short for a header.
         while block.len() >= HEADER_BYTES {
             match parse_fragment(number, block) {
                 Some((true, _)) if saw_bad_fragment => return true,
@@ -67,12 +80,13 @@ pub(crate) fn is_corrupt(number: u32, wal: &[u8]) -> bool {
     false
 }
 
-/// Whether a record begins with the fragment here, and how many bytes that has; none: there is no sound one.
+/// Parses the fragment at the start of `bytes`. Returns whether it starts a record, and its length with the
+/// header. Returns `None` if its checksum or log number is wrong.
 fn parse_fragment(number: u32, bytes: &[u8]) -> Option<(bool, usize)> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header[6..]), rest.get(..length)?);
-    // As RocksDB stores a checksum.
+    // RocksDB stores checksums masked (`crc32c::Mask`).
     let crc = crc.rotate_right(15).wrapping_add(0xa282_ead8);
     let intact = header[..4] == crc.to_le_bytes() && header[7..] == number.to_le_bytes();
     intact.then_some((RECORD_START_TYPES.contains(&header[6]), HEADER_BYTES + length))
@@ -84,7 +98,7 @@ mod tests {
 
     fn record(number: u32, bytes: &[u8]) -> Vec<u8> {
         let mut header = [0; HEADER_BYTES];
-        let length = u16::try_from(bytes.len()).expect("it fits into a block");
+        let length = u16::try_from(bytes.len()).expect("the record fits in a block");
         header[4..6].copy_from_slice(&length.to_le_bytes());
         header[6] = RECORD_START_TYPES[0];
         header[7..].copy_from_slice(&number.to_le_bytes());
@@ -100,10 +114,10 @@ mod tests {
         assert!(!is_corrupt(8, &intact));
         let mut corrupt = intact.clone();
         corrupt[100] ^= 1;
-        assert!(is_corrupt(8, &corrupt), "sound records follow");
+        assert!(is_corrupt(8, &corrupt), "intact records follow the bad one");
         let recycled = record(12, &vec![9; quarter]);
         let overwritten = [&recycled[..], &intact[recycled.len()..]].concat();
-        assert!(!is_corrupt(8, &overwritten), "its new name was not on disk yet");
-        assert!(!is_corrupt(12, &overwritten), "what follows is of its earlier life");
+        assert!(!is_corrupt(8, &overwritten), "the recycled file's rename was not durable");
+        assert!(!is_corrupt(12, &overwritten), "the tail is stale data from before recycling");
     }
 }

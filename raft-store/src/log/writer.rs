@@ -1,14 +1,20 @@
-//! Group commit: one writer takes everything that all groups have queued, writes it as one batch, syncs once and
-//! then completes the callbacks in the order of the queue. The next batch forms during the sync; there is no timer.
+//! The log writer, which implements group commit for all replicas of a node.
 //!
-//! * First in, first out through one WAL: a vote is on disk before an append that was queued after it.
-//! * After a failed write nothing is written any more: the failure is every later caller's answer, and each replica
-//!   stops. (A failed fsync may have dropped the data; a second one that succeeds would prove nothing.)
-//! * The queue is bounded by who fills it: each group has 64 requests of its leader in flight, and a leader, whose followers may be
-//!   faster than its own disk, takes no proposals while too much waits here.
+//! The writer takes the queued operations, writes them as one batch with one fsync, and then completes their
+//! callbacks in queue order. There is no timer: the next batch accumulates during the fsync.
 //!
-//! In production the writer is a thread. In a simulation it is a task, which waits for the disk before it writes and
-//! again before it completes: so a crash may fall before or after durability, and always before the acknowledgement.
+//! - Operations go through one WAL in FIFO order, so a vote is durable no later than any append queued after
+//!   it.
+//! - A failed write poisons the writer. Every later operation fails with the same error, which stops every
+//!   replica. Retrying would be unsafe: a failed fsync may have dropped the dirty pages, so a later
+//!   successful one proves nothing.
+//! - The queue relies on its producers for its bound. A follower has at most 64 append requests from its
+//!   leader in flight. A leader can commit through followers that are faster than its own disk, so it refuses
+//!   proposals while the queue is [full](LogWriter::is_full).
+//!
+//! In production the writer is a thread. In the simulator it is a task that waits for a simulated disk delay
+//! before the write and again before the callbacks. A simulated crash can therefore hit an unacknowledged
+//! batch either before or after it becomes durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,33 +36,34 @@ use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
 use crate::raft_types::C;
 
-/// Where a round stops taking more.
+/// A batch takes no more operations once it has reached this size.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// How much may wait before leaders take no more.
+/// Leaders refuse new proposals while the queue holds more than this.
 const QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Who writes the log.
+/// How the Raft log writer runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LogWriterMode {
-    /// A thread of its own: production.
+    /// On a dedicated thread. Used in production.
     #[default]
     Thread,
-    /// A task on the runtime that opens the store, which waits as the disk says: a simulation.
+    /// As a task on the runtime that opens the store, delayed by [`Disk::io_delay`]. Used by the simulator.
     Task,
 }
 
-/// Who waits for an operation to be on disk.
+/// The notification to send once an operation is durable or has failed.
 pub(crate) enum Completion {
-    /// Nobody.
+    /// No notification.
     None,
-    /// openraft's append.
+    /// openraft's callback for an append.
     Flushed(IOFlushed<C>),
-    /// A task.
+    /// A channel to a waiting task.
     Signal(oneshot::Sender<io::Result<()>>),
 }
 
 impl Completion {
-    /// Says that it is on disk, whether it is or not: what is left is nobody's.
+    /// Injected bug for mutation testing: acknowledges an append before it is durable, and returns the
+    /// completion that remains.
     pub fn mutant_complete_early(self) -> Self {
         match self {
             Completion::Flushed(callback) => callback.io_completed(Ok(())),
@@ -66,11 +73,11 @@ impl Completion {
     }
 }
 
-/// Rows to write, in order.
+/// One queued operation: writes that are applied in order, within a single batch.
 pub(crate) struct LogOp {
     pub writes: Vec<WriteOp>,
     pub done: Completion,
-    /// Where to say that the operation with this number is on disk.
+    /// A counter, and the sequence number to store in it once this operation is durable.
     pub durable: Option<(Arc<AtomicU64>, u64)>,
 }
 
@@ -84,7 +91,7 @@ impl LogOp {
     }
 }
 
-/// The handle to the writer.
+/// The handle to a node's log writer. Dropping it closes the writer.
 pub(crate) struct LogWriter {
     shared: Arc<WriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -92,39 +99,43 @@ pub(crate) struct LogWriter {
 
 struct WriterShared {
     queue: Mutex<OpQueue>,
-    /// How much the queue holds.
+    /// The total size of the operations in `queue`.
     queued_bytes: AtomicUsize,
-    /// Wakes the thread, or the task.
+    /// Wakes the writer in thread mode. `wake_task` does the same in task mode.
     wake_thread: Condvar,
     wake_task: Notify,
     batch_writer: Mutex<BatchWriter>,
-    /// There is no writer (any more) to wake: whoever queues something writes it.
+    /// Set once the writer task has ended. From then on, `submit` writes the operation itself.
     write_inline: AtomicBool,
-    /// What the first failed write failed on.
+    /// The error message of the first failed write.
     poisoned: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
 struct OpQueue {
-    /// Each with its bytes.
+    /// The operations, each with its size in bytes.
     ops: VecDeque<(LogOp, usize)>,
     closed: bool,
 }
 
-/// What one round needs.
+/// The state needed to write batches.
 struct BatchWriter {
     engine: Arc<dyn LogEngine>,
     marker: Option<SyncMarker>,
+    /// The sequence number of the last batch written.
     sequence: u64,
     poison: Option<(io::ErrorKind, String)>,
-    /// Written, and not yet acknowledged.
+    /// Operations whose write has finished but whose callbacks have not run yet.
     unacknowledged: Vec<(LogOp, WriteResult)>,
 }
 
 type WriteResult = Result<(), (io::ErrorKind, String)>;
 
 impl LogWriter {
-    /// Starts after round `number`.
+    /// Starts the writer. `sequence` is the number of the last batch in the log.
+    ///
+    /// # Errors
+    /// Fails if the writer thread cannot be spawned.
     pub fn start(
         engine: Arc<dyn LogEngine>,
         marker: Option<SyncMarker>,
@@ -160,14 +171,14 @@ impl LogWriter {
         Ok(Self { shared, thread: Mutex::new(thread) })
     }
 
-    /// Queues an operation.
+    /// Queues an operation. If the writer is closed, completes the operation with an error instead.
     pub fn submit(&self, op: LogOp) {
         let bytes = op.bytes();
         {
             let mut queue = self.shared.queue.lock();
             if queue.closed {
                 drop(queue);
-                return complete(op, &Err((io::ErrorKind::BrokenPipe, "the log is closed".to_owned())));
+                return complete(op, &Err((io::ErrorKind::BrokenPipe, "the Raft log is closed".to_owned())));
             }
             self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
             queue.ops.push_back((op, bytes));
@@ -179,31 +190,34 @@ impl LogWriter {
         self.shared.wake_task.notify_one();
     }
 
-    /// Queues rows and waits until they are on disk.
+    /// Queues `writes` and waits until they and all earlier operations are durable.
+    ///
+    /// # Errors
+    /// Fails if this write or an earlier one has failed, or if the writer is closed.
     pub async fn write(&self, writes: Vec<WriteOp>) -> io::Result<()> {
         let (done, receiver) = oneshot::channel();
         self.submit(LogOp { writes, done: Completion::Signal(done), durable: None });
-        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer died")))
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 
-    /// Whether so much waits for the disk that nobody should propose more.
+    /// Returns whether the queue exceeds [`QUEUE_BYTES_MAX`], so that leaders must refuse proposals.
     pub fn is_full(&self) -> bool {
         self.shared.queued_bytes.load(Ordering::Relaxed) > QUEUE_BYTES_MAX
     }
 
-    /// Whether a write has failed, after which none will succeed.
+    /// Returns whether a write has failed, after which all writes fail.
     pub fn is_poisoned(&self) -> bool {
         self.shared.poisoned.borrow().is_some()
     }
 
-    /// Resolves, with the reason, once a write has failed.
+    /// Waits until a write has failed, and returns its error message.
     pub async fn poisoned(&self) -> String {
         let mut poisoned = self.shared.poisoned.subscribe();
         let reason = poisoned.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
         reason.unwrap_or_default()
     }
 
-    /// Writes what is queued, makes the mark durable and stops.
+    /// Writes the queued operations, fsyncs the sync marker and stops the writer.
     pub fn close(&self) {
         self.shared.queue.lock().closed = true;
         self.shared.wake_thread.notify_one();
@@ -211,14 +225,14 @@ impl LogWriter {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the log's writer panicked");
+            tracing::error!("the Raft log writer thread panicked");
         }
-        // What a task has left; a thread leaves nothing.
+        // In task mode, operations may still be queued. The thread empties the queue before it exits.
         self.shared.drain();
         if let Some(marker) = &self.shared.batch_writer.lock().marker
             && let Err(error) = marker.sync()
         {
-            tracing::warn!(%error, "cannot sync the log's mark");
+            tracing::warn!(%error, "cannot fsync the Raft log's sync marker on close; the log itself is durable");
         }
     }
 }
@@ -229,7 +243,8 @@ impl Drop for LogWriter {
     }
 }
 
-/// The writer as a task. However it ends, nobody waits for ever.
+/// The writer in task mode. When the task ends or is aborted, it drains the queue and switches to inline
+/// writes, so that no caller waits forever.
 struct WriterTask(Arc<WriterShared>);
 
 impl Drop for WriterTask {
@@ -270,7 +285,8 @@ impl WriterShared {
         }
     }
 
-    /// Everything queued, up to a bound; waits for the first; none once closed and empty.
+    /// Blocks until an operation is queued, then takes a batch. Returns `None` once the queue is closed and
+    /// empty.
     fn wait_for_batch(&self) -> Option<Vec<LogOp>> {
         let mut queue = self.queue.lock();
         while queue.ops.is_empty() {
@@ -282,7 +298,7 @@ impl WriterShared {
         Some(self.take_batch(&mut queue))
     }
 
-    /// What is queued, up to a bound.
+    /// Takes operations from the queue until it is empty or they reach [`BATCH_BYTES_MAX`].
     fn take_batch(&self, queue: &mut OpQueue) -> Vec<LogOp> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES_MAX
@@ -310,7 +326,8 @@ impl WriterShared {
         });
     }
 
-    /// Completes what was written. Outside the lock: a callback may queue more.
+    /// Runs the callbacks of the written operations. Holds no lock meanwhile, because a callback may submit
+    /// another operation.
     fn acknowledge(&self) {
         let written = std::mem::take(&mut self.batch_writer.lock().unacknowledged);
         for (op, result) in written {
@@ -343,7 +360,7 @@ impl BatchWriter {
         if let Err(poison) = &result
             && self.poison.is_none()
         {
-            tracing::error!(error = %poison.1, "the log cannot be written: every replica of this node stops");
+            tracing::error!(error = %poison.1, "Raft log write failed; stopping all replicas on this node");
             self.poison = Some(poison.clone());
         }
         self.unacknowledged.extend(ops.into_iter().map(|op| (op, result.clone())));
@@ -369,7 +386,7 @@ fn complete(op: LogOp, result: &WriteResult) {
     match op.done {
         Completion::None => {}
         Completion::Flushed(callback) => callback.io_completed(result),
-        // A waiter that has gone needs no answer.
+        // The receiver may have been dropped, which is fine.
         Completion::Signal(done) => drop(done.send(result)),
     }
 }

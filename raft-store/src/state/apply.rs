@@ -1,4 +1,5 @@
-//! Applies entries in batches: many entries become one write batch and one published state machine.
+//! Applies committed entries in batches. Each batch becomes one engine write and one new version of the state
+//! machine, which readers see together.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -17,25 +18,29 @@ use crate::invariants;
 use crate::log::keys::LogKey;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
-/// Where a round stops taking more.
+/// An apply batch takes no more entries once it has reached this size, or `BATCH_ENTRIES_MAX` entries.
 pub(crate) const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
-/// A larger round may run long enough to be worth moving other tasks off this thread, which costs several wake-ups and cold caches. The
-/// small writes of some hundred clients are to stay below it.
+/// Batches up to this size are applied directly on the async worker thread. A larger batch may run long
+/// enough to justify `block_in_place`, which costs several thread wake-ups and cold CPU caches. The limit is
+/// chosen so that the small writes of a few hundred clients stay below it.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
-/// One command of more may bring many rows, or large ones, for each of which an old one is looked for.
+/// A batch with a command larger than this is never applied inline. Such a command may write many keys or
+/// large values, and reads the old value of each.
 const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
-/// About how many rows a command writes: a client's write, its key, its session, and now and then another.
+/// The estimated writes per command, used to preallocate: the client's key, its session, and occasionally one
+/// more.
 const WRITES_PER_COMMAND: usize = 3;
-/// Why a replica stops that is sound, but cannot read a command.
+/// The error for a command with unknown fields. The replica must stop, although its data is intact.
 pub(crate) const UNKNOWN_COMMAND_ERROR: &str = "this node's software is older than a command in the log";
 
-/// Entries to apply together.
+/// Consecutive entries that are applied in one engine write.
 #[derive(Default)]
 pub(crate) struct ApplyBatch {
     pub entries: Vec<EntryResponder<C>>,
     bytes: usize,
-    /// The last entry brings a table, whose rows only a later round sees.
+    /// Whether the last entry has a sideloaded SST. Such an entry ends the batch, because its keys are
+    /// readable only after ingestion.
     ends_with_sst: bool,
     has_large_command: bool,
 }
@@ -57,14 +62,14 @@ impl ApplyBatch {
         self.ends_with_sst || self.bytes >= BATCH_BYTES_MAX || self.entries.len() >= BATCH_ENTRIES_MAX
     }
 
-    /// The index of the entry that brings a table, if one does.
+    /// Returns the index of the entry with a sideloaded SST, if there is one.
     pub fn sst_index(&self) -> Option<u64> {
         self.entries.last().filter(|_| self.ends_with_sst).map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Whether it is quick enough to run in the middle of other tasks.
+    /// Returns whether the batch is cheap enough to apply on an async worker thread.
     pub fn is_small(&self) -> bool {
-        // A table gets a file.
+        // Ingesting an SST involves file I/O.
         self.bytes <= INLINE_BYTES_MAX && !self.ends_with_sst && !self.has_large_command
     }
 }
@@ -78,9 +83,14 @@ fn has_large_command(batch: &Bytes) -> bool {
 type PendingResponses = Vec<(ApplyResponder<C>, Responses)>;
 
 impl<M: StateMachine> Replica<M> {
-    /// Applies a round and answers it. On an error nothing of the round is visible, and the replica must stop.
+    /// Applies a batch and sends the responses to its proposers.
+    ///
+    /// # Errors
+    /// Fails if the engine fails, an entry is out of order or does not decode, the state machine fails or
+    /// panics, or the replica is closed. The new state is not published then, and the replica must stop.
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
-        // A panic inside openraft's task would leave a node that calls itself leader and fails every write.
+        // An uncaught panic in openraft's task would leave a replica that still claims to be the leader but
+        // fails every write.
         let applied = catch_unwind(AssertUnwindSafe(|| self.apply_batch(pending)));
         let replies = applied.unwrap_or_else(|panic| Err(panic_to_error(&*panic)));
         let replies = replies.inspect_err(|error| self.fail(error))?;
@@ -135,13 +145,14 @@ impl<M: StateMachine> Replica<M> {
         let gc_epoch = machine.gc_epoch();
         before.db.engine.set_bulk_loading(machine.is_bulk_loading());
         if let Some((sst, prefix, log_key)) = sst {
-            // Before the rest, and not while readers wait: nobody reads these rows yet.
+            // Ingest before the batch that records the entry as applied. This needs no view lock, because the
+            // published state does not refer to these keys yet.
             before.db.engine.ingest_sst(&sst, prefix, &log_key)?;
             self.faults.hit(probe::SST_INGESTED);
         }
         let db = before.db.clone();
         let after = AppliedView { machine: Arc::new(machine), db: before.db, applied };
-        // Before the lock is taken, not while readers wait for it.
+        // Wait out any write stall now, so that readers are not blocked on the view lock during it.
         db.engine.prepare_write(&batch, &|| self.is_closed());
         let old = {
             let mut view = self.view.write();
@@ -159,13 +170,14 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// A gap would be applied for good, and nobody would ever know.
+/// Checks that `index` is the next entry to apply. Skipping an entry would make this replica diverge silently
+/// and permanently.
 fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError> {
     match crate::log::replica::next_index(&applied.last) {
         next_index if next_index == index => Ok(()),
-        next_index => {
-            Err(EngineError::corrupt(format!("a gap: entry {index} was to be applied, {next_index} is next")))
-        }
+        next_index => Err(EngineError::corrupt(format!(
+            "apply found a gap: entry {index} arrived, expected entry {next_index}"
+        ))),
     }
 }
 
@@ -188,10 +200,11 @@ fn apply_commands<M: StateMachine>(
     Ok(Responses::new(responses))
 }
 
-/// Decodes a command of which this software knows everything.
+/// Decodes a command, and fails if it has fields that this build does not know.
 ///
-/// A decoder leaves out what it does not know. Applied without it, a command would do something else here than on replicas with newer
-/// software, and nobody would notice. No client can bring this about: whoever proposes encodes what it has decoded itself.
+/// Protobuf decoding drops unknown fields, which shows as a shorter encoded length. Applying the command
+/// without them would make this replica diverge silently from replicas that run a newer version. A client
+/// cannot trigger this error, because the leader proposes its own encoding of the decoded command.
 fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
     let len = stored.len();
     let command = T::decode_from(stored)?;
@@ -201,7 +214,7 @@ fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
     }
 }
 
-/// A machine that wrote over the replica's own rows would forget what was applied.
+/// Rejects writes outside [`STATE_MACHINE_KEYS`], which could overwrite the applied position.
 fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
     use flotilla_types::WriteOp;
     let is_reserved = |op: &WriteOp| match op {
@@ -211,7 +224,7 @@ fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
         }
     };
     match batch.ops.iter().any(is_reserved) {
-        true => Err(EngineError::corrupt("the machine wrote a key that starts with 0x00 or 0xff")),
+        true => Err(EngineError::corrupt("the state machine wrote a reserved key (first byte 0x00 or 0xff)")),
         false => Ok(()),
     }
 }
@@ -239,7 +252,8 @@ mod tests {
     #[test]
     fn command_with_unknown_fields_stops_apply() {
         let known = Command { inner: Some(Box::new(command(PUT, "b", ""))), ..command(PUT, "a", "1") };
-        // Field 15, one byte long: here, and in the message within, which is written last.
+        // Append unknown field 15 with a one-byte value: once to the command, and once to its nested message,
+        // which is encoded last.
         let newer = [&known.to_bytes()[..], &[0x7a, 1, 9]].concat();
         let mut nested = known.to_bytes().to_vec();
         let inner_len = known.inner.as_ref().map_or(0, |inner| inner.bytes_len());
@@ -248,15 +262,15 @@ mod tests {
         nested[at] += 3;
         nested.extend([0x7a, 1, 9]);
         for newer in [newer, nested] {
-            let error = apply(newer.clone().into()).expect_err("it stops");
+            let error = apply(newer.clone().into()).expect_err("apply rejects unknown fields");
             assert!(
                 error.context.contains("software is older") && crate::error::is_corrupt(&error),
                 "{error}"
             );
-            // A node that gets it from a client proposes what it knows of it.
-            let proposed = Command::decode_from(newer.into()).expect("a decoder passes over it");
+            // A node that receives this command from a client proposes only the fields that it knows.
+            let proposed = Command::decode_from(newer.into()).expect("decoding skips unknown fields");
             assert_eq!(proposed, known);
-            assert_eq!(apply(proposed.to_bytes()).expect("nothing new is left"), 1);
+            assert_eq!(apply(proposed.to_bytes()).expect("re-encoding dropped the unknown field"), 1);
         }
     }
 }

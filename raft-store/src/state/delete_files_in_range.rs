@@ -1,15 +1,15 @@
 //! Drops SSTs that hold only garbage with `DeleteFilesInRange`, without reading them.
 //!
-//! A compaction would read a whole shard, on all replicas at once, only to learn that it is deleted. But a
-//! dropped SST vanishes for all readers and is not restored by a crash, so two things come first:
+//! A compaction would read a whole shard, on all replicas at once, only to find that it is deleted. However,
+//! `DeleteFilesInRange` ignores read snapshots and is durable immediately, so two conditions must hold first:
 //!
-//! * The writes that made its keys garbage are flushed. Otherwise a crash could return to a state that needs
-//!   them.
-//! * All readers of older snapshots have finished. If one takes long, nothing is dropped and compaction does
-//!   it.
+//! - The writes that made the keys garbage are flushed. Otherwise a crash could return to a state that needs
+//!   the keys.
+//! - All older read snapshots are released. If one is held for too long, no SST is dropped and compaction
+//!   frees the space later.
 //!
-//! Checkpoints have their own hard links. Dropping newer versions may uncover older ones, so the caller
-//! deletes the range afterwards.
+//! Checkpoints are unaffected, because they have their own hard links. Dropping newer versions of a key may
+//! expose older ones, so the caller must delete the range afterwards.
 
 use std::time::Duration;
 
@@ -19,17 +19,19 @@ use rocksdb::{DB, LiveFile, properties};
 
 use crate::rocks::rocks_error_context;
 
-/// How often to look whether earlier readers have ended, and how long to wait in between. Most take a few milliseconds.
+/// The number of polls for older read snapshots before giving up. Most are released within a few
+/// milliseconds.
 const READER_POLLS_MAX: usize = 50;
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Drops the tables within `ranges`, and says about how many bytes they had. `flush` makes all that was written durable.
+/// Drops the SSTs that lie entirely within `ranges`, and returns their approximate total size. Returns 0 if
+/// an older read snapshot is still in use. `flush` must make all earlier writes durable.
 pub(crate) fn delete_ssts_in_ranges(
     db: &DB,
     ranges: &[(Bytes, Bytes)],
     flush: impl FnOnce() -> Result<(), EngineError>,
 ) -> Result<u64, EngineError> {
-    let failed = rocks_error_context("drop tables");
+    let failed = rocks_error_context("delete SSTs in a key range");
     let files = db.live_files().map_err(&failed)?;
     let garbage: Vec<_> = ranges.iter().filter_map(|(start, end)| ssts_within(&files, start, end)).collect();
     if garbage.is_empty() {
@@ -45,14 +47,15 @@ pub(crate) fn delete_ssts_in_ranges(
     Ok(garbage.iter().map(|span| span.bytes).sum())
 }
 
-/// Tables without a key before `first` or after `last`: RocksDB counts both as within.
+/// The bounds to pass to `DeleteFilesInRange`, both inclusive, and the total size of the SSTs within them.
 struct SstSpan<'a> {
     first: &'a [u8],
     last: &'a [u8],
     bytes: u64,
 }
 
-/// Those with `start <= key < end`, but for level zero, where RocksDB drops nothing.
+/// Returns the span of the SSTs whose keys all satisfy `start <= key < end`, or `None` if there are none.
+/// Skips L0, as `DeleteFilesInRange` does.
 fn ssts_within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<SstSpan<'a>> {
     let if_within = |file: &'a LiveFile| {
         let (first, last) = (file.start_key.as_deref()?, file.end_key.as_deref()?);
@@ -66,7 +69,8 @@ fn ssts_within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option
     })
 }
 
-/// Waits a little for whoever does not see all that is written now.
+/// Waits briefly until no read snapshot is older than the current sequence number. Returns `false` on
+/// timeout.
 fn wait_for_older_snapshots(db: &DB) -> Result<bool, rocksdb::Error> {
     let now = db.latest_sequence_number();
     for _ in 0..READER_POLLS_MAX {
@@ -98,12 +102,13 @@ mod tests {
             .expect("open")
     }
 
-    /// A table that reaches into the range, two within, and one that ends with the first key behind it.
+    /// Opens a database with four SSTs: one that straddles the start of the garbage range, two inside it, and
+    /// one whose last key is the range's exclusive end.
     fn open_with_ssts(dir: &Path) -> RocksDataEngine {
         let data = open(dir);
         for keys in [["b", "c"], ["d", "e"], ["f", "g"], ["h", "i"]] {
-            let sst = data.build_sst(&keys.map(|key| (key.into(), "row".into()))).expect("a table");
-            data.ingest_sst(&sst, Bytes::new(), b"").expect("taken");
+            let sst = data.build_sst(&keys.map(|key| (key.into(), "value".into()))).expect("build an SST");
+            data.ingest_sst(&sst, Bytes::new(), b"").expect("ingest");
         }
         data.prepare_snapshot();
         data
@@ -111,12 +116,12 @@ mod tests {
 
     fn put(data: &RocksDataEngine, key: &'static str) {
         let mut batch = WriteBatch::default();
-        batch.put(key, "row");
+        batch.put(key, "value");
         data.write(batch).expect("write");
     }
 
     fn keys(reader: &dyn Reader) -> String {
-        reader.scan(b"", b"").map(|pair| char::from(pair.expect("a row").0[0])).collect()
+        reader.scan(b"", b"").map(|pair| char::from(pair.expect("scan").0[0])).collect()
     }
 
     #[test]
@@ -124,9 +129,9 @@ mod tests {
         let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().expect("temporary directory"));
         let data = open_with_ssts(dir.path());
         put(&data, "z");
-        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("delete files");
         for file in std::fs::read_dir(dir.path()).expect("list").flatten() {
-            // What RocksDB removes meanwhile it does not need.
+            // RocksDB may delete obsolete files during the copy.
             if let Err(error) = std::fs::copy(file.path(), crashed.path().join(file.file_name())) {
                 assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
             }
@@ -143,11 +148,11 @@ mod tests {
         let earlier = data.snapshot();
         put(&data, "z");
         let later = data.snapshot();
-        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("delete files");
         assert_eq!(keys(&*earlier), "bcdefghiy");
         drop(earlier);
-        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
-        assert_eq!(keys(&*later), "bchiyz", "who knows that they are garbage is not waited for");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("delete files");
+        assert_eq!(keys(&*later), "bchiyz", "a current read snapshot does not block deletion");
         assert_eq!(keys(&*open(&dir.path().join("checkpoint")).snapshot()), "bcdefghiy");
     }
 }

@@ -1,4 +1,5 @@
-//! A replica's directory: which database is live, which snapshot is kept, what is rubbish.
+//! A replica's directory: tracks the live database, and removes obsolete and temporary directories safely
+//! across crashes. [`super`] shows the layout.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,19 +16,20 @@ use crate::files::{FileSystem, OpenMode, sync_parent_dir, write_durably};
 use crate::log::record::{decode_record, encode_record};
 
 const CURRENT: &str = "CURRENT";
-/// How the names of unfinished or removed things start.
+/// The name prefix of directories that are incomplete or being deleted. Opening the replica removes them.
 pub(crate) const TEMP_PREFIX: &str = "tmp-";
-/// Numbers them, for the whole process: a replica that is opened again must not use a name whose last user is about to remove it.
+/// Numbers temporary directories. The counter is process-wide, so that a reopened replica does not reuse a
+/// name that a guard from its previous instance is about to remove.
 static NEXT_TEMP_ID: AtomicU64 = AtomicU64::new(0);
 
-/// The name of the live database, in the file `CURRENT`.
+/// The contents of the `CURRENT` file: the `N` of the live database's directory, `db-N`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct CurrentRecord {
     #[prost(uint64, tag = "1")]
     db: u64,
 }
 
-/// A directory that is removed when the last user of it is gone, if it was doomed before.
+/// A handle to a directory. Dropping it removes the directory if it was marked for removal.
 pub(crate) struct DirGuard {
     path: PathBuf,
     disk: Arc<dyn Disk>,
@@ -36,7 +38,10 @@ pub(crate) struct DirGuard {
 
 impl std::fmt::Debug for DirGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DirGuard").field("path", &self.path).field("doomed", &self.remove_on_drop).finish()
+        f.debug_struct("DirGuard")
+            .field("path", &self.path)
+            .field("remove_on_drop", &self.remove_on_drop)
+            .finish()
     }
 }
 
@@ -57,7 +62,7 @@ impl DirGuard {
         self.remove_on_drop.store(true, Ordering::Release);
     }
 
-    /// The directory stays, or has another name now.
+    /// Cancels the removal, for example because the directory has been renamed.
     pub fn keep(&self) {
         self.remove_on_drop.store(false, Ordering::Release);
     }
@@ -65,18 +70,20 @@ impl DirGuard {
 
 impl Drop for DirGuard {
     fn drop(&mut self) {
-        // The last user may be any task, and this waits for the disk.
+        // The guard may be dropped in any async task, and the removal blocks on the disk.
         if self.remove_on_drop.load(Ordering::Acquire)
             && let Err(error) = blocking(|| remove_dir_atomically(self.disk.files(), &self.path))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a directory, the next start will");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove an obsolete directory; it will be removed at the next start");
         }
     }
 }
 
-/// Removes a directory so that a crash leaves all of it or something that is known to be rubbish. Its new name is synced
-/// before anything in it goes, and with it what took its place: else a power cut could bring back the old name, empty.
+/// Removes a directory so that a crash leaves it either intact or under a temporary name.
+///
+/// The rename is fsynced before any file is deleted, which also makes a replacement in the same parent
+/// directory durable. Otherwise a power loss could bring back the old name with its files missing.
 pub(crate) fn remove_dir_atomically(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if name.starts_with(TEMP_PREFIX) {
@@ -88,7 +95,8 @@ pub(crate) fn remove_dir_atomically(files: &dyn FileSystem, path: &Path) -> io::
     files.remove_dir_all(&temp_path)
 }
 
-/// An open data database. Fields drop in order: the engine closes before its directory goes.
+/// An open data database. The field order matters: the engine must close before the guard removes its
+/// directory.
 pub(crate) struct DataDb {
     pub engine: Arc<dyn DataEngine>,
     pub guard: DirGuard,
@@ -98,12 +106,17 @@ pub(crate) struct DataDb {
 pub(crate) struct ReplicaDir {
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// The number of the live database; the next one is greater.
+    /// The number of the live database. Incremented by each snapshot install.
     current: AtomicU64,
 }
 
 impl ReplicaDir {
-    /// Opens the directory, or makes it with an empty database.
+    /// Opens the directory and its live database, and removes what a crash left behind. Creates both if they
+    /// do not exist.
+    ///
+    /// # Errors
+    /// Fails with [`StoreError::Corrupt`] if `CURRENT` or the database is corrupt or the database is missing,
+    /// and with [`StoreError::Io`] if a file operation fails.
     pub fn open(path: PathBuf, disk: Arc<dyn Disk>) -> Result<(Self, DataDb), StoreError> {
         let failed = |what: &str| {
             let what = format!("{what} {}", path.display());
@@ -115,7 +128,9 @@ impl ReplicaDir {
         let current =
             read_current(files, &path).map_err(|error| StoreError::from_io(path.display(), error))?;
         let dir = Self { path: path.clone(), disk: disk.clone(), current: current.unwrap_or(0).into() };
-        // A process that died before it could sync `CURRENT` leaves one that a power cut takes back, and the old database goes on its word.
+        // The previous process may have crashed after renaming `CURRENT` but before the fsync. Make the
+        // rename durable before deleting the old database, or a power loss could restore a `CURRENT` that
+        // points to it.
         files.sync_dir(&path).map_err(failed("sync"))?;
         dir.remove_leftovers().map_err(failed("clean"))?;
         let db = match current {
@@ -132,7 +147,7 @@ impl ReplicaDir {
         Ok((dir, db))
     }
 
-    /// Whether there is a live database at `path`.
+    /// Returns whether `path` holds a replica with a live database.
     pub fn exists(files: &dyn FileSystem, path: &Path) -> bool {
         files.is_file(&path.join(CURRENT))
     }
@@ -149,7 +164,7 @@ impl ReplicaDir {
         self.disk.files()
     }
 
-    /// Guards a directory of this replica.
+    /// Returns a guard for `path`, not yet marked for removal.
     pub fn guard(&self, path: PathBuf) -> DirGuard {
         DirGuard::new(path, self.disk.clone())
     }
@@ -165,12 +180,13 @@ impl ReplicaDir {
         Ok(DataDb { engine, guard: self.guard(path) })
     }
 
-    /// A path for something that is not finished. Rubbish after a crash.
+    /// Returns a new path for a temporary directory, which is removed at the next start if it still exists.
     pub fn temp_path(&self) -> PathBuf {
         self.path.join(format!("{TEMP_PREFIX}{}", NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Opens a copy of the database in `from` as the next database. Not live until [`ReplicaDir::make_live`].
+    /// Copies the database in `from` to the next `db-N` directory and opens it. The copy does not survive a
+    /// restart until [`ReplicaDir::make_live`] is called.
     pub fn open_copy(&self, from: &Path) -> Result<DataDb, StoreError> {
         let number = self.current.load(Ordering::Acquire) + 1;
         let path = self.db_path(number);
@@ -183,7 +199,7 @@ impl ReplicaDir {
         self.open_db(number)
     }
 
-    /// Makes the database that [`ReplicaDir::open_copy`] opened the live one, durably.
+    /// Durably points `CURRENT` at the database that [`ReplicaDir::open_copy`] opened.
     pub fn make_live(&self) -> Result<(), StoreError> {
         let number = self.current.load(Ordering::Acquire) + 1;
         self.write_current(number)
@@ -197,7 +213,7 @@ impl ReplicaDir {
         Ok(())
     }
 
-    /// Removes what a crash left: databases that are not live, and everything unfinished.
+    /// Removes all temporary directories, and all databases except the live one.
     fn remove_leftovers(&self) -> io::Result<()> {
         let live = format!("db-{}", self.current.load(Ordering::Acquire));
         for entry in self.files().list(&self.path)? {
@@ -218,7 +234,8 @@ fn read_current(files: &dyn FileSystem, path: &Path) -> io::Result<Option<u64>> 
     }
 }
 
-/// Copies a database that nobody writes. Table files never change, so they are linked; the rest is copied.
+/// Durably copies a database that is not being written. SSTs are immutable, so they are hard-linked where
+/// possible.
 pub(crate) fn copy_database(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     files.create_dir(to)?;
     for entry in files.list(from)? {

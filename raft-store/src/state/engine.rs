@@ -12,26 +12,41 @@ use prost::Message;
 /// It has no write-ahead log. A crash may lose writes made since the last [`DataEngine::flush`] or
 /// [`DataEngine::checkpoint`], but only a suffix of them: what remains is the state after some earlier write.
 pub trait DataEngine: EngineHints {
-    /// Makes everything written so far durable.
+    /// Makes all earlier writes durable.
+    ///
+    /// # Errors
+    /// Fails if the disk fails, an earlier background write has failed, or the database is closed.
     fn flush(&self) -> Result<(), EngineError>;
 
     /// Creates a durable copy of the current contents in `dir`, which must not exist.
+    ///
+    /// # Errors
+    /// Fails like [`DataEngine::flush`], or if `dir` exists or cannot be written.
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
 
-    /// Encodes pairs, in ascending key order, as an SST that any replica can
+    /// Encodes `pairs`, which must be in ascending key order, as an SST that any replica can
     /// [ingest](DataEngine::ingest_sst).
+    ///
+    /// # Errors
+    /// Fails if the database is closed or the SST cannot be built. RocksDB rejects empty and unsorted input.
     fn build_sst(&self, pairs: &[KvPair]) -> Result<Bytes, EngineError> {
         let pairs = pairs.iter().map(|(key, value)| PlainPair { key: key.clone(), value: value.clone() });
         Ok(PlainSst { pairs: pairs.collect() }.encode_to_vec().into())
     }
 
-    /// Adds the pairs of an SST. All keys start with `prefix`, and none was ever written to this database.
+    /// Adds the pairs of an SST. All keys must start with `prefix`, and none may have been written to this
+    /// database before.
     ///
-    /// The log may hold the same file under `log_key`. After a crash the pairs may be present although
-    /// earlier writes are lost. The first read of a key under `prefix` may block on the disk.
+    /// If the log stores the same SST as a file under `log_key`, the engine may hard-link that file. After a
+    /// crash the pairs may be present although earlier writes are lost. The first read of a key under
+    /// `prefix` may block on the disk.
+    ///
+    /// # Errors
+    /// Fails if the SST is malformed or cannot be written. An engine that ingests in the background may
+    /// instead report the failure from a later read or write.
     fn ingest_sst(&self, sst: &Bytes, _prefix: Bytes, _log_key: &[u8]) -> Result<(), EngineError> {
         let sst = PlainSst::decode(sst.clone());
-        let sst = sst.map_err(|error| EngineError::new("read a table from the log", error))?;
+        let sst = sst.map_err(|error| EngineError::new("decode a sideloaded SST", error))?;
         let mut batch = WriteBatch::default();
         sst.pairs.into_iter().for_each(|pair| batch.put(pair.key, pair.value));
         self.write(batch)
@@ -43,44 +58,48 @@ pub trait DataEngine: EngineHints {
 
 /// Performance hooks of a [`DataEngine`]. Every default is correct, so `impl EngineHints for E {}` will do.
 pub trait EngineHints: Engine {
-    /// Returns a reader of the latest writes, without the cost of a snapshot. The caller must be the writer,
-    /// or keep the writer out while it reads.
+    /// Returns a reader of the latest writes, without the cost of a read snapshot. The caller must be the
+    /// only writer, or block writes while it reads.
     fn latest_reader(&self) -> Box<dyn Reader + '_> {
         self.snapshot()
     }
 
-    /// Returns a snapshot for a large scan, whose reads do not fill the block cache.
+    /// Returns a read snapshot for a large scan. Its reads do not fill the block cache.
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
         self.snapshot()
     }
 
-    /// Does the slow part of taking a snapshot, so that the caller can do it before it takes a lock.
+    /// Does the slow part of taking a read snapshot, so that the caller can do it before it takes a lock.
     fn prepare_snapshot(&self) {}
 
-    /// Whether taking a snapshot would be fast now. Writes may have arrived since it was prepared.
+    /// Returns whether taking a read snapshot would be fast now. Writes that arrive after
+    /// [`EngineHints::prepare_snapshot`] can make it slow again.
     fn is_snapshot_prepared(&self) -> bool {
         true
     }
 
-    /// Waits out whatever would stall the write of `batch`, so that the caller can do it before it takes a
-    /// lock. Stops waiting for background work once `is_closed` returns true.
+    /// Waits until `batch` can be written without a write stall, so that the caller does not stall while it
+    /// holds a lock. Stops waiting for background work once `is_closed` returns true.
     fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
 
-    /// Passes on [`flotilla_types::Hints::is_bulk_loading`].
+    /// Tells the engine the current value of [`flotilla_types::Hints::is_bulk_loading`].
     fn set_bulk_loading(&self, _loading: bool) {}
 
-    /// Drops the files that lie wholly within `ranges`, which earlier writes have made garbage. Readers of an
-    /// earlier state still see the data, also after a crash. The caller must still delete the ranges, even
-    /// after an error.
+    /// Drops the files that lie entirely within `ranges`, which earlier writes have made garbage. Readers of
+    /// an earlier state still see the data, and a crash never returns to a state that needs it. The caller
+    /// must still delete the ranges, even after an error.
+    ///
+    /// # Errors
+    /// Fails if the preceding flush or the deletion of the files fails.
     fn delete_files_in_ranges(&self, _ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// Compacts fully deleted `ranges` in the background if that frees enough space, and then calls `freed`.
+    /// Compacts fully deleted `ranges` in the background if that frees enough space, then calls `on_freed`.
     fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _on_freed: Box<dyn Fn() + Send>) {}
 }
 
-/// A table of an engine that has no form of its own for it.
+/// The default SST encoding, for engines without a file format of their own: a protobuf list of pairs.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PlainSst {
     #[prost(message, repeated, tag = "1")]
@@ -95,11 +114,11 @@ struct PlainPair {
     value: Bytes,
 }
 
-/// Stands where the database of a closed replica was.
+/// The placeholder for a closed replica's database. All reads and writes fail.
 pub(crate) struct ClosedEngine;
 
 pub(crate) fn closed_error() -> EngineError {
-    EngineError::new("use a replica", "it is closed")
+    EngineError::new("access the data database", "the replica is closed")
 }
 
 impl Reader for ClosedEngine {

@@ -23,15 +23,15 @@ pub(crate) trait ErasedReplica: Send + Sync {
 
     fn dir(&self) -> &ReplicaDir;
 
-    /// The live data database.
+    /// Returns the live data database.
     fn db(&self) -> Arc<DataDb>;
 
     fn applied(&self) -> AppliedPosition;
 
-    /// The index after the last applied entry.
+    /// Returns the index after the last applied entry.
     fn applied_next(&self) -> u64;
 
-    /// The newest snapshot on disk.
+    /// Returns the newest snapshot on disk.
     fn latest_snapshot(&self) -> Option<SnapshotHandle>;
 
     fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError>;

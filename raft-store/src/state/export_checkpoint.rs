@@ -1,8 +1,8 @@
 //! A checkpoint of a replica that stays readable for as long as a dump needs it.
 //!
-//! Unlike an engine snapshot, a checkpoint takes nothing from the live database while it is read, and it
-//! survives the installation of a Raft snapshot, which replaces that database. It costs one flush and some
-//! hard links. Its directory is a temporary one, so the next start deletes what a crash leaves.
+//! Unlike a read snapshot, a checkpoint does not keep the live database from compacting away old versions,
+//! and it survives the installation of a Raft snapshot, which replaces that database. It costs one flush and
+//! some hard links. It lives in a temporary directory, so the next start deletes it after a crash.
 
 use std::sync::Arc;
 
@@ -33,22 +33,22 @@ impl<M: StateMachine> std::fmt::Debug for ExportCheckpoint<M> {
 }
 
 impl<M: StateMachine> ExportCheckpoint<M> {
-    /// Of which replica.
+    /// Returns the replica that the checkpoint was taken from.
     pub fn replica(&self) -> ReplicaId {
         self.replica
     }
 
-    /// The machine of that moment.
+    /// Returns the state machine as of the checkpoint.
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// The index of the last entry applied at that moment; 0: none.
+    /// Returns the index of the last entry applied in the checkpoint, or 0 if there is none.
     pub fn index(&self) -> u64 {
         self.applied.last.as_ref().map_or(0, |id| id.index)
     }
 
-    /// Calls `read` with the machine and its rows.
+    /// Calls `read` with the checkpoint's state machine and a reader of its data.
     pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
         let reader = StateMachineReader(self.db.engine.snapshot());
         read(&self.machine, &reader)
@@ -56,11 +56,17 @@ impl<M: StateMachine> ExportCheckpoint<M> {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Pins some moment between the call and its return, while applies go on.
+    /// Creates a checkpoint of this replica's state at some applied index between the call and its return.
+    /// Blocks on the disk, but does not pause apply.
+    ///
+    /// # Errors
+    /// Fails with [`StoreError::Corrupt`] if the stored data is corrupt, and with [`StoreError::Io`] if the
+    /// checkpoint cannot be written or opened, or the replica is closed.
     pub fn export_checkpoint(&self) -> Result<ExportCheckpoint<M>, StoreError> {
         let replica = &self.inner.replica;
-        blocking(|| replica.export_checkpoint())
-            .map_err(|error| StoreError::from_engine(format!("pin of {}", replica.id), error))
+        blocking(|| replica.export_checkpoint()).map_err(|error| {
+            StoreError::from_engine(format!("the export checkpoint of replica {}", replica.id), error)
+        })
     }
 }
 
@@ -72,7 +78,8 @@ impl<M: StateMachine> Replica<M> {
         guard.mark_for_removal();
         live.engine.checkpoint(&path)?;
         let engine = self.dir.disk().open_data_read_only(&path)?;
-        // The checkpoint itself knows which moment it is of.
+        // Apply runs concurrently, so read the applied index and the state machine from the checkpoint
+        // itself.
         let (applied, machine) = {
             let reader = StateMachineReader(engine.snapshot());
             (AppliedPosition::read(&*reader.0)?, M::open(&self.options, &reader)?)

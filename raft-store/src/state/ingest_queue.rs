@@ -1,12 +1,13 @@
 //! Batches the ingestion of sideloaded SSTs.
 //!
-//! An ingestion costs RocksDB three fsyncs and two passes over its file list, however few SSTs it adds, and
-//! apply would wait for that. No client reads a shard that is still being copied. So apply only links the SST
-//! into the database's directory, and a thread ingests several at a time. The delay is invisible, because the
-//! queue is ingested at once
+//! Each ingestion costs RocksDB three fsyncs and two passes over its file list, however few SSTs it adds, and
+//! apply would wait for that. No client reads a shard that is still being copied. Apply therefore only
+//! hard-links the SST into the database's directory, and a background thread ingests several at a time.
 //!
-//! * before a scan, and before a read of a key that a queued SST may contain;
-//! * before any later write reaches RocksDB. Otherwise a crash could leave a database whose applied index
+//! The delay is invisible, because the queue is ingested synchronously:
+//!
+//! - before a scan, and before a read of a key that a queued SST may contain;
+//! - before any later write reaches RocksDB. Otherwise a crash could leave a database whose applied index
 //!   covers an entry whose SST is missing.
 
 use std::path::{Path, PathBuf};
@@ -23,36 +24,36 @@ use super::manual_compaction::ManualCompactor;
 use super::view::StorageFailure;
 use crate::rocks::rocks_error_context;
 
-/// How their names begin, in the database's directory.
+/// The name prefix of queued SST files in the database's directory.
 const FILE_PREFIX: &str = "incoming";
-/// So many are handed over together...
+/// The queue length that starts a background ingestion.
 const INGEST_BATCH_SSTS: usize = 8;
-/// ... and with so many, whoever brings another one waits for it.
+/// The queue length at which `add` blocks and ingests the queue itself.
 const QUEUED_SSTS_MAX: usize = 4 * INGEST_BATCH_SSTS;
 
-/// The tables that a database was given and RocksDB does not have yet.
+/// The SSTs that have been applied but not yet ingested into RocksDB.
 pub(crate) struct IngestQueue {
     db: Arc<DB>,
     compactor: Arc<ManualCompactor>,
     state: Mutex<QueueState>,
-    /// Held by whoever hands tables over.
+    /// Held during an ingestion, so that only one runs at a time.
     ingest_lock: Mutex<()>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
 struct QueueState {
-    /// Oldest first. One stays here until RocksDB has it.
+    /// The queued SSTs, oldest first. An SST stays here until its ingestion has finished.
     ssts: Vec<QueuedSst>,
-    /// How many there have been.
+    /// The number in the newest SST's file name.
     last_id: u64,
-    /// Why some did not arrive. None is handed over then.
+    /// The error of a failed ingestion. Once it is set, nothing more is ingested.
     failure: Option<StorageFailure>,
 }
 
 struct QueuedSst {
     path: PathBuf,
-    /// What all its keys begin with.
+    /// The common prefix of the SST's keys.
     prefix: Bytes,
     bytes: u64,
 }
@@ -63,7 +64,7 @@ impl IngestQueue {
         Arc::new(Self { db, compactor, state, ingest_lock, thread })
     }
 
-    /// Removes what a crash left in a database's directory: their entries are applied again.
+    /// Deletes the queued files that a crash left in `dir`. Their entries will be applied again.
     pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
         for file in fs::read_dir(dir)? {
             let file = file?;
@@ -74,7 +75,10 @@ impl IngestQueue {
         Ok(())
     }
 
-    /// Takes a table whose keys all begin with `prefix`. `hard_link` gives the file that has it another name, if there is one.
+    /// Queues an SST whose keys all start with `prefix`.
+    ///
+    /// `hard_link` tries to link the log's copy of the SST to the given path. If it returns `false`, the file
+    /// is written from `sst` instead.
     pub fn add(
         self: &Arc<Self>,
         sst: &[u8],
@@ -88,7 +92,7 @@ impl IngestQueue {
             self.db.path().join(format!("{FILE_PREFIX}-{}", state.last_id))
         };
         if !hard_link(&path) {
-            fs::write(&path, sst).map_err(|error| EngineError::new("take over a table", error))?;
+            fs::write(&path, sst).map_err(|error| EngineError::new("write an SST for ingestion", error))?;
         }
         let queued = {
             let mut state = self.state.lock();
@@ -101,19 +105,19 @@ impl IngestQueue {
         Ok(())
     }
 
-    /// Lets a thread hand over what waits, unless one is at it.
+    /// Starts a thread that ingests the queue, unless one is already running.
     fn spawn_ingest(self: &Arc<Self>) -> io::Result<()> {
         let mut thread = self.thread.lock();
         if thread.as_ref().is_none_or(JoinHandle::is_finished) {
             let queue = self.clone();
-            // What fails is kept, and the next write says it.
+            // A failure is recorded in the queue, and the next write reports it.
             let ingest = move || drop(queue.ingest());
-            *thread = Some(std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(ingest)?);
+            *thread = Some(std::thread::Builder::new().name("flotilla-ingest".to_owned()).spawn(ingest)?);
         }
         Ok(())
     }
 
-    /// Returns when RocksDB has all that were added before the call.
+    /// Ingests the queue. On success, RocksDB has every SST that was added before the call.
     pub fn ingest(&self) -> Result<(), EngineError> {
         let _ingesting = self.ingest_lock.lock();
         let paths: Vec<_> = {
@@ -128,7 +132,7 @@ impl IngestQueue {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         let ingested = self.db.ingest_external_file_opts(&options, paths);
-        ingested.map_err(rocks_error_context("take over a table")).inspect_err(|error| {
+        ingested.map_err(rocks_error_context("ingest SSTs")).inspect_err(|error| {
             self.state.lock().failure = Some(StorageFailure::from_error(error));
         })?;
         self.state.lock().ssts.drain(..count);
@@ -138,27 +142,28 @@ impl IngestQueue {
         Ok(())
     }
 
-    /// Whether one that RocksDB may not have yet may have this key.
+    /// Returns whether a queued SST may contain `key`.
     pub fn may_contain(&self, key: &[u8]) -> bool {
         self.state.lock().ssts.iter().any(|sst| key.starts_with(&sst.prefix))
     }
 
-    /// Whether RocksDB has all of them.
+    /// Returns whether all SSTs have been ingested.
     pub fn is_empty(&self) -> bool {
         self.state.lock().ssts.is_empty()
     }
 
-    /// How many bytes wait.
+    /// Returns the total size of the queued SSTs.
     pub fn bytes(&self) -> u64 {
         self.state.lock().ssts.iter().map(|sst| sst.bytes).sum()
     }
 
-    /// Fails once a table could not be handed over: no row may follow it.
+    /// Fails if an ingestion has failed. No later write may be accepted then, because it would advance the
+    /// applied index past the missing SST.
     pub fn check_healthy(&self) -> Result<(), EngineError> {
         self.state.lock().check_healthy()
     }
 
-    /// Waits until its thread has let go of the database.
+    /// Waits for the background thread to exit and release its handle to the database.
     pub fn close(&self) {
         if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
@@ -168,7 +173,7 @@ impl IngestQueue {
 
 impl QueueState {
     fn check_healthy(&self) -> Result<(), EngineError> {
-        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("take over a table")))
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("ingest SSTs")))
     }
 }
 
@@ -191,8 +196,8 @@ mod tests {
     }
 
     fn ingest_one(data: &RocksDataEngine, key: &str) {
-        let sst = data.build_sst(&[(key.to_owned().into(), "bulk".into())]).expect("a table");
-        data.ingest_sst(&sst, key[..1].to_owned().into(), b"").expect("taken");
+        let sst = data.build_sst(&[(key.to_owned().into(), "bulk".into())]).expect("build an SST");
+        data.ingest_sst(&sst, key[..1].to_owned().into(), b"").expect("ingest");
     }
 
     fn put(data: &RocksDataEngine, key: &'static str, value: impl Into<Bytes>) -> Result<(), EngineError> {
@@ -217,12 +222,16 @@ mod tests {
         ingest_one(&data, "a1");
         ingest_one(&data, "a2");
         put(&data, "a2", "later").expect("write");
-        assert_eq!((get(&data, "b"), queued(dir.path())), (None, 2), "other rows are read without them");
+        assert_eq!(
+            (get(&data, "b"), queued(dir.path())),
+            (None, 2),
+            "reading another prefix ingests nothing"
+        );
         assert_eq!((get(&data, "a1"), queued(dir.path())), (Some("bulk".into()), 0));
         ingest_one(&data, "a3");
         put(&data, "a3", "later").expect("write");
         let reader = data.snapshot();
-        let values: Vec<_> = reader.scan(b"", b"").map(|pair| pair.expect("a row").1).collect();
+        let values: Vec<_> = reader.scan(b"", b"").map(|pair| pair.expect("scan").1).collect();
         assert_eq!(values, ["bulk", "later", "later"]);
     }
 
@@ -231,22 +240,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
         ingest_one(&data, "a1");
-        // So much that it goes on by itself, and the second write waits for that.
+        // Each write exceeds the write cache's limit, so a write-back starts, and a later write waits for it.
         for key in ["x", "y"] {
             put(&data, key, vec![0; 4 << 20]).expect("write");
         }
         let mut third = WriteBatch::default();
         third.put("z", vec![0; 4 << 20]);
         data.prepare_write(&third, &|| false);
-        let on_disk =
-            RocksDataEngine::open_read_only(dir.path(), &memory()).expect("what a crash would leave");
+        let on_disk = RocksDataEngine::open_read_only(dir.path(), &memory()).expect("open the on-disk state");
         assert_eq!(get(&on_disk, "a1"), Some("bulk".into()));
     }
 
     #[test]
     fn queue_is_bounded_and_leftovers_are_removed() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        fs::write(dir.path().join(format!("{FILE_PREFIX}-99999")), "from before").expect("write");
+        fs::write(dir.path().join(format!("{FILE_PREFIX}-99999")), "leftover").expect("write");
         let data = open(dir.path());
         assert_eq!(queued(dir.path()), 0);
         for n in 0..3 * QUEUED_SSTS_MAX {
@@ -262,12 +270,12 @@ mod tests {
     fn failed_ingest_fails_all_later_writes() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
-        data.ingest_sst(&vec![7; 1000].into(), "a".into(), b"").expect("nobody has looked at it");
-        put(&data, "x", "later").expect("in memory");
+        data.ingest_sst(&vec![7; 1000].into(), "a".into(), b"").expect("queueing does not validate the SST");
+        put(&data, "x", "later").expect("the write cache accepts the write");
         assert!(data.latest_reader().get(b"a1").is_err() && data.latest_reader().get(b"a1").is_err());
-        assert!(put(&data, "y", "later").is_err(), "also a write that would end in memory");
+        assert!(put(&data, "y", "later").is_err(), "even a write to the write cache must fail");
         assert!(data.flush().is_err());
         drop(data);
-        assert_eq!(get(&open(dir.path()), "x"), None, "its entry would not be applied again");
+        assert_eq!(get(&open(dir.path()), "x"), None, "no write after the failed SST may be durable");
     }
 }

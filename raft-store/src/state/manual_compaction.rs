@@ -1,13 +1,13 @@
 //! Manual compactions, for two cases in which RocksDB would never start one.
 //!
-//! * Deleted ranges: an idle node has no compactions, so their space would not come back. Of a large range
-//!   only the edges are left by then (see [`super::delete_files_in_range`]).
-//! * Many small SSTs in the last level, where ingestion puts them. Each costs a file descriptor, and a hard
-//!   link in every snapshot. They are compacted once no more arrive, so that the rewrite does not slow their
-//!   move.
+//! - Deleted ranges. An idle node runs no compactions, so it would never reclaim their space. Of a large
+//!   range, only the SSTs at its edges are left by then (see [`super::delete_files_in_range`]).
+//! - Many small SSTs in the last level, where ingestion puts them. Each costs a file descriptor, and a hard
+//!   link in every snapshot. They are compacted once ingestion has paused, so that the rewrite does not slow
+//!   the shard move that produces them.
 //!
-//! A compaction keeps what an open snapshot still sees. It flushes first, so what it removes was durably
-//! deleted.
+//! A compaction keeps the data that an open read snapshot can see. It flushes first, so it only removes data
+//! whose deletion is durable.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -22,49 +22,55 @@ use rustix::process::{Resource, getrlimit};
 
 use super::memory::SharedResources;
 
-/// Less than this is not worth a compaction: it waits until there is more.
+/// Deleted ranges accumulate until compacting them would reclaim at least this much.
 const RECLAIMABLE_BYTES_MIN: u64 = 16 * 1024 * 1024;
-/// Fewer tables than this since the last look are not worth another one.
+/// The number of ingested SSTs after which a check for small SSTs is due.
 const SSTS_BETWEEN_CHECKS: usize = 64;
-/// So many are looked at even if more keep arriving.
+/// The number of ingested SSTs after which the check runs even if ingestion has not paused.
 const UNCHECKED_SSTS_MAX: usize = 1024;
-/// No more tables arrive if none came for so long.
+/// Ingestion counts as paused after this long without a new SST.
 const INGEST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many small files side by side are made one: those of a shard of a gigabyte and a half that moved while nobody wrote, or while clients
-/// did. Merging costs each replica more than half the processor time that it spent on taking them, and clients feel it...
+/// The bounds of the number of adjacent small SSTs that triggers a compaction. They correspond to moving a
+/// 1.5 GiB shard without and with concurrent client writes, which make the SSTs smaller.
+///
+/// The threshold is high because the compaction costs each replica more than half the CPU time that receiving
+/// the SSTs did, which clients notice as latency.
 const SMALL_SST_THRESHOLD_RANGE: RangeInclusive<usize> = 384..=1536;
-/// ... so it is put off while those of all databases would take no more than this part of the files that the process may have open.
+/// Within those bounds, the small SSTs of all databases may use the process's open-file limit divided by
+/// this.
 const OPEN_FILES_DIVISOR: usize = 4;
-/// What counts as small, in bytes. Merged ones have four times as many.
+/// SSTs below this size count as small. Compaction outputs are four times as large.
 const SMALL_SST_BYTES: usize = 16 * 1024 * 1024;
-/// How long whoever waits for his turn may overlook that the database is closing.
+/// How often a thread that waits for the compaction lock checks whether its database is closing.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Ranges = Vec<(Bytes, Bytes)>;
 
-/// Compacts the deleted ranges of one database, on a thread that lives while there is something to do.
+/// Runs the manual compactions of one database, on a thread that exists only while there is work.
 pub(crate) struct ManualCompactor {
     db: Arc<DB>,
-    /// Held by the one database of the node that is at it.
+    /// Shared by all databases of the node, so that only one runs a manual compaction at a time.
     compaction_lock: Arc<Mutex<()>>,
-    /// How many databases the node has open.
+    /// The number of data databases open on this node.
     open_databases: Arc<AtomicUsize>,
     work: Mutex<PendingWork>,
-    /// Told when there are more ranges, and when the database is closing.
+    /// Notified when there is new work, and when the database is closing.
     changed: Condvar,
     closing: AtomicBool,
-    /// How many tables came since somebody looked whether there are too many.
+    /// The number of SSTs ingested since the last check for small SSTs.
     unchecked_ssts: AtomicUsize,
 }
 
 #[derive(Default)]
 struct PendingWork {
+    /// Deleted ranges that have not been compacted yet.
     ranges: Ranges,
-    /// How many bytes of them were dropped as whole tables: a snapshot may still hold those.
+    /// The size of the SSTs already dropped from `ranges`. It counts as reclaimable, because the current
+    /// snapshot may still link those files until `on_freed` causes a new one.
     deleted_sst_bytes: u64,
-    /// Called when space was given back; known from the first sweep on.
+    /// Called after each round of compactions. Set by the first range GC pass.
     on_freed: Option<Box<dyn Fn() + Send>>,
-    /// Whether the thread will look at `ranges` and for tables again.
+    /// Whether the thread is running and will check for work again before it exits.
     running: bool,
     thread: Option<JoinHandle<()>>,
 }
@@ -73,25 +79,27 @@ impl ManualCompactor {
     pub fn new(db: Arc<DB>, shared: &SharedResources) -> Arc<Self> {
         let (compaction_lock, open_databases) =
             (shared.compaction_lock.clone(), shared.open_databases.clone());
-        // The first table after a start makes it look for what was left before.
+        // Make the first ingestion after a restart trigger a check, to find small SSTs from before the
+        // restart.
         let unchecked_ssts = AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1);
         let (work, changed, closing) = (Mutex::default(), Condvar::new(), AtomicBool::new(false));
         Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts })
     }
 
-    /// A table was taken over. Merges such tables if there are many, and no more arrive.
+    /// Counts an ingested SST, and schedules a check for small SSTs after every [`SSTS_BETWEEN_CHECKS`].
     pub fn on_sst_ingested(self: &Arc<Self>) {
         if (self.unchecked_ssts.fetch_add(1, Ordering::AcqRel) + 1).is_multiple_of(SSTS_BETWEEN_CHECKS) {
             self.start(self.work.lock());
         }
     }
 
-    /// Tables of so many bytes were dropped from the ranges that are added next.
+    /// Records that SSTs totalling `bytes` were dropped from the ranges that the caller adds next.
     pub fn on_ssts_deleted(&self, bytes: u64) {
         self.work.lock().deleted_sst_bytes += bytes;
     }
 
-    /// Takes ranges in which everything was deleted, and calls `on_freed` whenever space was given back.
+    /// Adds fully deleted ranges, and starts a compaction if enough space can be reclaimed. `on_freed`
+    /// replaces the previous callback and is called after each round of compactions.
     pub fn add_deleted_ranges(self: &Arc<Self>, ranges: Vec<(Bytes, Bytes)>, on_freed: Box<dyn Fn() + Send>) {
         let mut work = self.work.lock();
         work.ranges.extend(ranges);
@@ -111,9 +119,11 @@ impl ManualCompactor {
         }
         let compactor = self.clone();
         let run = move || compactor.run();
-        match std::thread::Builder::new().name("flotilla-space".to_owned()).spawn(run) {
+        match std::thread::Builder::new().name("flotilla-compact".to_owned()).spawn(run) {
             Ok(thread) => (work.running, work.thread) = (true, Some(thread)),
-            Err(error) => tracing::warn!(%error, "no thread to give back space, the next sweep tries again"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start the manual compaction thread; the next range GC will retry")
+            }
         }
     }
 
@@ -138,8 +148,9 @@ impl ManualCompactor {
         }
     }
 
-    /// Ranges in which everything was deleted, and those that lie in many small files. None: there is too little, or the
-    /// database is closing, and this thread ends.
+    /// Returns the next ranges to compact: the deleted ranges, and the runs of small SSTs. May first wait for
+    /// ingestion to pause. Returns `None` if there is too little work or the database is closing, and the
+    /// thread must then exit.
     fn next_ranges(&self) -> Option<(Ranges, Ranges)> {
         let mut work = self.work.lock();
         let mut is_idle = false;
@@ -170,7 +181,7 @@ impl ManualCompactor {
         None
     }
 
-    /// None: the database is closing.
+    /// Waits for the node-wide compaction lock. Returns `None` if the database is closing.
     fn acquire_compaction_lock(&self) -> Option<MutexGuard<'_, ()>> {
         while !self.is_closing() {
             if let Some(guard) = self.compaction_lock.try_lock_for(LOCK_POLL_INTERVAL) {
@@ -180,7 +191,8 @@ impl ManualCompactor {
         None
     }
 
-    /// Whether enough space can come back. Ranges that take none in tables are forgotten.
+    /// Returns whether at least [`RECLAIMABLE_BYTES_MIN`] can be reclaimed. Drops the ranges that occupy no
+    /// space in SSTs.
     fn is_worth_compacting(&self, PendingWork { ranges, deleted_sst_bytes, .. }: &mut PendingWork) -> bool {
         let queried: Vec<_> = ranges.iter().map(|(start, end)| Range::new(start, end)).collect();
         let sizes = self.db.get_approximate_sizes(&queried);
@@ -193,7 +205,8 @@ impl ManualCompactor {
         self.closing.load(Ordering::Acquire)
     }
 
-    /// Breaks off what is running. Only for a database that nobody uses any more: it does no work in the background after this.
+    /// Cancels a running compaction and joins the thread. Call it only when the database is closing, because
+    /// it may stop all of RocksDB's background work for good.
     pub fn close(&self) {
         self.closing.store(true, Ordering::Release);
         let thread = self.work.lock().thread.take();
@@ -206,14 +219,15 @@ impl ManualCompactor {
     }
 }
 
-/// How many small files are worth merging on a node with so many databases.
+/// Returns the number of adjacent small SSTs that triggers a compaction, given this database's share of the
+/// open-file limit.
 fn small_sst_threshold(open_databases: usize) -> usize {
     let allowed = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
     let share = allowed.unwrap_or(usize::MAX) / OPEN_FILES_DIVISOR / open_databases.max(1);
     share.clamp(*SMALL_SST_THRESHOLD_RANGE.start(), *SMALL_SST_THRESHOLD_RANGE.end())
 }
 
-/// Where `threshold` small files lie side by side in the last level.
+/// Returns the key range of each run of at least `threshold` adjacent small SSTs in the last level.
 fn small_sst_runs(mut files: Vec<LiveFile>, threshold: usize) -> Ranges {
     let last = files.iter().map(|file| file.level).max().unwrap_or_default();
     files.retain(|file| file.level == last && last > 0);
@@ -238,7 +252,8 @@ mod tests {
     use crate::state::rocks::RocksDataEngine;
     use crate::test_machine::incompressible_bytes;
 
-    /// Closes a database that has just begun to give back space, or waits for its turn.
+    /// Closes a database whose manual compaction has just started or, if `is_lock_held`, is waiting for the
+    /// lock.
     fn close_early(is_lock_held: bool) {
         let dir = tempfile::tempdir().expect("temporary directory");
         let memory = SharedResources::new(1 << 20, 64 << 20);
@@ -272,7 +287,7 @@ mod tests {
     fn many_small_ingested_ssts_are_compacted() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let memory = SharedResources::new(1 << 20, 64 << 20);
-        // On a node with many databases.
+        // Pretend that the node has many databases, which gives the lowest threshold.
         memory.open_databases.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
         let threshold = small_sst_threshold(1 << 30);
         assert_eq!(threshold, *SMALL_SST_THRESHOLD_RANGE.start());
@@ -287,15 +302,15 @@ mod tests {
             let pair = |n: u64| {
                 ((sst_number * 10 + n).to_be_bytes().to_vec().into(), incompressible_bytes(n, 300).into())
             };
-            let sst = data.build_sst(&(0..10).map(pair).collect::<Vec<_>>()).expect("a table");
-            data.ingest_sst(&sst, "".into(), b"").expect("taken");
+            let sst = data.build_sst(&(0..10).map(pair).collect::<Vec<_>>()).expect("build an SST");
+            data.ingest_sst(&sst, "".into(), b"").expect("ingest");
             peak = peak.max(sst_count());
         }
-        assert!(peak >= threshold, "{peak} at most: nothing to merge");
+        assert!(peak >= threshold, "only {peak} SSTs, too few to trigger a compaction");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
         while sst_count() > threshold + SSTS_BETWEEN_CHECKS {
-            assert!(std::time::Instant::now() < deadline, "{} tables", sst_count());
-            // Files that were merged while a table was being taken over go after the next flush.
+            assert!(std::time::Instant::now() < deadline, "{} SSTs remain", sst_count());
+            // Inputs of a compaction that overlapped an ingestion are deleted only after the next flush.
             let mut same = WriteBatch::default();
             same.put(0u64.to_be_bytes().to_vec(), incompressible_bytes(0, 300));
             data.write(same).expect("write");

@@ -1,4 +1,4 @@
-//! What the data databases of a node share.
+//! The memory budgets and the compaction lock that a node's data databases share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,29 +8,30 @@ use rocksdb::{Cache, WriteBufferManager};
 
 use super::tuning;
 
-/// Memory that all the data databases of a node share.
+/// The resources shared by all data databases of a node. Clones refer to the same resources.
 #[derive(Clone)]
 pub(crate) struct SharedResources {
     block_cache: Cache,
     write_buffer_manager: WriteBufferManager,
-    /// For rows on their way to RocksDB, in bytes.
+    /// The total budget of all write caches.
     write_cache_bytes: usize,
-    /// How many databases share it.
+    /// The number of open data databases, which divide the write cache budget equally.
     pub(super) open_databases: Arc<AtomicUsize>,
-    /// Held by the one that gives back space: beside memory they share a disk.
+    /// Held during a manual compaction. The databases share a disk, so only one runs such a compaction at a
+    /// time.
     pub compaction_lock: Arc<Mutex<()>>,
 }
 
-/// Of the memory for write buffers so much may be taken by rows that are on their way there.
+/// The write caches get the write buffer budget divided by this. The memtables get the remainder.
 const WRITE_CACHE_DIVISOR: usize = 4;
-/// How much of it one database may take, in bytes.
+/// The bounds of one database's write cache limit.
 pub(super) const WRITE_CACHE_BYTES_RANGE: std::ops::RangeInclusive<usize> = 256 * 1024..=16 * 1024 * 1024;
 
 impl SharedResources {
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
         let write_cache_bytes = buffer_bytes / WRITE_CACHE_DIVISOR;
         let block_cache = Cache::new_lru_cache(cache_bytes);
-        // Never stall a writer for memory: past the bound the largest buffer is flushed.
+        // Never stall a writer on this budget. RocksDB flushes a memtable when it is exceeded.
         let write_buffer_manager =
             WriteBufferManager::new_write_buffer_manager(buffer_bytes - write_cache_bytes, false);
         let (open_databases, compaction_lock) = Default::default();
@@ -41,7 +42,7 @@ impl SharedResources {
         tuning::options(&self.block_cache, &self.write_buffer_manager)
     }
 
-    /// How many bytes of rows one database may keep before they go on.
+    /// Returns one database's share of the write cache budget: the size at which it starts a write-back.
     pub(super) fn write_cache_bytes_max(&self) -> usize {
         let share = self.write_cache_bytes / self.open_databases.load(Ordering::Relaxed).max(1);
         share.clamp(*WRITE_CACHE_BYTES_RANGE.start(), *WRITE_CACHE_BYTES_RANGE.end())

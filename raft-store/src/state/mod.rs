@@ -1,24 +1,42 @@
-//! A replica's applied state: its data database and its snapshots.
+//! A replica's applied state: its state machine, its data database and its snapshots.
+//!
+//! Each replica has its own RocksDB database. The database has no WAL, because the Raft log serves as one. A
+//! Raft snapshot is a RocksDB checkpoint, and installing a snapshot replaces the whole database.
 //!
 //! ```text
 //!   DIR/data/g1-i1-m3/
-//!     CURRENT          names the live database; switched by rename
-//!     db-7/            the live database, without a WAL: the Raft log is its WAL
-//!     snapshot-.../    the last checkpoint: hard links to files of some db-*, and META
-//!     tmp-.../         being built or received; deleted after a crash
+//!     CURRENT          names the live database; replaced atomically by rename
+//!     db-7/            the live database
+//!     snapshot-.../    the latest checkpoint: hard links to the SSTs of some db-*, and META
+//!     tmp-.../         being built, received or deleted; removed at the next start
 //! ```
 //!
-//! * [`dir`]: the directory above. [`view`]: the live database and state machine, as readers see them.
-//! * [`apply`]: turns entries into one write batch, which also holds the applied index and the membership.
-//! * [`state_machine`] adapts a replica to openraft, through [`erased`].
-//! * [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
-//! * [`engine`]: the store below. [`rocks`] implements it, with [`tuning`], [`memory`] and a [`write_cache`].
-//! * [`sst_builder`] and [`ingest_queue`]: sideloaded SSTs.
-//! * [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: deleting garbage and freeing its
-//!   space.
+//! # Invariants
 //!
-//! A crash at any point leaves a usable replica. The database returns to its last flush, together with its
-//! applied index, and the log is never purged past a checkpoint, which flushes.
+//! - The applied index and the membership are written in the same batch as the data.
+//! - Readers see the in-memory state machine and the data at the same applied index.
+//! - A crash at any point leaves a usable replica. The database returns to its last flush, together with its
+//!   applied index, and Raft applies the later entries again. They are still in the log, because the log is
+//!   never purged past the latest checkpoint, and a checkpoint flushes.
+//! - A sideloaded SST is durable no later than the applied index that covers it. After a crash, its keys may
+//!   be present before its entry is applied again.
+//! - A failed write is never retried. It stops the replica.
+//!
+//! # Limits
+//!
+//! All databases of a node share one block cache and one memtable budget, but each has its own files and
+//! memtables. The design suits tens of replicas per node, not thousands.
+//!
+//! # Modules
+//!
+//! - [`dir`]: the directory above. [`view`]: the live database and state machine, as readers see them.
+//! - [`apply`]: turns committed entries into write batches.
+//! - [`state_machine`] adapts a replica to openraft, through [`erased`].
+//! - [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
+//! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`], [`memory`] and a
+//!   [`write_cache`].
+//! - [`sst_builder`] and [`ingest_queue`]: build and ingest sideloaded SSTs.
+//! - [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: delete garbage and reclaim its space.
 
 pub(crate) mod apply;
 mod delete_files_in_range;
@@ -30,7 +48,6 @@ mod ingest_queue;
 pub(crate) mod manual_compaction;
 pub(crate) mod memory;
 pub(crate) mod range_gc;
-mod reader;
 pub(crate) mod rocks;
 pub(crate) mod snapshot;
 mod sst_builder;

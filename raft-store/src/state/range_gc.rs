@@ -4,7 +4,7 @@
 //! interruption the state machine reports the remainder again.
 //!
 //! SSTs that lie within a range are dropped first ([`super::delete_files_in_range`]). An ordinary range
-//! delete, ordered with all other writes, removes the remainder. The space comes back after a
+//! delete, ordered with all other writes, removes the remainder. The space is reclaimed after a
 //! [compaction](super::manual_compaction), and once a new snapshot replaces the one that links the old files.
 
 use std::sync::Arc;
@@ -16,10 +16,14 @@ use flotilla_types::{EngineError, StateMachine, WriteBatch};
 use super::view::{Replica, clamp_to_state_machine_keys};
 use crate::blocking::blocking;
 
-/// Were all replicas to sweep a large database together, no majority would be quick. So each begins so much later than the one before.
+/// The delay per stagger phase. If all replicas of a large group ran range GC at once, it would slow a whole
+/// quorum and raise commit latency.
 const GC_STAGGER: Duration = Duration::from_secs(1);
 
-/// Sweeps now and whenever the machine says that there may be garbage; `phase` counts from 0.
+/// Runs range GC once at the start, and again whenever the GC epoch changes or a snapshot is installed.
+///
+/// If the database holds at least `staggered_bytes_min`, each later pass is delayed by `phase` times
+/// [`GC_STAGGER`].
 pub(crate) async fn run_range_gc<M: StateMachine>(
     replica: Arc<Replica<M>>,
     phase: u32,
@@ -29,8 +33,9 @@ pub(crate) async fn run_range_gc<M: StateMachine>(
     loop {
         gc_trigger.mark_unchanged();
         if let Err(error) = blocking(|| delete_garbage_ranges(&replica)) {
-            // Not fatal: nothing is answered from these rows. What is broken stops the replica elsewhere.
-            tracing::error!(replica = %replica.id, error = %crate::error::error_chain(&error), "sweep failed");
+            // Not fatal, because no response depends on these keys. If the storage is broken, apply or a read
+            // will stop the replica.
+            tracing::error!(replica = %replica.id, error = %crate::error::error_chain(&error), "range GC failed; the garbage stays on disk until the next pass");
         }
         if gc_trigger.changed().await.is_err() {
             return;
@@ -51,14 +56,16 @@ fn delete_garbage_ranges<M: StateMachine>(replica: &Replica<M>) -> Result<(), En
         let clamped = clamp_to_state_machine_keys(start, end);
         (*start, *end) = (Bytes::copy_from_slice(clamped.start), Bytes::copy_from_slice(clamped.end));
     }
-    // Before the delete: once that is in a table, RocksDB begins to read what lies below it.
+    // Drop whole SSTs first. Once the range tombstone is flushed, RocksDB starts compactions that read the
+    // SSTs it covers.
     let files_deleted = if ranges.is_empty() { Ok(()) } else { db.engine.delete_files_in_ranges(&ranges) };
     for (start, end) in &ranges {
         let mut batch = WriteBatch::default();
         batch.delete_range(start.clone(), end.clone());
         db.engine.write(batch)?;
     }
-    // Also without ranges: merging small tables frees space, too. Not the replica itself: it must not live on for this.
+    // Register the callback even without ranges, because compacting small SSTs also frees space. It captures
+    // only the sender, so that it does not keep the replica alive.
     let freed = replica.space_freed.clone();
     db.engine.compact_deleted(ranges, Box::new(move || freed.send_modify(|count| *count += 1)));
     files_deleted

@@ -12,14 +12,13 @@ use flotilla_types::engine::{KvPair, KvPairs};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, Direction, FlushOptions, IteratorMode};
+use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
 
 use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
 use super::manual_compaction::ManualCompactor;
 use super::memory::{SharedResources, WRITE_CACHE_BYTES_RANGE};
-use super::reader::{FailedReader, RocksReader, range_options, to_pairs};
 use super::sst_builder;
 use super::tuning;
 use super::view::StorageFailure;
@@ -28,35 +27,38 @@ use crate::blocking::blocking;
 use crate::log::sideload::SideloadDir;
 use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
 
-/// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
+/// The write cache limit during a bulk load. Bulk-loaded keys are not overwritten soon, so caching more of
+/// them would only use memory.
 const BULK_LOAD_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// How often a stopped database is asked whether it takes writes again.
+/// How often a waiting writer checks whether a write stall has ended.
 const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How many tables of a snapshot are open at a time.
+/// RocksDB's `max_open_files` for a checkpoint that is opened read-only.
 const READ_ONLY_OPEN_FILES_MAX: i32 = 256;
 
-/// A data database.
+/// A replica's data database on RocksDB.
 pub(crate) struct RocksDataEngine {
     cached_db: Arc<CachedDb>,
     shared: SharedResources,
     /// Started by the first write-back, and stopped when the database closes.
     worker: Mutex<Option<WriteBackWorker>>,
     compactor: Arc<ManualCompactor>,
-    /// Where the log may have tables that come here.
+    /// The directory of the log's sideloaded SSTs, from which ingestion hard-links them.
     sideload_dir: SideloadDir,
-    /// Whether rows come in bulk and no client can read them yet.
+    /// Whether the state machine is bulk loading data that no client can read yet.
     bulk_loading: AtomicBool,
 }
 
+/// The database and its buffered writes, shared with the write-back thread.
 struct CachedDb {
     db: Arc<DB>,
     cache: RwLock<WriteCache>,
     ingest_queue: Arc<IngestQueue>,
     /// Held during a write-back, so that generations reach RocksDB in order.
     writeback_lock: Mutex<()>,
-    /// Whether what a scan reads goes to the cache. A snapshot is read from one end to the other, once.
+    /// Whether scans of read snapshots fill the block cache. False for a checkpoint, which is scanned only
+    /// once.
     fill_cache: bool,
 }
 
@@ -75,10 +77,10 @@ impl RocksDataEngine {
 
     pub fn open_read_only(dir: &Path, shared: &SharedResources) -> Result<Self, EngineError> {
         let mut options = shared.options();
-        // All that there are would be opened otherwise, only to see that they are sound.
+        // By default RocksDB would open and validate every SST up front.
         options.set_max_open_files(READ_ONLY_OPEN_FILES_MAX);
         let db = DB::open_for_read_only(&options, dir, false);
-        let db = db.map_err(rocks_error_context("open a snapshot"))?;
+        let db = db.map_err(rocks_error_context("open a checkpoint read-only"))?;
         Ok(Self::new(db, shared, SideloadDir::default(), false))
     }
 
@@ -106,7 +108,8 @@ impl RocksDataEngine {
         if self.bulk_loading.load(Ordering::Relaxed) { share.min(BULK_LOAD_CACHE_BYTES_MAX) } else { share }
     }
 
-    /// Starts a write-back if the active generation is full. Blocks only if it is twice its limit.
+    /// Starts a write-back if the active generation is full. Blocks only if the previous write-back is still
+    /// running and the active generation has grown to twice its limit.
     fn maybe_write_back(&self) -> Result<(), EngineError> {
         let max = self.write_cache_bytes_max();
         let outdated = {
@@ -162,7 +165,8 @@ impl WriteBackWorker {
 
 impl Drop for RocksDataEngine {
     fn drop(&mut self) {
-        // Whoever opens these files again need not apply these rows again; if it fails he must, and can.
+        // Draining saves applying these writes again after a reopen. A failure is harmless, because the Raft
+        // log still has their entries.
         let _ = self.cached_db.drain();
         if let Some(worker) = self.worker.get_mut().take() {
             // The database must be closed when this returns, so the worker must drop its handle first.
@@ -181,7 +185,7 @@ impl CachedDb {
     fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(rocks_error_context("write rows"))
+        self.db.write_opt(batch, &options).map_err(rocks_error_context("write to the data database"))
     }
 
     /// Ingests queued SSTs, then writes the immutable generation to RocksDB. The caller must hold
@@ -208,10 +212,10 @@ impl CachedDb {
         if self.ingest_queue.may_contain(key) {
             blocking(|| self.ingest_queue.ingest())?;
         }
-        Ok(self.db.get(key).map_err(rocks_error_context("read a row"))?.map(Bytes::from))
+        Ok(self.db.get(key).map_err(rocks_error_context("read a key"))?.map(Bytes::from))
     }
 
-    /// Writes everything to RocksDB.
+    /// Ingests all queued SSTs and writes all cached writes to RocksDB's memtable.
     fn drain(&self) -> Result<(), EngineError> {
         let _writeback = self.writeback_lock.lock();
         self.drain_locked()
@@ -230,7 +234,8 @@ impl CachedDb {
     }
 
     fn drain_locked(&self) -> Result<(), EngineError> {
-        // A writer may have sent rows on since the last were carried: those go first.
+        // A writer may rotate the cache at any time. Its immutable generation is older, and must be written
+        // back before this call can rotate.
         let outdated = loop {
             self.write_back()?;
             let mut cache = self.cache.write();
@@ -257,6 +262,8 @@ impl Engine for RocksDataEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        // The cache holds only point writes, so a range delete goes directly to RocksDB, after all earlier
+        // writes.
         if has_range_delete(&batch) {
             let _writeback = self.cached_db.writeback_lock.lock();
             self.cached_db.drain_locked()?;
@@ -281,7 +288,7 @@ impl DataEngine for RocksDataEngine {
         self.cached_db.drain()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.cached_db.db.flush_opt(&options).map_err(rocks_error_context("flush rows"))
+        self.cached_db.db.flush_opt(&options).map_err(rocks_error_context("flush the memtable"))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
@@ -296,7 +303,8 @@ impl DataEngine for RocksDataEngine {
     }
 
     fn ingest_sst(&self, sst: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        // No client waits behind those of a dump, and they may overlap: together, RocksDB would put them where they must be merged.
+        // During a bulk load, ingest each SST immediately. No client waits for apply then, and a dump's SSTs
+        // may overlap: ingested together, they would all land in L0 and need a compaction.
         let ingest_now = self.bulk_loading.load(Ordering::Relaxed);
         if ingest_now {
             self.cached_db.drain()?;
@@ -321,7 +329,7 @@ impl EngineHints for RocksDataEngine {
     }
 
     fn prepare_snapshot(&self) {
-        // What fails here fails again in the snapshot, and there somebody hears it.
+        // A failure is recorded, and the read snapshot reports it.
         let _ = self.cached_db.drain_from_task();
     }
 
@@ -330,7 +338,8 @@ impl EngineHints for RocksDataEngine {
     }
 
     fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {
-        // Most writes end in memory, and RocksDB is not even asked: it answers under a lock that it may hold while it reads from disk.
+        // Most writes only reach the write cache. Do not query RocksDB for those, because reading a property
+        // takes a mutex that RocksDB may hold during disk reads.
         let reaches_db = has_range_delete(batch) || {
             let cache = self.cached_db.cache.read();
             cache.immutable.is_some() && cache.active.bytes_with(batch) > 2 * self.write_cache_bytes_max()
@@ -343,7 +352,7 @@ impl EngineHints for RocksDataEngine {
                 }
                 if reaches_db && !is_closed() {
                     let _writeback = self.cached_db.writeback_lock.lock();
-                    // What fails is kept in the rows, and the write says it.
+                    // A failure is recorded, and the write that follows reports it.
                     let _ = self.cached_db.write_back();
                 }
             });
@@ -357,7 +366,7 @@ impl EngineHints for RocksDataEngine {
         self.sideload_dir.set_bulk_loading(bulk_loading);
         let _outdated = self.cached_db.cache.write().flushed.take();
         if let Err(error) = blocking(|| tuning::defer_compaction(&self.cached_db.db, bulk_loading)) {
-            tracing::warn!(%error, "cannot change how soon tables are merged: reads or a restore are slower");
+            tracing::warn!(%error, "cannot change the L0 compaction trigger; reads or the restore may be slower");
         }
     }
 
@@ -375,7 +384,8 @@ fn has_range_delete(batch: &WriteBatch) -> bool {
     batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. }))
 }
 
-/// The rows as they are at each call: for whoever alone writes them.
+/// A reader of the latest writes, through the write cache and without a read snapshot. Its reads are
+/// consistent only while no other thread writes.
 struct LatestReader<'a>(&'a CachedDb);
 
 impl Reader for LatestReader<'_> {
@@ -404,6 +414,59 @@ impl Reader for LatestReader<'_> {
     }
 }
 
+/// A reader of a RocksDB read snapshot. It does not consult the write cache, which must be drained first.
+struct RocksReader<'a> {
+    snapshot: Snapshot<'a>,
+    fill_cache: bool,
+}
+
+impl Reader for RocksReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Ok(self.snapshot.get(key).map_err(rocks_error_context("read a key"))?.map(Bytes::from))
+    }
+
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
+        let Some(mut options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
+        options.fill_cache(self.fill_cache);
+        to_pairs(self.snapshot.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
+    }
+}
+
+/// Returns the read options for a scan of `start..end`, where an empty `end` is unbounded. Returns `None` for
+/// an empty range, which must not be passed to RocksDB.
+fn range_options(start: &[u8], end: &[u8]) -> Option<ReadOptions> {
+    let mut options = ReadOptions::default();
+    if !end.is_empty() {
+        if start >= end {
+            return None;
+        }
+        options.set_iterate_upper_bound(end);
+    }
+    Some(options)
+}
+
+fn to_pairs<'a>(
+    reader: impl Iterator<Item = Result<(Box<[u8]>, Box<[u8]>), rocksdb::Error>> + 'a,
+) -> KvPairs<'a> {
+    Box::new(reader.map(|pair| -> Result<KvPair, EngineError> {
+        let (key, value) = pair.map_err(rocks_error_context("scan a key range"))?;
+        Ok((Bytes::from(key), Bytes::from(value)))
+    }))
+}
+
+/// The reader returned when the write cache could not be drained. Every read reports that failure.
+struct FailedReader(StorageFailure);
+
+impl Reader for FailedReader {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Err(self.0.to_error("take a read snapshot"))
+    }
+
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
+        Box::new(std::iter::once(Err(self.0.to_error("take a read snapshot"))))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -416,7 +479,7 @@ mod tests {
     enum Step {
         Write(Vec<(u8, Option<u16>)>),
         DeleteRange(u8, u8),
-        /// A snapshot is taken now and looked at in the end.
+        /// Takes a read snapshot, writes, and checks that the read snapshot is unchanged.
         Snapshot,
         Checkpoint,
         Flush,
@@ -580,7 +643,7 @@ mod tests {
         assert!(!data.is_snapshot_prepared());
         data.prepare_snapshot();
         data.write(batch(&many[..1], &mut Model::new())).unwrap();
-        assert!(data.is_snapshot_prepared(), "some rows always come meanwhile");
+        assert!(data.is_snapshot_prepared(), "a small write must not undo the preparation");
         let _checkpoint = data.cached_db.writeback_lock.lock();
         assert!(!data.is_snapshot_prepared());
     }
@@ -622,7 +685,8 @@ mod tests {
             databases[0].write(batch).unwrap();
             let cache = databases[0].cached_db.cache.read();
             let older = cache.immutable.as_ref().or(cache.flushed.as_ref()).map_or(0, |older| older.bytes());
-            // What leaves may be twice the limit and the write that made it leave; as much may follow before a writer waits.
+            // The older generation may hold twice the limit plus the write that rotated it. The active one
+            // may grow as large before a writer blocks.
             assert!(cache.active.bytes() + older <= 4 * shared.write_cache_bytes_max() + 2 * 20_000);
         }
         assert_eq!(databases[0].snapshot().scan(b"", b"").count(), 4000);

@@ -1,4 +1,8 @@
-//! Snapshots: checkpoints of a data database, kept as directories of files.
+//! Raft snapshots, stored as checkpoints of the data database.
+//!
+//! A snapshot is built or received in a temporary directory, gets a `META` file, and is then renamed to
+//! `snapshot-INDEX-TERM`. Installing one copies it to a new database (hard-linking the SSTs) and switches
+//! `CURRENT` to that copy, so the snapshot itself stays unchanged and can be sent to other members.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,18 +24,19 @@ use crate::invariants;
 use crate::log::record::{decode_record, encode_record};
 use crate::raft_types::SnapshotMeta;
 
-/// The file beside a snapshot's own that says what it holds.
+/// The file in a snapshot's directory that holds its last log id and membership.
 pub(crate) const META_FILE: &str = "META";
 const DIR_PREFIX: &str = "snapshot-";
 
-/// A snapshot on disk. Shared by Raft and by whoever sends it; a superseded one goes with its last user.
+/// A snapshot on disk, shared by openraft and the tasks that send it. A superseded snapshot is deleted when
+/// its last handle is dropped.
 #[derive(Debug)]
 pub(crate) struct StoredSnapshot {
     pub meta: SnapshotMeta,
     pub guard: DirGuard,
 }
 
-/// The type openraft passes around as a snapshot's data: a handle, never the data.
+/// openraft's `SnapshotData`: a handle to the files, so that a snapshot is never held in memory.
 pub(crate) type SnapshotHandle = Arc<StoredSnapshot>;
 
 impl StoredSnapshot {
@@ -39,12 +44,12 @@ impl StoredSnapshot {
         self.guard.path()
     }
 
-    /// The files that its directory is one of.
+    /// Returns the file system that holds the snapshot.
     pub fn file_system(&self) -> &dyn FileSystem {
         self.guard.files()
     }
 
-    /// The name of its directory.
+    /// Returns the directory name of the snapshot described by `meta`.
     fn dir_name(meta: &SnapshotMeta) -> String {
         match &meta.last_log_id {
             Some(id) => format!("{DIR_PREFIX}{}-{}", id.index, id.leader_id.term),
@@ -52,7 +57,7 @@ impl StoredSnapshot {
         }
     }
 
-    /// The newest whole snapshot in a replica's directory. Older ones are removed.
+    /// Returns the newest complete snapshot in a replica's directory, and removes all others.
     pub fn find_latest(dir: &ReplicaDir) -> Result<Option<SnapshotHandle>, StoreError> {
         let failed = |source| StoreError::io(format!("list {}", dir.path().display()), source);
         let mut found: Option<SnapshotHandle> = None;
@@ -62,7 +67,7 @@ impl StoredSnapshot {
             let path = dir.path().join(entry.name);
             let meta = match read_meta(files, &path) {
                 Ok(meta) => meta,
-                // The meta is there before the name is: this one was being removed.
+                // `META` is written before the directory gets this name, so this snapshot was being removed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     dir.guard(path).mark_for_removal();
                     continue;
@@ -78,7 +83,8 @@ impl StoredSnapshot {
         Ok(found)
     }
 
-    /// Gives the finished database in `from` its name as a snapshot.
+    /// Turns the complete database in `from` into a snapshot: writes `META`, then durably renames the
+    /// directory.
     fn persist(dir: &ReplicaDir, from: &Path, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
         let encoded = encode_record(META_FILE.as_bytes(), &convert::snapshot_meta_to_pb(&meta));
         let files = dir.disk().files();
@@ -92,7 +98,7 @@ impl StoredSnapshot {
         Ok(Arc::new(Self { meta, guard: dir.guard(path) }))
     }
 
-    /// The names and sizes of the files to send.
+    /// Returns the names and sizes of the files to send, which exclude `META`.
     pub fn files(&self) -> io::Result<Vec<(String, u64)>> {
         let entries = self.file_system().list(self.path())?.into_iter();
         let data_files = entries.filter(|entry| entry.name != META_FILE && !entry.is_dir);
@@ -107,7 +113,7 @@ fn read_meta(files: &dyn FileSystem, path: &Path) -> io::Result<SnapshotMeta> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Builds a snapshot of some moment between the call and its return, while applies go on.
+    /// Builds a snapshot at some applied index between the call and its return. Apply continues meanwhile.
     pub fn build_snapshot(&self) -> io::Result<SnapshotHandle> {
         let freed = *self.space_freed.borrow();
         let db = self.view.read().db.clone();
@@ -115,7 +121,7 @@ impl<M: StateMachine> Replica<M> {
         let temp_dir = self.dir.guard(path.clone());
         temp_dir.mark_for_removal();
         db.engine.checkpoint(&path).map_err(crate::error::engine_error_to_io)?;
-        // The checkpoint itself knows which moment it is of.
+        // Apply runs concurrently, so read the applied position from the checkpoint itself.
         let applied = self.read_applied_position(&path).map_err(crate::error::engine_error_to_io)?;
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
         if let Some(existing) = self.snapshot_matching(&meta) {
@@ -125,7 +131,8 @@ impl<M: StateMachine> Replica<M> {
         temp_dir.keep();
         self.faults.hit(probe::SNAPSHOT_BUILT);
         let snapshot = self.set_current_snapshot(snapshot);
-        // It may hold what was given back while it was built: then whoever waits for that learns that another one is needed.
+        // Subtract only the compactions that finished before the build started. This snapshot may still link
+        // the files that a later one freed, so a nonzero remainder asks log compaction for another snapshot.
         self.space_freed.send_if_modified(|count| {
             *count = count.saturating_sub(freed);
             *count > 0
@@ -133,7 +140,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(snapshot)
     }
 
-    /// The current snapshot if it is of this very moment: its directory may be in use and must not be replaced.
+    /// Returns the current snapshot if it has exactly this `meta`. The caller must reuse it instead of
+    /// replacing its directory, which may be in use.
     fn snapshot_matching(&self, meta: &SnapshotMeta) -> Option<SnapshotHandle> {
         self.snapshot.lock().as_ref().filter(|snapshot| snapshot.meta == *meta).cloned()
     }
@@ -144,7 +152,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(applied)
     }
 
-    /// Makes `snapshot` the current one unless a newer one is there already; returns the current one.
+    /// Makes `snapshot` the current one unless the current one is newer, and marks the other for removal.
+    /// Returns the snapshot that is now current.
     fn set_current_snapshot(&self, snapshot: SnapshotHandle) -> SnapshotHandle {
         let mut current = self.snapshot.lock();
         match current.as_ref() {
@@ -153,7 +162,8 @@ impl<M: StateMachine> Replica<M> {
                 other.clone()
             }
             other => {
-                // The same snapshot built twice has one directory: it must not go with its older handle.
+                // Two builds at the same index share a directory, which must not be removed with the older
+                // handle.
                 other
                     .filter(|other| {
                         other.path() != snapshot.path() && !mutants::is_injected(Mutant::OldSnapshotsLeak)
@@ -161,7 +171,8 @@ impl<M: StateMachine> Replica<M> {
                     .iter()
                     .for_each(|other| other.guard.mark_for_removal());
                 let older = current.replace(snapshot.clone());
-                // Its files may go with it: not while Raft waits for the lock.
+                // Dropping the old handle may delete its files. Release the lock first, because openraft may
+                // be waiting for it.
                 drop(current);
                 drop(older);
                 snapshot
@@ -169,8 +180,12 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Makes the snapshot in `data` the replica's state: everything before it is gone, readers that hold the old
-    /// database keep it until they are done.
+    /// Replaces the replica's whole state with the snapshot in `data`. Reads in progress keep using the old
+    /// database, which is deleted when the last of them finishes.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is behind the applied index or does not match `meta`, if a file operation fails,
+    /// or if the replica is closed.
     pub fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()> {
         let applied_next = *self.applied_next.borrow();
         invariants::enforce(self.id, invariants::snapshot_advances(meta.last_log_id, applied_next))?;
@@ -184,7 +199,7 @@ impl<M: StateMachine> Replica<M> {
         let found =
             SnapshotMeta { last_log_id: view.applied.last, last_membership: view.applied.membership.clone() };
         if found != *meta {
-            let message = format!("the snapshot says {meta} and holds {found}");
+            let message = format!("snapshot metadata {meta} does not match its applied state {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         self.dir.make_live().map_err(io::Error::other)?;
@@ -197,10 +212,16 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Whether a received snapshot holds what it says and the machine can be opened from it. To be asked before it is
-    /// installed: an installed one that cannot be opened would stop the replica at every start.
+    /// Checks that a received snapshot matches its metadata and that the state machine can be opened from it.
+    /// Call this before installing: an installed snapshot that cannot be opened would stop the replica at
+    /// every start.
     ///
-    /// Every row is read, unless `stop` comes first: the checksums of chunks are of what the sender's disk gave, rotten or not.
+    /// Also scans every key, which makes RocksDB verify its block checksums. The chunk checksums of the
+    /// transfer cannot detect corruption on the sender's disk, because they are computed from the bytes read
+    /// from that disk.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is corrupt or cannot be read, or if `stop` is cancelled during the scan.
     pub fn verify_snapshot(
         &self,
         snapshot: &StoredSnapshot,
@@ -212,17 +233,21 @@ impl<M: StateMachine> Replica<M> {
         if (&applied.last, &applied.membership)
             != (&snapshot.meta.last_log_id, &snapshot.meta.last_membership)
         {
-            let message = format!("the snapshot says {} and holds {:?}", snapshot.meta, applied.last);
+            let message = format!(
+                "snapshot metadata {} does not match its applied state at {:?}",
+                snapshot.meta, applied.last
+            );
             return Err(EngineError::corrupt(message));
         }
         M::open(&self.options, &reader)?;
         reader.0.scan(b"", b"").try_for_each(|pair| match stop.is_cancelled() {
-            true => Err(EngineError::new("read a snapshot", "the replica stops".to_owned())),
+            true => Err(EngineError::new("verify a snapshot", "the replica is stopping".to_owned())),
             false => pair.map(drop),
         })
     }
 
-    /// The snapshot under its final name in this replica's directory.
+    /// Stores a received snapshot under its final name. Renames it if it is in one of this replica's
+    /// temporary directories, and copies it otherwise.
     fn persist_received(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<SnapshotHandle> {
         if let Some(existing) = self.snapshot_matching(meta) {
             return Ok(existing);

@@ -14,14 +14,13 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::tuning;
 use crate::rocks::rocks_error_context;
 
-/// Makes a table of rows by ascending key.
+/// Builds an SST from `pairs`, which must be non-empty and in ascending key order.
 pub(crate) fn build(pairs: &[KvPair]) -> Result<Bytes, EngineError> {
-    // RocksDB writes tables to files only, and syncs them. This one is in memory.
-    let failed = |error: io::Error| EngineError::new("make a table in memory", error);
-    let mut file = File::from(
-        memfd_create("flotilla-table", MemfdFlags::CLOEXEC).map_err(|error| failed(error.into()))?,
-    );
-    let build_error = rocks_error_context("make a table");
+    // `SstFileWriter` can only write to a path, and fsyncs the file. A memfd keeps that off the disk.
+    let failed = |error: io::Error| EngineError::new("access the in-memory file for an SST", error);
+    let mut file =
+        File::from(memfd_create("flotilla-sst", MemfdFlags::CLOEXEC).map_err(|error| failed(error.into()))?);
+    let build_error = rocks_error_context("build an SST");
     let options = tuning::sst_writer_options();
     let mut writer = SstFileWriter::create(&options);
     writer.open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(&build_error)?;

@@ -17,7 +17,7 @@ use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 
-/// A replica's applied state, as openraft drives it.
+/// openraft's handle to a replica's applied state.
 pub(crate) struct RaftStateMachineImpl {
     pub replica: Arc<dyn ErasedReplica>,
     pub log: Arc<ReplicaLog>,
@@ -46,7 +46,8 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             if batch.entries.is_empty() {
                 return Ok(());
             }
-            // The others may have committed it already. Until the log has the table's file, the rows would have to write one of their own.
+            // Other members may have committed the entry before it is durable here. Wait for the log to write
+            // the SST file, so that the data database can hard-link it instead of writing a second copy.
             if let Some(index) = batch.sst_index() {
                 self.log.wait_durable(index).await?;
             }
@@ -73,7 +74,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
     }
 }
 
-/// Builds one snapshot, in a task of its own.
+/// Builds one snapshot. openraft runs it in a separate task.
 pub(crate) struct CheckpointBuilder(Arc<dyn ErasedReplica>);
 
 impl RaftSnapshotBuilder<C> for CheckpointBuilder {

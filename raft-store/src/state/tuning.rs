@@ -1,34 +1,38 @@
-//! How RocksDB is set up for rows.
+//! RocksDB options for data databases.
 //!
-//! Tables are written as they come and merged later, which compresses them. While a dump comes in, merging was most of the work,
-//! and only readers need it: then it begins when clients are served.
+//! Flushes write uncompressed SSTs, and compaction compresses them later. During a restore, compaction was
+//! most of the work although only reads benefit from it, so it is [deferred](defer_compaction) until the bulk
+//! load ends.
 
 use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager};
 
 use crate::rocks::common_options;
 
 const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
-/// Writers are stopped when so many are full. With four or more RocksDB slows them down before that, to 16 MB/s and then less and less:
-/// that takes longer than the flush which ends a stop.
+/// RocksDB stops writes when this many memtables are full. With four or more it would first throttle writes,
+/// to 16 MB/s and then progressively less, which costs more time than waiting for the flush that ends a stop.
 const WRITE_BUFFERS_MAX: i32 = 3;
 const BLOCK_BYTES: usize = 16 * 1024;
-/// Rows of a moving shard come in order and meet nothing below them, and still each merge copies what is there: fewer, larger merges
-/// copy it less often.
+/// Twice RocksDB's default. The keys of an incoming shard arrive in order and overlap no older data, yet each
+/// compaction still rewrites existing SSTs. Fewer, larger compactions reduce that write amplification.
 const L0_COMPACTION_TRIGGER: i32 = 8;
-/// The same while a dump comes in. Where a shard inherits from several, their tables overlap and stay in level zero: those are
-/// small ones.
+/// The L0 compaction trigger during a bulk load. When a restored shard takes keys from several shards of the
+/// dump, their SSTs overlap and stay in L0, but those SSTs are small.
 const L0_BULK_LOAD_COMPACTION_TRIGGER: i32 = 96;
-/// Writers are slowed down, and stopped, at so many: later, so that none has to wait for what a restore left.
+/// The L0 file counts at which RocksDB slows and stops writes. Both are above the bulk-load trigger, so that
+/// the files left by a restore do not stall clients.
 const L0_SLOWDOWN_TRIGGER: i32 = 128;
 const L0_STOP_TRIGGER: i32 = 160;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// Window bits (RocksDB's default), level, strategy, no dictionary. Level 3, the default, makes blocks no smaller and takes two to three
-/// times as long, which is most of what a restore and a move cost a processor.
+/// The zstd options: window bits (RocksDB's default), level, strategy and dictionary size. The default level
+/// 3 produced no smaller blocks and took two to three times as long. Compression is most of the CPU cost of a
+/// restore or a shard move.
 const BOTTOMMOST_ZSTD: [i32; 4] = [-14, 1, 0, 0];
-/// Of a write buffer.
+/// The size of the memtable's bloom filter, as a fraction of the memtable's size.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 
-/// How tables are laid out. Between nodes they travel, so the version before this one must know this format.
+/// Returns the SST format options. SSTs are sent between nodes, so the previous release must be able to read
+/// this format.
 fn block_based_options() -> BlockBasedOptions {
     let mut block_based = BlockBasedOptions::default();
     block_based.set_format_version(6);
@@ -37,20 +41,21 @@ fn block_based_options() -> BlockBasedOptions {
     block_based
 }
 
-/// For a table that every replica of a group takes over as it is.
+/// Returns the options for building a sideloaded SST, which every replica ingests unchanged.
 pub(crate) fn sst_writer_options() -> Options {
     let mut block_based = block_based_options();
     block_based.disable_cache();
     let mut options = Options::default();
     options.set_block_based_table_factory(&block_based);
-    // It comes to the last level, and stays there as it is.
+    // The SST is ingested into the last level and normally not rewritten, so it gets that level's
+    // compression.
     options.set_compression_type(DBCompressionType::Zstd);
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
     options.set_compression_options(window_bits, level, strategy, dictionary_bytes);
     options
 }
 
-/// For a data database that shares its memory with others.
+/// Returns the options for a data database that uses the node's shared block cache and memtable budget.
 pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     let mut block_based = block_based_options();
     block_based.set_block_cache(cache);
@@ -63,11 +68,12 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
     options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(L0_STOP_TRIGGER);
-    // A row that is not in memory is mostly looked for in vain there: a bloom filter is cheaper than a walk.
+    // A key that misses the write cache usually misses the memtable too, and a bloom filter check is cheaper
+    // than a skip-list search.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
     options.set_level_compaction_dynamic_level_bytes(true);
-    // What is flushed is merged soon, and compressing it first was a fifth of what a restore cost.
+    // L0 files are compacted soon, and compressing them took a fifth of the cost of a restore.
     options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
@@ -76,25 +82,26 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     options
 }
 
-/// Puts merges off while rows come in bulk, or no longer: then what waits is merged in the background.
+/// Raises the L0 compaction trigger for a bulk load, or resets it. After a reset, RocksDB compacts the
+/// backlog in the background.
 pub(crate) fn defer_compaction(db: &DB, defer: bool) -> Result<(), rocksdb::Error> {
     let files = if defer { L0_BULK_LOAD_COMPACTION_TRIGGER } else { L0_COMPACTION_TRIGGER };
     db.set_options(&[("level0_file_num_compaction_trigger", &files.to_string())])
 }
 
-/// Whether a write would have to wait until background work has caught up.
+/// Returns whether a write would stall until flushes or compactions have caught up.
 pub(crate) fn is_write_stopped(db: &DB, bulk_loading: bool) -> bool {
     let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
     let is_stopped = property("rocksdb.is-write-stopped") == 1;
-    // After an error nothing ends the stop: a write is not to wait but to hear of it.
+    // After a background error the stall never ends. Let the write proceed, so that it reports the error.
     if !is_stopped && !bulk_loading || property("rocksdb.background-errors") > 0 {
         return false;
     }
     if is_stopped {
         return true;
     }
-    // Whoever fills the last buffer is held up in the middle of it, and so is a slowed writer. Bulk would always be the one, and waits
-    // before.
+    // RocksDB also stalls inside `write()` when the last memtable fills up or writes are delayed. A bulk load
+    // would always hit this, so report the stall early and let it wait before it takes the view lock.
     let immutable_memtables = property("rocksdb.num-immutable-mem-table");
     immutable_memtables + 1 >= WRITE_BUFFERS_MAX as u64 || property("rocksdb.actual-delayed-write-rate") > 0
 }

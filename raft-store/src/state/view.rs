@@ -1,4 +1,8 @@
-//! The live machine and its rows, as readers see them: always of the same moment.
+//! A replica's live state machine and data, which readers always see at the same applied index.
+//!
+//! Apply changes a clone of the state machine. It then takes the view's write lock, writes the batch and
+//! publishes the clone. A reader takes the read lock just long enough to get the state machine and a read
+//! snapshot, or holds it throughout a point read.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,13 +25,15 @@ use crate::ids::ReplicaId;
 use crate::log::record::{AppliedState, decode_record, encode_record};
 use crate::raft_types::{LogId, StoredMembership};
 
-/// A machine's keys start with a byte from 1 to 254. The replica's own come before them, and so before all that a table of newer rows
-/// would have to lie between.
+/// The keys available to the state machine: those whose first byte is between 1 and 254.
+///
+/// The replica's own key sorts before all of them. Every flush contains that key, and if it sorted last, each
+/// flushed SST would span the higher key ranges into which new SSTs are ingested.
 pub(crate) const STATE_MACHINE_KEYS: Range<&[u8]> = &[0x01]..&[0xff];
-/// The one key of its own: an [`AppliedState`].
+/// The replica's only own key. It holds an [`AppliedState`].
 const APPLIED_KEY: &[u8] = &[0x00];
 
-/// What has been applied, up to where, by whom.
+/// The last applied entry, and the group's membership as of that entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AppliedPosition {
     pub last: Option<LogId>,
@@ -35,7 +41,7 @@ pub(crate) struct AppliedPosition {
 }
 
 impl AppliedPosition {
-    /// Adds this to the batch whose rows it describes.
+    /// Adds the position to `batch`, so that it is written atomically with the data.
     pub fn write_to(&self, batch: &mut WriteBatch) {
         let state = AppliedState {
             last: self.last.as_ref().map(convert::log_id_to_pb),
@@ -44,26 +50,26 @@ impl AppliedPosition {
         batch.put(APPLIED_KEY, encode_record(APPLIED_KEY, &state));
     }
 
-    /// What a database says of itself.
+    /// Reads a database's applied position. An empty database has the default position.
     pub fn read(reader: &dyn Reader) -> Result<Self, EngineError> {
         let Some(stored) = reader.get(APPLIED_KEY)? else { return Ok(Self::default()) };
-        let failed = |error| EngineError::new("read how far the rows were applied", error);
+        let failed = |error| EngineError::new("decode the applied state", error);
         let state: AppliedState = decode_record(APPLIED_KEY, &stored).map_err(failed)?;
         let missing = || EngineError::corrupt("the applied state has no membership");
         let membership: pb::StoredMembership = state.membership.ok_or_else(missing)?;
         let membership = convert::stored_membership_from_pb(membership)
-            .map_err(|error| EngineError::new("read the members", error))?;
+            .map_err(|error| EngineError::new("decode the applied membership", error))?;
         Ok(Self { last: state.last.as_ref().map(convert::log_id_from_pb), membership })
     }
 }
 
-/// The part of a range that is the machine's. An empty `end` means: to the end.
+/// Returns the part of `start..end` that lies within [`STATE_MACHINE_KEYS`]. An empty `end` is unbounded.
 pub(crate) fn clamp_to_state_machine_keys<'k>(start: &'k [u8], end: &'k [u8]) -> Range<&'k [u8]> {
     let end = if end.is_empty() { STATE_MACHINE_KEYS.end } else { end.min(STATE_MACHINE_KEYS.end) };
     start.max(STATE_MACHINE_KEYS.start)..end
 }
 
-/// A view without the replica's own rows.
+/// A reader whose scans skip the replica's own key.
 pub(crate) struct StateMachineReader<'a>(pub Box<dyn Reader + 'a>);
 
 impl Reader for StateMachineReader<'_> {
@@ -81,7 +87,7 @@ impl Reader for StateMachineReader<'_> {
     }
 }
 
-/// One moment's machine, with the database that holds its rows.
+/// The state machine at one applied position, and the database that holds its data.
 pub(crate) struct AppliedView<M> {
     pub machine: Arc<M>,
     pub db: Arc<DataDb>,
@@ -94,14 +100,15 @@ impl<M> Clone for AppliedView<M> {
     }
 }
 
-/// So often a reader prepares a snapshot again because a table or many rows came meanwhile. Then writers wait for it.
+/// How often a reader prepares a read snapshot outside the view lock. An SST or a large write can undo the
+/// preparation. After the last attempt, the reader does the slow part under the lock and apply waits for it.
 const PREPARE_ATTEMPTS_MAX: usize = 3;
 
-/// Why a replica can go on no more.
+/// A storage error that stops the replica, in a form that can be cloned and reported repeatedly.
 #[derive(Clone, Debug)]
 pub(crate) struct StorageFailure {
     pub reason: String,
-    /// Stored bytes contradict themselves: opening the same files again would not help.
+    /// Whether the stored data is corrupt, so that reopening the same files would not help.
     pub corrupt: bool,
 }
 
@@ -110,7 +117,7 @@ impl StorageFailure {
         Self { reason: error_chain(error), corrupt: is_corrupt(error) }
     }
 
-    /// The same again, for whoever wanted to do `what`.
+    /// Converts the failure back to an error. `what` names the operation that it now fails.
     pub fn to_error(&self, what: &str) -> EngineError {
         match self.corrupt {
             true => EngineError::corrupt(self.reason.clone()),
@@ -119,31 +126,35 @@ impl StorageFailure {
     }
 }
 
-/// A replica's applied state, shared by apply, readers, snapshots and housekeeping.
+/// A replica's applied state, shared by apply, readers, snapshots and range GC.
 pub(crate) struct Replica<M: StateMachine> {
     pub id: ReplicaId,
     pub options: M::Options,
     pub dir: ReplicaDir,
-    /// Held for writing only around {write the rows; publish the machine}.
+    /// Write-locked only to write a batch and publish its state machine, or to replace the database.
     pub view: RwLock<AppliedView<M>>,
+    /// The newest snapshot on disk.
     pub snapshot: Mutex<Option<Arc<StoredSnapshot>>>,
     /// The index after the last applied entry.
     pub applied_next: watch::Sender<u64>,
-    /// [`StateMachine::gc_epoch`] with the number of the database, so that an install wakes the sweeper too.
+    /// Wakes range GC. Holds the number of snapshots installed since the replica was opened, and the
+    /// [`StateMachine::gc_epoch`].
     pub gc_trigger: watch::Sender<(u64, u64)>,
-    /// How often the database has given back space since the last snapshot was begun, which may still hold the files.
+    /// The number of manual compaction rounds that finished since the last snapshot build started. If it is
+    /// nonzero, that snapshot may still link files that the database has deleted.
     pub space_freed: watch::Sender<u64>,
-    /// Whether entries may be left out in apply. Raft never does; openraft's storage suite does.
+    /// Whether apply accepts gaps between entries. Raft never leaves any, but openraft's storage test suite
+    /// does.
     pub allows_gaps: bool,
     pub faults: Failpoints,
-    /// The first failure of the rows. Whoever meets one says so here, and then the replica stops.
+    /// The first storage failure, set by [`Replica::fail`]. Setting it stops the replica.
     pub failure: watch::Sender<Option<StorageFailure>>,
-    /// Nothing is applied or installed any more. Changes under the lock of `view`.
+    /// Once set, nothing more is applied or installed. Set while `view` is write-locked.
     closed: AtomicBool,
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Opens the machine over the rows of `db`.
+    /// Loads the state machine and the applied position from `db`.
     pub fn load_view(options: &M::Options, db: DataDb) -> Result<AppliedView<M>, EngineError> {
         let (machine, applied) = {
             let reader = StateMachineReader(db.engine.snapshot());
@@ -175,22 +186,23 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// The present moment's machine.
+    /// Returns the current state machine.
     pub fn machine(&self) -> Arc<M> {
         self.view.read().machine.clone()
     }
 
-    /// Calls `read` with the machine and its rows of one moment.
+    /// Calls `read` with the state machine and a read snapshot of its data at the same applied index.
     pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
         self.read_at(false, |_, machine, reader| read(machine, reader))
     }
 
-    /// The same for whoever reads much of the rows, once.
+    /// Like [`Replica::read`], for a large one-time scan that should not fill the block cache.
     pub fn read_no_fill_cache<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
         self.read_at(true, |_, machine, reader| read(machine, reader))
     }
 
-    /// Both, with the index of the last entry applied at that moment (0: none).
+    /// Like [`Replica::read`], but also passes the last applied index (0 if there is none). A bulk scan does
+    /// not fill the block cache.
     pub fn read_at<T>(&self, is_bulk_scan: bool, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.lock_for_read_snapshot();
         let (machine, db) = (view.machine.clone(), view.db.clone());
@@ -204,7 +216,8 @@ impl<M: StateMachine> Replica<M> {
         read(applied, &machine, &reader)
     }
 
-    /// Does what a snapshot would do first, before the lock is taken: not while writers wait for it.
+    /// Read-locks the view, after doing the slow part of taking a read snapshot so that apply does not wait
+    /// for it.
     fn lock_for_read_snapshot(&self) -> RwLockReadGuard<'_, AppliedView<M>> {
         for _ in 0..PREPARE_ATTEMPTS_MAX {
             let db = self.view.read().db.clone();
@@ -218,7 +231,8 @@ impl<M: StateMachine> Replica<M> {
         self.view.read()
     }
 
-    /// The same for what is done in no time: nothing is applied meanwhile.
+    /// Like [`Replica::read_at`], but without a read snapshot. Holds the view lock and so blocks apply while
+    /// `read` runs, which must therefore be limited to a few point lookups.
     pub fn read_point<T>(&self, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.view.read();
         let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
@@ -226,7 +240,7 @@ impl<M: StateMachine> Replica<M> {
         read(applied, &view.machine, &reader)
     }
 
-    /// What may be swept, and the database it was found in.
+    /// Returns the key ranges that the state machine reports as garbage, and the database that they apply to.
     pub fn garbage_ranges(&self) -> Result<(Arc<DataDb>, Vec<(Bytes, Bytes)>), EngineError> {
         let view = self.lock_for_read_snapshot();
         let (machine, db) = (view.machine.clone(), view.db.clone());
@@ -237,7 +251,8 @@ impl<M: StateMachine> Replica<M> {
         Ok((db, ranges))
     }
 
-    /// The rows cannot be read or written: the replica stops. Neither an answer nor a vote may rest on such rows.
+    /// Records a storage failure, which stops the replica: neither a response nor a vote may depend on broken
+    /// storage. Only the first failure is kept, and failures after [`Replica::close`] are ignored.
     pub fn fail(&self, error: &EngineError) {
         if self.is_closed() {
             return;
@@ -249,7 +264,7 @@ impl<M: StateMachine> Replica<M> {
         });
     }
 
-    /// Lets go of the database: it closes when the last reader is done.
+    /// Releases the database, which closes when its last reader finishes. Later reads and writes fail.
     pub fn close(&self) {
         let mut view = self.view.write();
         self.closed.store(true, Ordering::Release);
@@ -264,7 +279,7 @@ impl<M: StateMachine> Replica<M> {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Makes `view` the present one, unless the replica was closed meanwhile.
+    /// Replaces the current view with that of an installed snapshot. Fails if the replica has been closed.
     pub fn publish(&self, view: AppliedView<M>) -> Result<(), EngineError> {
         let next_index = crate::log::replica::next_index(&view.applied.last);
         let gc_epoch = view.machine.gc_epoch();
@@ -275,7 +290,7 @@ impl<M: StateMachine> Replica<M> {
             }
             std::mem::replace(&mut *current, view)
         };
-        // Closing a database and removing its files takes long: not while readers wait.
+        // Closing a database and deleting its files is slow, so do it after releasing the lock.
         drop(old);
         self.applied_next.send_replace(next_index);
         self.gc_trigger.send_modify(|(db, epoch)| (*db, *epoch) = (*db + 1, gc_epoch));

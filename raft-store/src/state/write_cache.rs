@@ -26,11 +26,13 @@ use foldhash::fast::RandomState;
 
 use super::view::StorageFailure;
 
-/// What a row costs besides its bytes, about.
+/// The approximate memory overhead of one cached pair.
 const PAIR_OVERHEAD_BYTES: usize = 96;
-/// A map that grows moves all its rows while the whole group waits: 80 ms were seen. One of so many goes on instead...
+/// The size from which a map is rotated instead of being allowed to grow. Growing rehashes every pair while
+/// the whole group waits, and pauses of 80 ms were measured.
 const LARGE_MAP_PAIRS: usize = 4096;
-/// ... when it has room for less than so many more: about a piece of a moving shard. A larger write may still make it grow.
+/// A large map is rotated when it has capacity for fewer than this many more pairs, which is about one chunk
+/// of a shard move. A larger batch may still make it grow.
 const SPARE_CAPACITY_MIN: usize = 1024;
 
 /// Writes that RocksDB does not have yet, and the generation that it received last.
@@ -65,39 +67,42 @@ impl WriteCache {
     }
 
     pub fn check_healthy(&self) -> Result<(), EngineError> {
-        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("write rows")))
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("write to the data database")))
     }
 }
 
-/// How much memory a row takes, about, in bytes.
+/// Returns the approximate memory usage of one pair.
 fn pair_bytes(key: &[u8], value: Option<&Bytes>) -> usize {
     key.len() + value.map_or(0, Bytes::len) + PAIR_OVERHEAD_BYTES
 }
 
-/// Rows by key; none: deleted. Clients choose the keys, so each process hashes them in its own way.
+/// One generation of cached writes. A `None` value is a deletion. Clients choose the keys, so the hasher is
+/// randomly seeded against hash flooding.
 #[derive(Default)]
 pub(crate) struct Generation {
     pairs: HashMap<CacheKey, Option<Bytes>, RandomState>,
     bytes: usize,
 }
 
-/// A short key lies in the map itself. Finding a row is mostly waiting for memory, and a key elsewhere is one more thing to wait for.
+/// A key that is stored inline in the map if it is short. Lookups are dominated by CPU cache misses, and a
+/// key on the heap adds one more.
 enum CacheKey {
     Inline { len: u8, bytes: [u8; INLINE_KEY_BYTES_MAX] },
     Heap(Box<[u8]>),
 }
 
-/// Enough for a session's key, and for a client's of 16 bytes; more would make every entry of the map larger.
+/// Fits a session key, or a client key of 16 bytes with its prefix. A higher limit would enlarge every map
+/// entry.
 const INLINE_KEY_BYTES_MAX: usize = 30;
 const _: () = assert!(size_of::<CacheKey>() == size_of::<Bytes>());
 
 impl Generation {
-    /// How much memory this takes, about, in bytes.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How much it would take with `batch`, at most.
+    /// Returns an upper bound on [`Generation::bytes`] after applying `batch`.
     pub fn bytes_with(&self, batch: &WriteBatch) -> usize {
         let bytes = |op: &WriteOp| match op {
             WriteOp::Put { key, value } => pair_bytes(key, Some(value)),
@@ -111,17 +116,19 @@ impl Generation {
         self.pairs.is_empty()
     }
 
-    /// The row, if it was written here: none inside if it was deleted.
+    /// Returns the value of `key` if this generation wrote it. The inner `None` means that the key was
+    /// deleted.
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         self.pairs.get(key)
     }
 
-    /// Whether it will soon have to grow, and that would take long.
+    /// Returns whether the map is large and almost full, so that a slow rehash is imminent.
     pub fn is_near_rehash(&self) -> bool {
         self.pairs.len() >= LARGE_MAP_PAIRS && self.pairs.capacity() - self.pairs.len() < SPARE_CAPACITY_MIN
     }
 
-    /// Takes all rows out. Leaves twice the room if it was crowded, and half if little of it was used.
+    /// Returns the contents and leaves an empty map. Its capacity is doubled if the old map was near a
+    /// rehash, and halved if less than a quarter was used.
     pub fn take(&mut self) -> Self {
         let capacity = match self.pairs.capacity() {
             capacity if self.is_near_rehash() => 2 * capacity,
@@ -152,11 +159,12 @@ impl Generation {
         }
     }
 
-    /// All of it, in the order of keys: so it goes into a sorted list at the least cost.
+    /// Returns all writes as one batch in key order, which is the cheapest order for inserts into the
+    /// memtable's skip list.
     pub fn to_sorted_batch(&self) -> rocksdb::WriteBatch {
         let mut pairs: Vec<_> = self.pairs.iter().map(|(key, value)| (key.as_slice(), value)).collect();
         pairs.sort_unstable_by_key(|(key, _)| *key);
-        // Growing, it would copy everything again and again.
+        // Preallocate, to avoid repeated copying as the batch grows.
         let mut batch = rocksdb::WriteBatch::with_capacity_bytes(self.bytes);
         for (key, value) in pairs {
             match value {
@@ -190,7 +198,7 @@ impl From<Bytes> for CacheKey {
     }
 }
 
-// Rows are looked for by bytes, so a key is equal and hashed as they are.
+// Lookups use `&[u8]`, so `Hash` and `Eq` must agree with those of the byte slice.
 impl Borrow<[u8]> for CacheKey {
     fn borrow(&self) -> &[u8] {
         self.as_slice()
@@ -241,14 +249,14 @@ mod tests {
             map.insert(key.to_be_bytes().to_vec().into(), None);
             assert!(
                 capacity < LARGE_MAP_PAIRS || map.pairs.capacity() == capacity,
-                "it has moved {capacity} rows"
+                "a map with capacity {capacity} was rehashed"
             );
             if map.is_near_rehash() {
                 map.take();
                 taken += 1;
             }
         }
-        assert!(taken <= 4, "the room doubles, so not {taken} times");
+        assert!(taken <= 4, "{taken} rotations, although each should double the capacity");
         (0..10).for_each(|_| drop(map.take()));
         assert!(map.pairs.capacity() < SPARE_CAPACITY_MIN);
     }

@@ -1,4 +1,11 @@
-//! Replication to one peer over a long-lived gRPC stream, with pipelined requests.
+//! Replicates entries to one follower over a long-lived bidirectional gRPC stream.
+//!
+//! The first message carries only the route. AppendEntries requests are then pipelined, and the follower
+//! replies in order. The stream ends on an error, a log conflict or a higher vote, and openraft opens a new
+//! one.
+//!
+//! openraft sets no deadline on replies, so this module fails the stream when the oldest unanswered request
+//! is older than `append_ms_max`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,30 +36,29 @@ use crate::raft_types::{C, LogId};
 
 type AppendResult = Result<StreamAppendResult<C>, RPCError<C>>;
 
-/// The requests without an answer.
+/// The requests that await a reply, oldest first.
 #[derive(Default)]
 struct InFlight {
     sent: Mutex<VecDeque<SentRequest>>,
-    /// Tells that no entries are among them any more.
+    /// Notified when the last in-flight request that carries entries gets its reply.
     entries_acked: Notify,
 }
 
-/// One request on its way.
+/// A request that awaits its reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SentRequest {
     at: Instant,
-    /// Whether it carries entries.
     has_entries: bool,
-    /// The leader's term, and the request's number among all to the followers ([`super::read_index_acks`]).
+    /// The leader's term and the request's sequence number, for [`super::read_index_acks`].
     term: u64,
     sequence: u64,
 }
 
-/// Between streams that get no answer.
+/// Bounds of the exponential backoff between streams that get no reply.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// Opens a stream that carries `input`.
+/// Opens a stream to the peer, sends the requests from `input` on it, and returns the replies.
 pub(crate) async fn open<'s, S>(
     peer_client: &'s mut PeerClient,
     input: S,
@@ -60,10 +66,11 @@ pub(crate) async fn open<'s, S>(
 where
     S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
 {
-    // Also a sleep of no time lasts until the timer's next millisecond, and clients wait for a new leader's first stream.
+    // Skip the sleep entirely if there is no backoff. Even a zero sleep lasts until the timer's next
+    // millisecond, and clients are waiting for a new leader's first stream.
     if !peer_client.backoff.is_zero() {
         tokio::time::sleep(BACKOFF_MIN).await;
-        // Who was away and is back answers a heartbeat.
+        // End the backoff early if the peer is back and acknowledges a heartbeat.
         let peer_responded = peer_client.peers.read_index_acks.wait_for_ack(peer_client.target);
         let _ = tokio::time::timeout(peer_client.backoff.saturating_sub(BACKOFF_MIN), peer_responded).await;
     }
@@ -72,7 +79,8 @@ where
     let sent = in_flight.clone();
     let stuck = Arc::new(AtomicBool::new(false));
     let mut stall_detector = StallDetector { last_prev_log_id: None, count: 0, stuck: stuck.clone() };
-    // The first message says only who speaks to whom: the first request may be long in coming.
+    // Send the route in a message of its own: the first request may come later than the server's
+    // `HELLO_TIMEOUT`.
     let hello = pb::AppendRequest { route: Some(peer_client.route().into()), ..pb::AppendRequest::default() };
     let read_index_acks = peer_client.peers.read_index_acks.clone();
     let input = defer_commit_only_requests(
@@ -89,8 +97,9 @@ where
         });
         convert::append_request_to_pb(&request, None)
     }));
-    // HTTP/2 goes on sending when nobody listens any more, and all streams to a member draw from the same entries: those that an
-    // abandoned one took would never be acknowledged.
+    // Stop taking requests once the reply stream is dropped. HTTP/2 would keep sending them, and all streams
+    // to a member take entries from the same source, so entries taken by an abandoned stream would never be
+    // acknowledged.
     let cancel = CancellationToken::new();
     let (outbound, _cancel_on_drop) =
         (outbound.take_until(cancel.clone().cancelled_owned()), cancel.drop_guard());
@@ -128,7 +137,7 @@ impl InFlight {
         self.sent.lock().front().copied()
     }
 
-    /// The oldest has its answer.
+    /// Removes and returns the oldest request, whose reply has arrived.
     fn pop(&self) -> Option<SentRequest> {
         let mut sent = self.sent.lock();
         let acked = sent.pop_front();
@@ -138,7 +147,7 @@ impl InFlight {
         acked
     }
 
-    /// Waits until all entries have their answers.
+    /// Waits until no request that carries entries is in flight.
     async fn wait_for_entry_acks(&self) {
         let entries_acked = self.entries_acked.notified();
         if has_entries(&self.sent.lock()) {
@@ -151,9 +160,12 @@ fn has_entries(sent: &VecDeque<SentRequest>) -> bool {
     sent.iter().any(|sent| sent.has_entries)
 }
 
-/// Holds news of nothing but commits back while entries are on their way: the next entries say what is committed as well, and if none
-/// follow, the news go when the answer is there. openraft makes such a request after each commit, and with its answer it costs as much
-/// as one with entries. A stream that breaks loses nothing: entries without an answer are sent again, and the news with them.
+/// Delays requests that only update the commit index while entries are in flight.
+///
+/// openraft sends an empty request after each commit, which costs about as much as one with entries. The next
+/// request supersedes it, because every request carries the commit index. If none follows, the delayed
+/// request is sent once the in-flight entries are acknowledged. A broken stream loses nothing: unacknowledged
+/// entries are resent with the current commit index.
 fn defer_commit_only_requests<S>(
     input: S,
     in_flight: Arc<InFlight>,
@@ -176,12 +188,13 @@ where
     })
 }
 
-/// Notices a stream that will never carry an entry again.
+/// Detects a stream that will never carry another entry. This works around an openraft bug that the simulator
+/// found.
 ///
-/// openraft streams the entries after some `prev` until the log ends, and looks for other orders only when it has sent
-/// everything. If that part of the log is purged meanwhile (the peer was given a snapshot instead), it finds nothing to
-/// send, and says nothing, for ever: the order to go on after the snapshot is never read. Ending the stream with a failure
-/// makes it read its orders anew. Found by the simulation: a follower that was never brought up to date.
+/// openraft streams the entries after some `prev_log_id`, and checks for new replication commands only once
+/// it has reached the end of the log. If those entries are purged meanwhile (the follower got a snapshot
+/// instead), it sends empty requests forever and never reads the command to resume after the snapshot.
+/// Failing the stream makes it read that command.
 struct StallDetector {
     last_prev_log_id: Option<LogId>,
     count: u32,
@@ -189,7 +202,8 @@ struct StallDetector {
 }
 
 impl StallDetector {
-    /// A single request without entries before what is committed is a probe.
+    /// The number of consecutive empty requests at the same position below the commit index that indicates a
+    /// stall. A single one is a normal probe.
     const EMPTY_REQUESTS_MAX: u32 = 2;
 
     fn observe(&mut self, request: &AppendEntriesRequest<C>) {
@@ -216,11 +230,12 @@ struct ReplyStream<'s> {
     timeout: Duration,
     timeout_error: Timeout<C>,
     backoff: &'s mut Duration,
-    /// Ends the requests.
+    /// Ends the request stream when the reply stream is dropped.
     _cancel_on_drop: DropGuard,
 }
 
-/// The next answer. After anything but a match the stream is over: openraft starts another.
+/// Yields the next reply. The stream ends after any result other than a match, and openraft then opens a new
+/// one.
 async fn next_reply(replies: Option<ReplyStream<'_>>) -> Option<(AppendResult, Option<ReplyStream<'_>>)> {
     let mut replies = replies?;
     let result = replies.receive().await?;
@@ -238,7 +253,8 @@ impl ReplyStream<'_> {
                 biased;
                 reply = self.inbound.message() => return self.handle_reply(reply),
                 () = tokio::time::sleep_until(deadline) => {
-                    // Only the oldest unanswered request counts: an idle stream may be silent for ever.
+                    // Time out only if the same request is still unanswered. An idle stream may stay silent
+                    // forever.
                     if oldest.is_some() && self.in_flight.oldest() == oldest {
                         return Some(Err(self.timeout_error.clone().into()));
                     }
@@ -258,7 +274,7 @@ impl ReplyStream<'_> {
                 if self.stuck.load(Ordering::Relaxed)
                     || self.peers.snapshot_progress.take_abandoned(self.member) =>
             {
-                Some(Err(network_error("the entries to send were purged: what to send is asked anew")))
+                Some(Err(network_error("the entries to send were purged; restarting replication")))
             }
             Ok(Some(reply)) => {
                 *self.backoff = Duration::ZERO;
@@ -292,7 +308,7 @@ mod tests {
         convert::log_id_from_pb(&pb::LogId { term: 1, index })
     }
 
-    /// What the leader sends after `prev`, of a log that is committed up to `committed`.
+    /// Builds a request with `entries` entries after index `prev`, and commit index `committed`.
     fn request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<C> {
         let entry = |index| Entry { log_id: id(index), payload: Payload::Blank };
         AppendEntriesRequest {
@@ -321,7 +337,7 @@ mod tests {
         assert!(!is_stuck(&[request(140, 0, 208)]), "a probe");
         assert!(
             !is_stuck(&[request(140, 0, 139), request(140, 0, 140), request(140, 0, 140)]),
-            "all is sent"
+            "the follower has every committed entry"
         );
         assert!(!is_stuck(&[request(140, 0, 208), request(140, 3, 208), request(143, 0, 208)]));
     }
@@ -336,10 +352,10 @@ mod tests {
         assert_eq!(outbound.next().await.map(|request| request.entries.len()), Some(2));
         in_flight.push(sent(1));
         let next = outbound.next().await.map(|request| request.entries.len());
-        assert_eq!(next, Some(1), "the news before it are left out");
+        assert_eq!(next, Some(1), "the commit-only request is superseded");
         in_flight.push(sent(2));
         let mut last = outbound.next();
-        assert!(futures::FutureExt::now_or_never(&mut last).is_none(), "nothing has its answer yet");
+        assert!(futures::FutureExt::now_or_never(&mut last).is_none(), "entries are still in flight");
         in_flight.pop();
         in_flight.pop();
         assert_eq!(last.await.map(|request| request.entries.len()), Some(0));

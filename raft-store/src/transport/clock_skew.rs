@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How far two clocks may be apart and still agree, in milliseconds.
+/// The maximum difference between two clocks that are considered to agree.
 const SKEW_MS_MAX: u64 = 10_000;
-/// An answer older than this says nothing any more: clocks drift.
+/// Older samples are ignored, because clocks drift.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// What the members think of a leader's clock.
+/// The result of comparing the leader's clock with those of the voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SkewStatus {
-    /// A majority agrees with it.
+    /// A quorum, including the leader, agrees with the leader's clock.
     InSync,
-    /// A majority was heard, and too few agree.
+    /// A quorum has recent samples, but fewer than a quorum agree.
     Skewed,
-    /// Too few were heard.
+    /// Fewer than a quorum have recent samples.
     Unknown,
 }
 
-/// The clocks of the other members of one group.
+/// The latest clock sample from each other member of a group.
 #[derive(Default)]
 pub(crate) struct PeerClocks {
     samples: Mutex<BTreeMap<MemberId, ClockSample>>,
     new_sample: Notify,
-    /// The last opinion was that it is wrong.
+    /// Whether the last status passed to `should_warn` was `Skewed`.
     is_skewed: AtomicBool,
-    /// What the leader's clock showed when they last agreed with it.
+    /// The leader's wall clock at the last `InSync` result.
     in_sync_at_ms: AtomicU64,
 }
 
@@ -47,7 +47,8 @@ struct ClockSample {
 }
 
 impl PeerClocks {
-    /// A member's answer to what was sent at `sent_at` said `clock_ms`; 0: it said nothing of its clock.
+    /// Records the wall clock in a member's reply to a request sent at `sent_at`. The sample is dated at the
+    /// midpoint of the round trip. A `clock_ms` of 0 means that the reply has no clock reading.
     pub fn record(&self, member: MemberId, clock_ms: u64, sent_at: Instant) {
         if clock_ms == 0 {
             return;
@@ -57,7 +58,7 @@ impl PeerClocks {
         self.new_sample.notify_waiters();
     }
 
-    /// What `voters` think of the clock of `local_id`, which shows `local_ms`.
+    /// Compares `local_ms`, the wall clock of member `local_id`, with the estimated clocks of `voters`.
     pub fn skew_status(
         &self,
         voters: impl Iterator<Item = MemberId>,
@@ -86,21 +87,22 @@ impl PeerClocks {
         }
     }
 
-    /// Whether they agreed with a clock that showed the very same. Each command and read asks, dozens in a millisecond.
+    /// Returns whether the last `InSync` result was for this same millisecond. This is a lock-free fast path,
+    /// since commands and reads check the clock dozens of times per millisecond.
     pub fn was_in_sync_at(&self, local_ms: u64) -> bool {
         self.in_sync_at_ms.load(Ordering::Relaxed) == local_ms
     }
 
-    /// Whether this opinion is that the clock is wrong, and the one before was another: to be told once.
+    /// Returns `true` only when the status changes to `Skewed`, so that the warning is logged once.
     pub fn should_warn(&self, status: SkewStatus) -> bool {
         let is_skewed = status == SkewStatus::Skewed;
-        // Nearly always nothing changes, and then nothing is written.
+        // Load first, to avoid writing to the shared flag in the common case that nothing changed.
         self.is_skewed.load(Ordering::Relaxed) != is_skewed
             && !self.is_skewed.swap(is_skewed, Ordering::Relaxed)
             && is_skewed
     }
 
-    /// Resolves when a member was heard that had not been when `check` was called first.
+    /// Calls `check` now and after every new sample, until it returns a value.
     pub async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
             let mut new_sample = std::pin::pin!(self.new_sample.notified());
@@ -114,7 +116,7 @@ impl PeerClocks {
 }
 
 impl ClockSample {
-    /// What that clock shows now, if it was heard not too long ago.
+    /// Extrapolates the member's wall clock to the present. Returns `None` if the sample has expired.
     fn estimated_now_ms(&self) -> Option<u64> {
         let age = self.at.elapsed();
         let age_ms = u64::try_from(age.as_millis()).ok()?;
@@ -135,17 +137,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quorum_including_leader_decides_skew() {
         let clocks = PeerClocks::default();
-        assert_eq!(skew_status(&clocks, 1, NOW), SkewStatus::InSync, "alone it is the majority");
+        assert_eq!(skew_status(&clocks, 1, NOW), SkewStatus::InSync, "a single voter is a quorum");
         assert_eq!(skew_status(&clocks, 3, NOW), SkewStatus::Unknown);
         clocks.record(MemberId(2), NOW + 600_000, Instant::now());
-        assert_eq!(
-            skew_status(&clocks, 3, NOW),
-            SkewStatus::Skewed,
-            "one against one: nobody knows who is right"
-        );
+        assert_eq!(skew_status(&clocks, 3, NOW), SkewStatus::Skewed, "one against one is not a quorum");
         clocks.record(MemberId(3), NOW + 9_000, Instant::now());
-        assert_eq!(skew_status(&clocks, 3, NOW), SkewStatus::InSync, "the second is the one that is off");
-        assert_eq!(skew_status(&clocks, 3, NOW + 600_000), SkewStatus::InSync, "and now the third is");
+        assert_eq!(skew_status(&clocks, 3, NOW), SkewStatus::InSync, "only member 2 disagrees");
+        assert_eq!(skew_status(&clocks, 3, NOW + 600_000), SkewStatus::InSync, "only member 3 disagrees");
         assert_eq!(skew_status(&clocks, 3, NOW - 3_600_000), SkewStatus::Skewed);
         let statuses = [
             SkewStatus::InSync,
@@ -176,7 +174,7 @@ mod tests {
         let sent_at = Instant::now();
         tokio::time::advance(Duration::from_secs(30)).await;
         clocks.record(MemberId(2), NOW, sent_at);
-        // Fifteen seconds old, give or take: the other clock would show this now.
+        // The sample is dated 15 s ago, so the peer's clock is now estimated at `NOW` + 15 s.
         assert_eq!(skew_status(&clocks, 2, NOW + 15_000), SkewStatus::InSync);
         assert_eq!(skew_status(&clocks, 2, NOW), SkewStatus::Skewed);
     }

@@ -29,24 +29,26 @@ use crate::transport::sst_staging::SstStager;
 pub(crate) struct GroupHandler {
     pub raft: Raft,
     pub replica: Arc<dyn ErasedReplica>,
-    /// Every answer says what it shows.
+    /// The wall clock reported in append and vote replies, for the leader's clock skew check.
     pub clock: Arc<dyn Clock>,
     /// Seeds for the tasks that openraft spawns for a stream.
     pub random: Arc<dyn Random>,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
     pub stager: SstStager,
-    /// Held while a snapshot is received: one at a time.
+    /// A single permit, held while a snapshot is being received and installed.
     pub snapshot_permit: tokio::sync::Semaphore,
     pub chunk_timeout: Duration,
+    /// When this replica last accepted an append or a heartbeat from a leader.
     pub leader_contact: LastContact,
-    /// When somebody last asked for a vote.
+    /// When a candidate last requested a vote. Pre-votes do not count.
     pub vote_requested: LastContact,
-    /// How many streams have ended: with a leader's process all of its streams do.
+    /// The number of incoming streams that have closed. Fast failover watches it, because a leader's streams
+    /// close when its process dies.
     pub closed_streams: watch::Sender<u64>,
 }
 
-/// Counts a stream once it ends, however that comes.
+/// Increments `closed_streams` on drop, so that a stream is counted however it ends.
 struct StreamCloseGuard(watch::Sender<u64>);
 
 impl Drop for StreamCloseGuard {
@@ -55,17 +57,18 @@ impl Drop for StreamCloseGuard {
     }
 }
 
-/// When a leader was last heard and followed, or a candidate heard. openraft remembers a leader as long as it knows no better.
+/// The time of the last message from a leader or candidate. openraft's metrics cannot replace it: they keep
+/// reporting a leader until a newer one is known.
 #[derive(Clone, Default)]
 pub(crate) struct LastContact(Arc<Mutex<Option<Instant>>>);
 
 impl LastContact {
-    /// When that was; none if it never was.
+    /// Returns the time of the last contact, or `None` if there was none.
     pub fn last(&self) -> Option<Instant> {
         *self.0.lock()
     }
 
-    /// Whether that was at most so long ago.
+    /// Returns whether the last contact was at most `timeout` ago.
     pub fn is_within(&self, timeout: Duration) -> bool {
         self.last().is_some_and(|at| at.elapsed() <= timeout)
     }
@@ -74,7 +77,7 @@ impl LastContact {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// Notes what an append was answered: all but the deposed are followed.
+    /// Records a contact, unless the append was rejected because its leader is stale.
     fn record_append(&self, result: &StreamAppendResult<C>) {
         if accepts_leader(result) {
             self.record();
@@ -82,7 +85,7 @@ impl LastContact {
     }
 }
 
-/// Answers what fits to the log before it is there.
+/// The injected bug [`Mutant::AckBeforeQuorum`]: acknowledges entries before they are appended to the log.
 fn mutant_ack_before_append(
     raft: Raft,
     requests: BoxStream<'static, AppendEntriesRequest<C>>,
@@ -115,7 +118,8 @@ impl GroupHandler {
         if mutants::is_injected(Mutant::AckBeforeQuorum) {
             return mutant_ack_before_append(self.raft.clone(), requests).boxed();
         }
-        // Both halves end with the group: openraft holds the requests in a task of its own.
+        // End both directions when the group stops. openraft reads the requests in a separate task, so ending
+        // only the replies is not enough.
         let requests = requests.take_until(self.stop.clone().cancelled_owned());
         let raft = self.raft.clone();
         let open = async move {
@@ -150,7 +154,7 @@ impl GroupHandler {
         Ok(convert::append_reply_to_pb(&result, self.clock.now_ms()))
     }
 
-    /// Counts the end of a stream that this replica shared with others.
+    /// Records that a coalesced heartbeat stream which served this replica has closed.
     pub fn on_stream_closed(&self) {
         drop(StreamCloseGuard(self.closed_streams.clone()));
     }
@@ -210,8 +214,8 @@ impl GroupHandler {
                 return stopped_status("shut down");
             }
             let error = crate::error::error_chain(&error);
-            tracing::error!(replica = %self.replica.id(), %error, "a received snapshot is refused");
-            Status::data_loss(format!("the snapshot cannot be used: {error}"))
+            tracing::error!(replica = %self.replica.id(), %error, "rejected a snapshot that failed verification");
+            Status::data_loss(format!("the snapshot failed verification: {error}"))
         })?;
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;

@@ -1,4 +1,4 @@
-//! The Raft transport between nodes.
+//! The Raft transport between nodes, over gRPC.
 //!
 //! ```text
 //!   leader                                        follower
@@ -7,11 +7,16 @@
 //!   snapshots: files in checksummed chunks   -->  tmp-*, verified, fsynced, then installed
 //! ```
 //!
+//! Appends, snapshots, and heartbeats with votes use three separate connections per peer node, so that bulk
+//! data cannot delay a heartbeat or an election. Every request or stream starts with a route that identifies
+//! the cluster, the group's incarnation, the sender and the recipient. The transport enforces its own
+//! timeouts, and openraft retries after a failure.
+//!
 //! * Sending: [`peer_client`] is openraft's network client, and [`append_stream`] replicates entries.
 //! * Receiving: [`server`] routes and checks requests, [`handler`] serves them, [`sst_staging`] writes their
 //!   SSTs.
 //! * Both ends: [`coalesced_heartbeat`], [`snapshot`].
-//! * What a leader learns from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`].
+//! * Leader state derived from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`].
 
 pub(crate) mod append_stream;
 pub(crate) mod clock_skew;

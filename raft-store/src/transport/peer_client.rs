@@ -35,36 +35,35 @@ use crate::state::snapshot::SnapshotHandle;
 use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
 use flotilla_env::RateLimiter;
 
-/// The largest Raft message: a full log entry that ends in the largest command, with room for framing.
+/// The maximum size of a Raft message. It must fit a full log entry plus the largest command and framing
+/// overhead.
 pub(crate) const RAFT_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(crate) type RaftClient = RaftServiceClient<GrpcService>;
 
-/// Where nodes are reached now, as far as this node was told. What a group's members remember of each other changes only with the
-/// consent of most of them, and openraft's links never hear of it.
+/// The latest known address of each node. It overrides the address in the Raft membership, which can be
+/// changed only with a quorum, and which openraft does not update in existing clients.
 pub(crate) type NodeAddresses = RwLock<BTreeMap<NodeId, String>>;
 
-/// Makes links to the other members of one replica's group.
+/// The factory of one replica's [`PeerClient`]s, and the state that they share.
 #[derive(Clone)]
 pub(crate) struct PeerClients {
     pub network: Arc<dyn Network>,
     pub cluster: ClusterId,
     pub local: ReplicaId,
     pub timings: RaftTimings,
-    /// Where the node's heartbeats count from.
+    /// The origin of the node-wide heartbeat ticks.
     pub heartbeat_origin: Instant,
-    /// Looked up for each new stream and call.
+    /// Consulted for each new stream and RPC.
     pub addresses: Arc<NodeAddresses>,
-    /// How fast snapshots go.
+    /// The node-wide rate limit for outgoing snapshots.
     pub snapshot_limiter: RateLimiter,
-    /// The ways of the node's heartbeats, and who runs them.
+    /// The node-wide heartbeat streams. Their tasks run on `spawner`, the node's, so they outlive this
+    /// replica.
     pub heartbeat_senders: Arc<HeartbeatSenders>,
     pub spawner: Spawner,
-    /// Where to note what the others' clocks show.
     pub clocks: Arc<PeerClocks>,
-    /// Where to note who answers heartbeats and appends.
     pub read_index_acks: Arc<ReadIndexAcks>,
-    /// Where to note who gets a snapshot.
     pub snapshot_progress: Arc<SnapshotProgress>,
     pub faults: Failpoints,
 }
@@ -87,20 +86,21 @@ impl RaftNetworkFactory<C> for PeerClients {
     }
 }
 
-/// The way to one member.
+/// The RPC client for one other member of the group.
 pub(crate) struct PeerClient {
     pub peers: PeerClients,
     pub target: MemberId,
     pub peer: Peer,
-    /// Whether it carries heartbeats only.
+    /// Whether appends use the coalesced heartbeat stream instead of a dedicated append stream.
     is_heartbeat: bool,
-    /// To wait before the next stream. Grows with every stream that gets no answer: openraft's own backoff comes
-    /// before the first request, but a peer that is not there refuses the stream before that.
+    /// The delay before the next append stream is opened. It doubles with each stream that gets no reply.
+    /// openraft's own backoff does not cover this: it delays the first request, but opening a stream to a
+    /// dead peer fails before that.
     pub backoff: Duration,
 }
 
 impl PeerClient {
-    /// Where the member is reached now.
+    /// Returns the member's latest known address, falling back to the one in the Raft membership.
     pub fn address(&self) -> String {
         let known = self.peers.addresses.read().get(&self.peer.node).cloned();
         known.unwrap_or_else(|| self.peer.address.clone())
@@ -154,20 +154,20 @@ impl PeerClient {
         }
     }
 
-    /// The member's last entry, as it says. Nothing changes there.
+    /// Queries the member's last log id without changing its state.
     pub async fn query_last_log_id(&self, term: u64, timeout: Duration) -> Result<Option<LogId>, Status> {
-        // A vote that nobody asks for yet: whether it would be given or not, the last entry is answered.
+        // A pre-vote has no side effects, and its reply carries the last log id whether or not it is granted.
         let rpc = VoteRequest::<C>::new(Vote::new(term, self.peers.local.member), None);
         let request = self.vote_request(&rpc, true);
         let client = self.client(ConnectionClass::Heartbeat);
         let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         let call: BoxFuture<'static, _> = Box::pin(async move { client.vote(request).await });
         let result = tokio::time::timeout(timeout, call).await;
-        let result = result.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+        let result = result.map_err(|_| Status::deadline_exceeded("the last log id query timed out"))?;
         Ok(result?.into_inner().last_log_id.as_ref().map(convert::log_id_from_pb))
     }
 
-    /// The member's answer, and how many of its entries it has yet to apply.
+    /// Sends a vote or pre-vote request. Returns the response and the member's number of unapplied entries.
     pub async fn request_vote(
         &self,
         rpc: VoteRequest<C>,
@@ -179,7 +179,8 @@ impl PeerClient {
         let sent_at = Instant::now();
         let reply =
             self.call(RPCTypes::Vote, timeout, Box::pin(async move { client.vote(request).await })).await?;
-        // A write needs to know what time it is: the first ones must not wait for the new leader's first answers.
+        // Sample clocks during the election, so that the new leader can timestamp its first commands without
+        // waiting for append replies.
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
         let vote = reply.vote.ok_or_else(|| network_error("a vote reply without a vote"))?;
         let last = reply.last_log_id.as_ref().map(convert::log_id_from_pb);
@@ -187,7 +188,7 @@ impl PeerClient {
     }
 }
 
-/// A failed call as openraft wants it: after `Unreachable` it backs off.
+/// Converts a gRPC status to an openraft error. openraft backs off after `Unreachable`.
 pub(crate) fn rpc_error(status: &Status) -> RPCError<C> {
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::FailedPrecondition | Code::Unimplemented => {

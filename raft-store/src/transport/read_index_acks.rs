@@ -1,9 +1,12 @@
 //! Counts the replies to heartbeats and appends that confirm leadership for a ReadIndex read.
 //!
-//! openraft's own count is not enough. It takes the reply to an append as a reply also to later empty
-//! requests that end at the same entry (`InflightAppendQueue::drain_acked`, alpha.37). A reply from before an
-//! election that arrives after a read has started could then confirm a deposed leader. Here each reply counts
-//! only for its own request: heartbeats are sent one at a time, and appends are answered in order.
+//! openraft's own count is not enough. It treats the reply to an append as also acknowledging later empty
+//! requests that end at the same entry (`InflightAppendQueue::drain_acked`, alpha.37). A reply that was sent
+//! before an election but arrives after a read has started could then confirm a deposed leader.
+//!
+//! Here, requests and reads take sequence numbers from one counter, and a reply counts only for its own
+//! request. That match is exact, because each member has one heartbeat in flight at a time and appends are
+//! answered in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,14 +17,15 @@ use tokio::sync::watch;
 
 use crate::raft_types::C;
 
-/// The members that follow one replica.
+/// The latest request that each member has acknowledged to this replica as leader.
 #[derive(Default)]
 pub(crate) struct ReadIndexAcks {
     last_sequence: AtomicU64,
     acks: watch::Sender<BTreeMap<MemberId, Ack>>,
 }
 
-/// Ordered: a later term's heartbeats have higher numbers too.
+/// An acknowledged request. Ordering by term agrees with ordering by sequence, because the counter is never
+/// reset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ack {
     term: u64,
@@ -29,13 +33,14 @@ pub(crate) struct Ack {
 }
 
 impl ReadIndexAcks {
-    /// The next number. Requests and confirmations draw from the same ones: a request with a higher number than a
-    /// confirmation was sent after that had begun.
+    /// Returns a new sequence number. Requests and leadership checks share the counter, so a request with a
+    /// higher number than a check was sent after that check began.
     pub fn next_sequence(&self) -> u64 {
         self.last_sequence.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// A member answered the request `number` as a follower of the leader of `term`.
+    /// Records that `member` accepted this replica as the leader of `term` in its reply to request
+    /// `sequence`.
     pub fn record(&self, member: MemberId, term: u64, sequence: u64) {
         let ack = Ack { term, sequence };
         self.acks.send_modify(|acks| {
@@ -44,36 +49,39 @@ impl ReadIndexAcks {
         });
     }
 
-    /// Resolves when a member answers again.
+    /// Waits for the next acknowledgement from `member`.
     pub async fn wait_for_ack(&self, member: MemberId) {
         let mut acks = self.watch();
         let before = acks.borrow_and_update().get(&member).copied();
-        // It fails only without a sender, and that is here.
+        // This cannot fail, because `self` holds the sender.
         let _ = acks.wait_for(|current| current.get(&member).copied() != before).await;
     }
 
-    /// Resolves when all these members have followed since `start_sequence` was drawn.
+    /// Waits until all `members` have acknowledged a request that was sent after `start_sequence` was taken.
     pub async fn wait_for_all(&self, members: &[MemberId], start_sequence: u64) {
         let is_fresh = |ack: &Ack| ack.sequence > start_sequence;
         let all = |acks: &BTreeMap<MemberId, Ack>| {
             members.iter().all(|member| acks.get(member).is_some_and(is_fresh))
         };
-        // It fails only without a sender, and that is here.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.watch().wait_for(all).await;
     }
 
-    /// Changes with every answer.
+    /// Returns a receiver that is notified on every acknowledgement.
     pub fn watch(&self) -> watch::Receiver<BTreeMap<MemberId, Ack>> {
         self.acks.subscribe()
     }
 }
 
-/// Whether whoever answers an append so follows: also one that misses an entry does.
+/// Returns whether an append result accepts the sender as leader. A log conflict does; only a higher vote
+/// does not.
 pub(crate) fn accepts_leader(result: &StreamAppendResult<C>) -> bool {
     !matches!(result, Err(StreamAppendError::HigherVote(_)))
 }
 
-/// Whether a majority of each of the sets of voters, `local_id` among them, has followed in `term` after `start_sequence` was drawn.
+/// Returns whether a quorum of every set in `voters` has acknowledged a request of `term` sent after
+/// `start_sequence` was taken. A joint configuration has two sets. `local_id` counts in each set that
+/// contains it.
 pub(crate) fn has_quorum(
     acks: &BTreeMap<MemberId, Ack>,
     local_id: MemberId,
@@ -101,9 +109,9 @@ mod tests {
         let read_index_acks = ReadIndexAcks::default();
         let early = read_index_acks.next_sequence();
         let start_sequence = read_index_acks.next_sequence();
-        assert!(confirmed(&read_index_acks, start_sequence, &[&[1]]), "alone it is the majority");
+        assert!(confirmed(&read_index_acks, start_sequence, &[&[1]]), "a single voter is a quorum");
         read_index_acks.record(MemberId(2), 7, early);
-        assert!(!confirmed(&read_index_acks, start_sequence, &[&[1, 2, 3]]), "sent before");
+        assert!(!confirmed(&read_index_acks, start_sequence, &[&[1, 2, 3]]), "sent before the check began");
         read_index_acks.record(MemberId(3), 6, read_index_acks.next_sequence());
         assert!(!confirmed(&read_index_acks, start_sequence, &[&[1, 2, 3]]), "another term");
         read_index_acks.record(MemberId(2), 7, read_index_acks.next_sequence());
@@ -112,11 +120,11 @@ mod tests {
             !confirmed(&read_index_acks, start_sequence, &[&[1, 2, 3], &[1, 4, 5]]),
             "both sets of voters count"
         );
-        assert!(!confirmed(&read_index_acks, start_sequence, &[&[2, 3, 4]]), "it is no voter itself");
+        assert!(!confirmed(&read_index_acks, start_sequence, &[&[2, 3, 4]]), "the leader is not a voter");
         read_index_acks.record(MemberId(2), 7, early);
         assert!(
             confirmed(&read_index_acks, start_sequence, &[&[1, 2, 3]]),
-            "an old answer takes nothing back"
+            "a late reply does not overwrite a newer one"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The gRPC service: finds the replica a request is meant for, and refuses every other request.
+//! The Raft gRPC service. Routes each request to its replica, and rejects requests for another cluster, an
+//! unknown replica or an incompatible protocol version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +24,14 @@ use crate::ids::ReplicaId;
 use crate::raft_types::C;
 use crate::transport::coalesced_heartbeat::receiver::HeartbeatReceiver;
 
-/// The service `flotilla.raft.v1.RaftService` of one node: all its groups behind one port. Cheap to clone.
+/// The `flotilla.raft.v1.RaftService` of one node, which serves all of its groups on one port. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct RaftServer {
     cluster: ClusterId,
     groups: Arc<RwLock<BTreeMap<ReplicaId, Arc<GroupHandler>>>>,
-    /// Whether the last replica has left. What is for all of them ends then: it would keep the server from stopping.
+    /// Set when the last replica is unregistered. This ends the shared heartbeat streams, which would
+    /// otherwise block the server's graceful shutdown.
     is_empty: Arc<watch::Sender<bool>>,
 }
 
@@ -39,51 +42,51 @@ impl std::fmt::Debug for RaftServer {
 }
 
 impl RaftServer {
-    /// A server without groups. Requests from other clusters are refused.
+    /// Creates a server with no replicas. It rejects requests from any cluster other than `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
         Self { cluster, groups: Arc::default(), is_empty: Arc::default() }
     }
 
-    /// Lets requests reach a group.
+    /// Starts routing requests to `group`.
     pub fn register<M: StateMachine>(&self, group: &Group<M>) {
         self.groups.write().insert(group.id(), group.handler());
         self.is_empty.send_replace(false);
     }
 
-    /// Refuses requests to a replica from now on.
+    /// Stops routing new requests to `replica`.
     pub fn unregister(&self, replica: ReplicaId) {
         let mut groups = self.groups.write();
         groups.remove(&replica);
         self.is_empty.send_replace(groups.is_empty());
     }
 
-    /// The replicas that requests can reach.
+    /// Returns the registered replicas.
     pub fn replicas(&self) -> Vec<ReplicaId> {
         self.groups.read().keys().copied().collect()
     }
 
-    /// The service to add to a server's routes.
+    /// Returns the tonic service to add to the node's gRPC server.
     pub fn service(&self) -> RaftServiceServer<Self> {
         RaftServiceServer::new(self.clone())
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX)
     }
 
-    /// The replica on the route, and who speaks.
+    /// Validates a route, and returns the recipient's handler and the sender's member id.
     fn find_handler(&self, route: Option<pb::Route>) -> Result<(Arc<GroupHandler>, MemberId), Status> {
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
         check_protocol(route.protocol).map_err(Status::failed_precondition)?;
         let route = Route::from(route);
         if route.cluster != self.cluster {
-            let message = format!("this is cluster {}, not {}", self.cluster, route.cluster);
+            let message = format!("this node belongs to cluster {}, not {}", self.cluster, route.cluster);
             return Err(Status::failed_precondition(message));
         }
         let handler = self.groups.read().get(&route.to).cloned();
-        let unknown = || Status::failed_precondition(format!("replica {} is not here", route.to));
+        let unknown = || Status::failed_precondition(format!("replica {} is not on this node", route.to));
         Ok((handler.ok_or_else(unknown)?, route.from))
     }
 
-    /// Who is to hear a heartbeat, and what Raft is told there.
+    /// Validates and decodes a heartbeat, and finds its recipient.
     pub(super) fn route_heartbeat(&self, request: pb::AppendRequest) -> Result<RoutedHeartbeat, Status> {
         let (handler, from) = self.find_handler(request.route)?;
         check_sender(request.vote.as_ref(), from)?;
@@ -93,7 +96,7 @@ impl RaftServer {
         Ok(RoutedHeartbeat { replica, handler, request })
     }
 
-    /// A stream has ended on which a replica heard heartbeats.
+    /// Notifies `replica` that a heartbeat stream which served it has closed.
     pub(super) fn on_stream_closed(&self, replica: ReplicaId) {
         if let Some(handler) = self.groups.read().get(&replica) {
             handler.on_stream_closed();
@@ -101,25 +104,25 @@ impl RaftServer {
     }
 }
 
-/// Who is to hear a heartbeat, and what.
+/// A validated heartbeat and its recipient.
 pub(super) struct RoutedHeartbeat {
     pub replica: ReplicaId,
     pub handler: Arc<GroupHandler>,
     pub request: AppendEntriesRequest<C>,
 }
 
-/// Members vote and lead for themselves only.
+/// Checks that the request's vote names its sender. A member may campaign or lead only on its own behalf.
 fn check_sender(vote: Option<&pb::Vote>, from: MemberId) -> Result<pb::Vote, Status> {
     match vote {
         Some(vote) if vote.member == from.get() => Ok(*vote),
         Some(vote) => {
-            Err(Status::permission_denied(format!("member {from} speaks for member {}", vote.member)))
+            Err(Status::permission_denied(format!("member {from} sent the vote of member {}", vote.member)))
         }
-        None => Err(Status::invalid_argument("a vote is missing")),
+        None => Err(Status::invalid_argument("the request has no vote")),
     }
 }
 
-/// How long a stream may be open without saying whom it is for.
+/// How long a new stream may stay open without sending a route.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 type AppendReplies = BoxStream<'static, Result<pb::AppendReply, Status>>;
@@ -136,12 +139,12 @@ impl RaftService for RaftServer {
     ) -> Result<Response<AppendReplies>, Status> {
         let server = self.clone();
         let mut requests = request.into_inner();
-        // The answer's headers go out at once; who is meant comes with the first message.
+        // Return the response headers at once. The route arrives in the first message.
         let replies = async move {
             let hello = tokio::time::timeout(HELLO_TIMEOUT, requests.message()).await;
-            let hello = hello.map_err(|_| Status::deadline_exceeded("no route in time"))??;
+            let hello = hello.map_err(|_| Status::deadline_exceeded("timed out waiting for the route"))??;
             let (handler, from) = server.find_handler(hello.and_then(|hello| hello.route))?;
-            // The stream ends at a request that cannot be read, and the leader starts another.
+            // An invalid request ends the stream, and the leader opens a new one.
             let requests =
                 stream::unfold((requests, handler.clone()), move |(mut requests, handler)| async move {
                     let mut request = requests.message().await.ok()??;
@@ -180,7 +183,7 @@ impl RaftService for RaftServer {
         let request = request.into_inner();
         let (handler, from) = self.find_handler(request.route)?;
         let leader = convert::vote_from_pb(&check_sender(request.from_leader.as_ref(), from)?);
-        // The leader tells every member who shall follow it, not only that one.
+        // The leader broadcasts a transfer to all members, so the target may differ from the recipient.
         let target = MemberId(request.to_leader);
         let last = request.last_log_id.as_ref().map(convert::log_id_from_pb);
         let rpc = TransferLeaderRequest::new(leader, target, last);
@@ -193,10 +196,11 @@ impl RaftService for RaftServer {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no begin frame in time"))??;
+        let first =
+            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the begin frame"))??;
         let first = first.and_then(|frame| frame.frame);
         let Some(pb::snapshot_frame::Frame::Begin(mut begin)) = first else {
-            return Err(Status::invalid_argument("a snapshot starts with its begin frame"));
+            return Err(Status::invalid_argument("a snapshot must start with a begin frame"));
         };
         let (handler, from) = self.find_handler(begin.route.take())?;
         check_sender(begin.vote.as_ref(), from)?;

@@ -7,22 +7,22 @@ use flotilla_types::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Those of one replica.
+/// The outgoing snapshots of one replica.
 #[derive(Default)]
 pub(crate) struct SnapshotProgress {
     snapshots: Mutex<BTreeMap<MemberId, SentSnapshot>>,
     abandoned: Mutex<BTreeSet<MemberId>>,
-    /// One of them has found that what it got cannot be used.
+    /// Notified when a follower rejects a snapshot as corrupt.
     pub refused: Notify,
 }
 
 struct SentSnapshot {
-    /// The snapshot's last entry.
+    /// The index of the last entry that the snapshot covers.
     index: u64,
     installed: bool,
 }
 
-/// A snapshot on its way. Dropped, it has failed.
+/// A snapshot transfer in flight. Dropping it without `mark_installed` records the transfer as failed.
 pub(crate) struct TransferGuard<'a>(&'a SnapshotProgress, MemberId);
 
 impl TransferGuard<'_> {
@@ -38,32 +38,34 @@ impl Drop for TransferGuard<'_> {
 }
 
 impl SnapshotProgress {
-    /// A snapshot that ends with entry `index` leaves for a member.
+    /// Records the start of a transfer to `member` of a snapshot that ends at `index`.
     pub fn start_transfer(&self, member: MemberId, index: u64) -> TransferGuard<'_> {
         self.abandoned.lock().remove(&member);
         self.snapshots.lock().insert(member, SentSnapshot { index, installed: false });
         TransferGuard(self, member)
     }
 
-    /// Whether one is on its way to a member.
+    /// Returns whether a snapshot transfer to `member` is in flight.
     pub fn is_sending(&self, member: MemberId) -> bool {
         self.snapshots.lock().get(&member).is_some_and(|sent| !sent.installed)
     }
 
-    /// The last entry of each member's snapshot. Forgets those that have theirs and are not `is_lagging` any more.
+    /// Returns the last index of the snapshot sent to each member. First forgets members that have installed
+    /// their snapshot and for which `is_lagging` is false.
     pub fn snapshot_indexes(&self, is_lagging: impl Fn(MemberId) -> bool) -> BTreeMap<MemberId, u64> {
         let mut snapshots = self.snapshots.lock();
         snapshots.retain(|member, sent| !sent.installed || is_lagging(*member));
         snapshots.iter().map(|(member, sent)| (*member, sent.index)).collect()
     }
 
-    /// Whatever is on its way to a member is to end: openraft purges nothing that a stream has yet to carry.
+    /// Requests that the snapshot transfer or append stream to `member` be aborted. This is necessary because
+    /// openraft does not purge entries that a replication stream has yet to send.
     pub fn abandon(&self, member: MemberId) {
         self.snapshots.lock().remove(&member);
         self.abandoned.lock().insert(member);
     }
 
-    /// Whether it is; said once.
+    /// Returns whether `member` was abandoned, and clears that flag.
     pub fn take_abandoned(&self, member: MemberId) -> bool {
         self.abandoned.lock().remove(&member)
     }

@@ -1,4 +1,4 @@
-//! Staging the SSTs of incoming entries.
+//! Stages the SSTs of incoming entries.
 //!
 //! All groups of a node share one log writer. The append stream of a follower therefore writes and fsyncs an
 //! entry's SST before Raft sees the entry, so that only this group waits for the write.
@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 use crate::blocking::blocking;
 use crate::disk::Disk;
 
-/// The most SSTs that one replica stages at a time. Each write blocks a thread, even after the leader has
-/// timed out on a hung disk and opened another stream.
+/// The maximum number of SSTs that one replica stages at a time. On a hung disk each write keeps blocking a
+/// thread, even after the leader has timed out and opened another stream.
 const CONCURRENT_WRITES_MAX: usize = 16;
 
 /// Stages the incoming SSTs of one replica.

@@ -67,7 +67,8 @@ async fn concurrent_proposals_share_log_entries() {
     cluster.stop().await;
 }
 
-/// F13. A leader that waited for a disk, its own or another one, before it is heard would be deposed again and again.
+/// Heartbeats must not wait for an fsync on the leader or on a follower. Otherwise slow disks would cause
+/// repeated elections.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_fsync_causes_no_election() {
     const WRITES: u32 = 15;
@@ -88,13 +89,14 @@ async fn slow_fsync_causes_no_election() {
     }
     let terms = || cluster.nodes.values().map(|node| node.group.watch().borrow().term).collect::<Vec<u64>>();
     sync_ms.store(100, Ordering::Relaxed);
-    // A starved machine elects as well, now and then. If syncs did it, no round would be without.
+    // A CPU-starved host also causes an occasional election, so try three times. If slow fsyncs were the
+    // cause, every attempt would see one.
     let mut is_stable = false;
     for _ in 0..3 {
         let (leader, before, started) = (cluster.leader().await, terms(), Instant::now());
         let mut written = true;
         for _ in 0..WRITES {
-            // Writers that come all the while: there is always a sync under way somewhere.
+            // Concurrent writers keep an fsync in progress on some node at all times.
             let writes =
                 (0..8).map(|writer| leader.group.propose(command(APPEND, &format!("key-{writer}"), "x")));
             written &= futures::future::join_all(writes).await.iter().all(Result::is_ok);
@@ -103,13 +105,13 @@ async fn slow_fsync_causes_no_election() {
         is_stable = written && terms() == before;
         assert!(
             !is_stable || elapsed >= WRITES * Duration::from_millis(100),
-            "no disk was slow: {elapsed:?}"
+            "the fsync delay had no effect: {elapsed:?}"
         );
         if is_stable {
             break;
         }
     }
-    assert!(is_stable, "somebody was elected in every round");
+    assert!(is_stable, "every attempt saw an election or a failed write");
     sync_ms.store(0, Ordering::Relaxed);
     cluster.stop().await;
 }
@@ -148,7 +150,8 @@ async fn full_cluster_restart_keeps_all_writes() {
     cluster.stop().await;
 }
 
-/// First one that follows, then all of them at once. The group's members remember the old addresses only.
+/// Changes the address of one follower, then of all nodes at once. The Raft membership keeps the old
+/// addresses.
 #[tokio::test(flavor = "multi_thread")]
 async fn replication_resumes_after_address_change() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
@@ -183,16 +186,16 @@ async fn graceful_shutdown_transfers_leadership() {
     let started = std::time::Instant::now();
     leader.group.shutdown().await;
     cluster.propose(command(PUT, "a", "2")).await;
-    assert!(started.elapsed().as_millis() < 5000, "no handover: {:?}", started.elapsed());
+    assert!(started.elapsed().as_millis() < 5000, "no leader transfer: {:?}", started.elapsed());
     leader.stop().await;
     let next = cluster.leader().await;
     let other = *cluster.nodes.keys().find(|n| **n != next.n).expect("a follower");
-    eventually("the follower is known to be in step", || {
+    eventually("the leader sees the follower caught up", || {
         next.group.lag().get(&MemberId(other)).copied().flatten() == Some(0)
     })
     .await;
     assert_eq!(next.group.transfer_leader(MemberId(next.n)).await, Ok(true));
-    assert!(next.group.is_leader(), "it leads already");
+    assert!(next.group.is_leader(), "a transfer to the current leader changes nothing");
     let refused = next.group.transfer_leader(MemberId(99)).await;
     assert!(matches!(refused, Err(MembershipError::Refused(_))), "{refused:?}");
     assert_eq!(next.group.transfer_leader(MemberId(other)).await, Ok(true));
@@ -200,7 +203,8 @@ async fn graceful_shutdown_transfers_leadership() {
     cluster.stop().await;
 }
 
-/// Also one that led, or came to lead while the others died: Raft lets it believe so.
+/// Also covers a replica that was the leader, or became the leader while the others were being killed. Raft
+/// leaves such a replica in the leader role.
 #[tokio::test(flavor = "multi_thread")]
 async fn isolated_replica_reports_no_leader() {
     for was_leader in [false, true] {
@@ -208,13 +212,16 @@ async fn isolated_replica_reports_no_leader() {
         cluster.propose(command(PUT, "a", "1")).await;
         let leader = cluster.leader().await.n;
         let isolated = *cluster.nodes.keys().find(|n| (**n == leader) == was_leader).expect("one of three");
-        eventually("the leader is heard", || cluster.nodes[&isolated].group.leader().is_some()).await;
+        eventually("the replica knows the leader", || cluster.nodes[&isolated].group.leader().is_some())
+            .await;
         for n in (1..=3).filter(|n| *n != isolated) {
             cluster.kill(n).await;
         }
         let group = &cluster.nodes[&isolated].group;
-        eventually("nobody leads", || group.leader().is_none() && group.status().progress.leader.is_none())
-            .await;
+        eventually("the replica reports no leader", || {
+            group.leader().is_none() && group.status().progress.leader.is_none()
+        })
+        .await;
         cluster.stop().await;
     }
 }
@@ -228,11 +235,11 @@ async fn undecodable_command_is_refused() {
         (0..depth).fold(command(PUT, "a", "2"), wrap)
     };
     let group = cluster.leader().await.group.clone();
-    group.propose(nested(50)).await.expect("a readable one");
+    group.propose(nested(50)).await.expect("a command within the nesting limit");
     let refused = group.propose(nested(150)).await;
     assert!(matches!(refused, Err(ProposeError::Invalid(_))), "{refused:?}");
     assert!(!refused.expect_err("refused").is_indeterminate());
-    group.propose(command(PUT, "a", "3")).await.expect("it lives");
+    group.propose(command(PUT, "a", "3")).await.expect("the group still accepts writes");
     drop(group);
     cluster.stop().await;
 }
@@ -240,7 +247,7 @@ async fn undecodable_command_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_joint_membership_change_is_completed() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
-    // No members are changed before the first ones are committed.
+    // A membership change is refused until the initial membership is committed.
     cluster.propose(command(PUT, "a", "1")).await;
     let (leader, group) = {
         let leader = cluster.leader().await;
@@ -248,20 +255,20 @@ async fn abandoned_joint_membership_change_is_completed() {
     };
     let other = cluster.nodes.keys().copied().find(|n| *n != leader).expect("a follower");
     let two = [leader, other].map(MemberId).into();
-    // Without it the change cannot end.
+    // The new configuration has no quorum without this member, so the change stalls in the joint phase.
     cluster.kill(other).await;
     let change = tokio::spawn({
         let group = group.clone();
         async move { group.change_members(two).await }
     });
-    // Whoever asked for it dies between its two steps.
+    // Abort the caller between the two steps of the joint consensus.
     while !group.members().is_joint {
-        assert!(!change.is_finished(), "it was never half-way");
+        assert!(!change.is_finished(), "the change finished before the joint phase was observed");
         tokio::task::yield_now().await;
     }
     change.abort();
     cluster.start_node(other).await;
-    eventually("the old members are out of it", || {
+    eventually("the group leaves the joint configuration", || {
         let members = group.members();
         !members.is_joint && members.voters.len() == 2
     })

@@ -1,11 +1,16 @@
-//! A leader that was deposed and does not know it yet gets answers from before: they must not confirm its reads.
+//! A deposed leader must not count delayed append responses as ReadIndex confirmations.
+//!
+//! The responses below were sent before the new election, so they prove nothing about leadership at the time
+//! of the read. Counting them would return a stale value.
 //!
 //! ```text
-//!   1 leads   an entry reaches 2 and 3; their answers stay on the way, as does all else between 1 and the others
-//!             2 or 3 is elected, and changes the row
-//!             1 is asked to read
-//!             one answer arrives: 1 commits the entry, and tells both (a request without entries)
-//!             the other arrives: it answers the entry, not what was sent after it
+//!   1. Leader A replicates an entry to B and C. Their responses, and all other traffic between A and
+//!      them, are held back.
+//!   2. B or C is elected and overwrites the key.
+//!   3. A, which still considers itself the leader, starts a read.
+//!   4. One held response arrives. A commits the entry and sends both followers an empty append with
+//!      the new commit index.
+//!   5. The other response arrives. It acknowledges the entry, not the empty append sent after the read.
 //! ```
 
 use std::collections::BTreeMap;
@@ -34,17 +39,17 @@ use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
 const CONNECTION_CLASSES: [ConnectionClass; 4] =
     [ConnectionClass::Heartbeat, ConnectionClass::Append, ConnectionClass::Bulk, ConnectionClass::Client];
 
-/// One direction: whether bytes arrive. What does not arrive is not lost.
+/// Controls one direction of a proxy. While it is `false`, bytes are held back but not lost.
 type Gate = watch::Sender<bool>;
 
-/// What a node's connections to one address on one lane pass through.
+/// A TCP proxy for one node's connections of one class to one address.
 struct Proxy {
     address: SocketAddr,
     requests: Gate,
     replies: Gate,
 }
 
-/// All of them, by who connects, where to, and the lane.
+/// All proxies, keyed by source node, destination address and connection class.
 #[derive(Default)]
 struct Proxies(Mutex<BTreeMap<(u64, String, ConnectionClass), Arc<Proxy>>>);
 
@@ -88,7 +93,7 @@ async fn forward(
     }
 }
 
-/// One node's network.
+/// One node's network, which routes every outgoing connection through a proxy.
 struct ProxiedNetwork {
     tcp: TcpNetwork,
     from: u64,
@@ -122,7 +127,8 @@ async fn start(n: u64, dir: &Path, proxies: &Arc<Proxies>) -> Node {
     let server = RaftServer::new(CLUSTER);
     let (routes, stop) = (Routes::new(server.service()), env.spawner.token().clone());
     env.spawner.spawn(async move { listener.serve(routes, stop).await.expect("serve") });
-    // Elections must be over before HTTP/2 takes silence for death (4 s); answers may come as late as they like.
+    // The election must finish before the HTTP/2 keepalive closes the silent connections (4 s). The append
+    // timeout is long, so that the held responses are still accepted.
     let timings = RaftTimings {
         heartbeat_ms: 50,
         election_ms_min: 200,
@@ -138,23 +144,23 @@ async fn start(n: u64, dir: &Path, proxies: &Arc<Proxies>) -> Node {
 
 async fn leader_other_than(nodes: &BTreeMap<u64, Node>, old: Option<u64>) -> u64 {
     let find_leader = || nodes.iter().find(|(n, node)| Some(**n) != old && node.group.is_leader());
-    eventually("somebody leads", || find_leader().is_some()).await;
+    eventually("a leader is elected", || find_leader().is_some()).await;
     *find_leader().expect("a leader").0
 }
 
-/// Writes "a" at whoever leads, but at one node. Answers who took it.
+/// Writes `value` to key "a" through a leader other than `old`. Returns the node that accepted the write.
 async fn write_via_other_than(nodes: &BTreeMap<u64, Node>, old: Option<u64>, value: &'static str) -> u64 {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while Instant::now() < deadline {
         let leader = leader_other_than(nodes, old).await;
         match nodes[&leader].group.propose(command(PUT, "a", value)).await {
             Ok(_) => return leader,
-            // With so little patience, an election may be followed by another one.
+            // With such short election timeouts, leadership may change again.
             Err(ProposeError::NotLeader { .. }) => {}
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("nobody leads for long")
+    panic!("no stable leader within the timeout")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -174,11 +180,11 @@ async fn replies_from_before_election_do_not_confirm_read() {
     let group = nodes[&old].group.clone();
     let others: Vec<u64> = nodes.keys().copied().filter(|n| *n != old).collect();
     let last = |n: u64| nodes[&n].group.status().last_log;
-    eventually("all have everything", || others.iter().all(|n| last(*n) == last(old))).await;
-    // The news of the last commit is answered, too.
+    eventually("all followers have the whole log", || others.iter().all(|n| last(*n) == last(old))).await;
+    // Let the followers also acknowledge the append that carries the last commit index.
     sleep(Duration::from_millis(100)).await;
 
-    // Only the old leader's appends still arrive, and nobody's answers.
+    // Hold back all traffic to and from the old leader, except its append requests.
     let appends: Vec<_> = others
         .iter()
         .map(|n| proxies.get_or_start(old, &nodes[n].address, ConnectionClass::Append))
@@ -198,26 +204,29 @@ async fn replies_from_before_election_do_not_confirm_read() {
         let group = group.clone();
         async move { group.propose(command(PUT, "a", "1")).await }
     });
-    eventually("the entry is everywhere", || nodes.keys().all(|n| last(*n) > before)).await;
+    eventually("every replica has the entry", || nodes.keys().all(|n| last(*n) > before)).await;
     for proxy in &appends {
         proxy.requests.send_replace(false);
     }
 
     write_via_other_than(&nodes, Some(old), "2").await;
-    assert!(group.is_leader(), "the old one knows of nothing");
+    assert!(group.is_leader(), "the old leader must not know that it was deposed");
     let read = tokio::spawn({
         let group = group.clone();
         async move { group.read(Query::Get("a")).await }
     });
     sleep(Duration::from_millis(30)).await;
     appends[0].replies.send_replace(true);
-    // With one answer the entry is committed; the news of it leaves on both streams.
+    // One response completes the quorum. The old leader then sends the new commit index on both streams.
     let written = tokio::time::timeout(TEST_TIMEOUT, write).await.expect("in time").expect("no panic");
     written.expect("the entry is committed: the new leader has it too");
     sleep(Duration::from_millis(30)).await;
     appends[1].replies.send_replace(true);
     let read = read.await.expect("no panic");
-    assert!(!matches!(read, Ok(QueryResponse::Value(_))), "it read {read:?} after \"2\" was written");
+    assert!(
+        !matches!(read, Ok(QueryResponse::Value(_))),
+        "the deposed leader returned {read:?} after \"2\" was written"
+    );
 
     drop(group);
     for node in nodes.into_values() {

@@ -1,4 +1,5 @@
-//! Pins: one moment of a replica, readable while it goes on, gone with its last user or with a crash.
+//! An export checkpoint stays unchanged while the replica applies more writes, and is deleted on drop or
+//! after a crash.
 
 use std::path::{Path, PathBuf};
 
@@ -28,8 +29,10 @@ async fn export_checkpoint_is_stable_and_cleaned_up() {
     for _ in 0..30 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
-    let (checkpoint, second) =
-        (node.group.export_checkpoint().expect("pins"), node.group.export_checkpoint().expect("pins again"));
+    let (checkpoint, second) = (
+        node.group.export_checkpoint().expect("checkpoint"),
+        node.group.export_checkpoint().expect("second checkpoint"),
+    );
     for _ in 0..100 {
         node.group.propose(command(APPEND, "a", "y")).await.expect("a write");
     }
@@ -39,17 +42,21 @@ async fn export_checkpoint_is_stable_and_cleaned_up() {
     assert_eq!(checkpoint.read(value), QueryResponse::Value(Some(vec![b'x'; 30].into())));
     assert!(checkpoint.index() >= 30 && checkpoint.index() == second.index());
 
-    // A crash with pins open: the next start removes them.
+    // Crash with both checkpoints open. The next start removes their directories.
     let image = crash_image(dir.path());
-    assert!(temp_dirs(image.path()).len() >= 2, "two pins, and perhaps a snapshot that is being built");
+    assert!(temp_dirs(image.path()).len() >= 2, "two checkpoints, and possibly a snapshot being built");
     let restarted = Node::start(1, image.path(), None, &limits).await;
     restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
     assert_eq!(temp_dirs(image.path()), Vec::<PathBuf>::new());
     restarted.stop().await;
 
     drop(checkpoint);
-    assert_eq!(second.read(value), QueryResponse::Value(Some(vec![b'x'; 30].into())), "pins are independent");
+    assert_eq!(
+        second.read(value),
+        QueryResponse::Value(Some(vec![b'x'; 30].into())),
+        "checkpoints are independent"
+    );
     drop(second);
-    eventually("the pins' files are gone", || temp_dirs(dir.path()).is_empty()).await;
+    eventually("the checkpoint files are deleted", || temp_dirs(dir.path()).is_empty()).await;
     node.stop().await;
 }

@@ -1,4 +1,7 @@
-//! A node is given an old copy of its disk. Nothing on that disk says what is missing, and the group is idle: no new entry shows it.
+//! Log reversion: a follower restarts from an old copy of its disk.
+//!
+//! The copy is self-consistent, so the follower cannot detect the loss locally. The group is idle, so no new
+//! append reveals it either.
 
 use std::time::Duration;
 
@@ -9,7 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::common::{Cluster, TEST_TIMEOUT, crash_image, eventually};
 
-/// What a node does when it leads: whoever is missing learns, and votes once it has caught up.
+/// Does one step of the membership repair that a leader's node performs in production: adds missing members
+/// as learners, and promotes learners that have caught up.
 async fn reconcile_members(cluster: &Cluster) {
     let leader = &cluster.leader().await.group;
     let members = leader.members();
@@ -39,14 +43,14 @@ async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
     }
     cluster.wait_caught_up(reverted, leader).await;
     let acknowledged = || cluster.nodes[&leader].group.lag().get(&MemberId(reverted)) == Some(&Some(0));
-    eventually("the leader knows that it has everything", acknowledged).await;
+    eventually("the leader sees the follower caught up", acknowledged).await;
 
     cluster.kill(reverted).await;
     std::fs::remove_dir_all(cluster.dir(reverted)).expect("remove");
     std::fs::rename(copy.keep(), cluster.dir(reverted)).expect("rename");
     cluster.start_node(reverted).await;
     let transferred = cluster.nodes[&leader].group.transfer_leader(MemberId(reverted)).await;
-    assert!(transferred.is_err(), "it was asked to lead: {transferred:?}");
+    assert!(transferred.is_err(), "leadership was transferred to the reverted member: {transferred:?}");
 
     let started = Instant::now();
     let all = QueryResponse::Value(Some(format!("1{}", "2".repeat(10)).into()));
@@ -55,7 +59,7 @@ async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
         same && cluster.nodes.values().all(|node| node.group.members().voters.len() == 3)
     };
     while !is_recovered() {
-        assert!(started.elapsed() < TEST_TIMEOUT, "it never caught up");
+        assert!(started.elapsed() < TEST_TIMEOUT, "the reverted member did not catch up");
         reconcile_members(&cluster).await;
         sleep(Duration::from_millis(20)).await;
     }

@@ -1,4 +1,5 @@
-//! Rows that come beside their command: one file for the log and the rows of each replica, whatever happens in between.
+//! Sideloaded SSTs: on each replica, the log and the data database share one file, even with a lagging
+//! follower, a slow log or a crash.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::common::{
     CLUSTER, Cluster, Node, TEST_TIMEOUT, crash_image, eventually, replica, start_single_node,
 };
 
-/// Rows of one command.
+/// The number of key-value pairs in a command that is large enough to be sideloaded.
 const PAIRS: usize = 300;
 
 fn limits() -> GroupLimits {
@@ -27,7 +28,7 @@ fn fill(key: &str, pairs: usize) -> Command {
     command(FILL, key, vec![0; pairs])
 }
 
-/// The tables of a node's log, each with how many names its file has.
+/// Returns the sideloaded SSTs of a node's log, each with its hard link count.
 fn log_ssts(dir: &Path) -> Vec<(PathBuf, u64)> {
     let files =
         std::fs::read_dir(dir.join("log/tables")).expect("list").map(|file| file.expect("file").path());
@@ -36,7 +37,7 @@ fn log_ssts(dir: &Path) -> Vec<(PathBuf, u64)> {
 
 fn assert_one_shared_sst(dir: &Path) {
     let ssts = log_ssts(dir);
-    assert!(matches!(ssts[..], [(_, 2..)]), "the log and the rows are to share one file: {ssts:?}");
+    assert!(matches!(ssts[..], [(_, 2..)]), "the log and the data database must share one file: {ssts:?}");
 }
 
 fn count(node: &Node, prefix: &'static str) -> Result<QueryResponse, ReadError> {
@@ -52,7 +53,7 @@ async fn every_replica_writes_sideloaded_sst_once() {
         async |key| cluster.nodes[&leader].group.propose_bulk(fill(key, PAIRS)).await.expect("applied");
     let (big, response) = (PAIRS as u64, propose("a").await);
     assert_eq!((response.applied, response.bytes), (2, big));
-    // The next command sees them.
+    // The next command sees the ingested keys.
     let grown = cluster.propose(command(APPEND, "a/000007", "more")).await;
     assert_eq!(grown.bytes, FILL_VALUE_BYTES as u64 + 4);
     for n in 1..=3 {
@@ -60,13 +61,13 @@ async fn every_replica_writes_sideloaded_sst_once() {
         assert_eq!(count(&cluster.nodes[&n], "a/").expect("reads"), QueryResponse::Count(PAIRS));
         assert_one_shared_sst(&cluster.dir(n));
     }
-    // One that was away gets them from another's log.
+    // A follower that was offline receives the SST from the leader's log.
     let offline = leader % 3 + 1;
     cluster.kill(offline).await;
     let propose =
         async |key| cluster.nodes[&leader].group.propose_bulk(fill(key, PAIRS)).await.expect("applied");
     propose("b").await;
-    // Few rows travel in the command.
+    // A command with few pairs is not sideloaded.
     cluster.nodes[&leader].group.propose_bulk(fill("few", 9)).await.expect("applied");
     assert_eq!(log_ssts(&cluster.dir(leader)).len(), 2);
     cluster.start_node(offline).await;
@@ -74,9 +75,9 @@ async fn every_replica_writes_sideloaded_sst_once() {
     for (prefix, pairs) in [("a/", PAIRS), ("b/", PAIRS), ("few/", 9)] {
         assert_eq!(count(&cluster.nodes[&offline], prefix).expect("reads"), QueryResponse::Count(pairs));
     }
-    // They leave the log with their entries, and stay.
+    // Purging the entries deletes the log's links to the SSTs, but the data remains.
     cluster.nodes[&offline].group.snapshot_now().await.expect("a snapshot");
-    eventually("the tables leave the log", || log_ssts(&cluster.dir(offline)).is_empty()).await;
+    eventually("the log's SSTs are deleted", || log_ssts(&cluster.dir(offline)).is_empty()).await;
     assert_eq!(count(&cluster.nodes[&offline], "a/").expect("reads"), QueryResponse::Count(PAIRS));
     cluster.stop().await;
 }
@@ -99,10 +100,13 @@ async fn replica_with_slow_log_writes_sst_once() {
 
     let closed = gate.lock().await;
     let (leading, lagging) = (&cluster.nodes[&leader].group, &cluster.nodes[&slow].group);
-    leading.propose_bulk(fill("a", PAIRS)).await.expect("the others are a majority");
+    leading.propose_bulk(fill("a", PAIRS)).await.expect("the other two replicas form a quorum");
     let sst_index = leading.status().last_log;
     cluster.propose(command(PUT, "after", "1")).await;
-    eventually("it hears of the commit", || lagging.watch().borrow().committed >= sst_index).await;
+    eventually("the slow replica learns the commit index", || {
+        lagging.watch().borrow().committed >= sst_index
+    })
+    .await;
     drop(closed);
     cluster.wait_caught_up(slow, leader).await;
     assert_eq!(count(&cluster.nodes[&slow], "a/").expect("reads"), QueryResponse::Count(PAIRS));
@@ -115,13 +119,13 @@ async fn sideloaded_command_without_sst_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &limits()).await;
     let error =
-        node.group.propose(command(FILL_SIDELOADED, "a", "")).await.expect_err("nothing came with it");
+        node.group.propose(command(FILL_SIDELOADED, "a", "")).await.expect_err("the command has no SST");
     assert!(matches!(error, ProposeError::Invalid(_)), "{error}");
-    node.group.propose(command(PUT, "a", "1")).await.expect("it goes on");
+    node.group.propose(command(PUT, "a", "1")).await.expect("the group still accepts writes");
     node.stop().await;
 }
 
-/// A crash leaves the tables, and of the rows what was flushed: here nothing.
+/// A crash keeps the log's SSTs but loses the data database's unflushed writes, which here are all of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_recovery_reingests_ssts_and_detects_corruption() {
     let dir = tempfile::tempdir().expect("temporary directory");
@@ -130,7 +134,7 @@ async fn crash_recovery_reingests_ssts_and_detects_corruption() {
         node.group.propose_bulk(fill(key, PAIRS)).await.expect("applied");
         node.group.propose(command(APPEND, &format!("{key}/000003"), "more")).await.expect("applied");
     }
-    // Nobody has needed the rows of this one: it is not with the others yet.
+    // No read touches this SST's keys, so it is still in the ingest queue at the crash.
     node.group.propose_bulk(fill("c", PAIRS)).await.expect("applied");
     let image = crash_image(dir.path());
     let corrupt = crash_image(dir.path());
@@ -138,25 +142,25 @@ async fn crash_recovery_reingests_ssts_and_detects_corruption() {
 
     let restarted = Node::start(1, image.path(), None, &limits()).await;
     restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-    eventually("all is applied", || restarted.group.machine().applied() == 5).await;
+    eventually("all commands are applied", || restarted.group.machine().applied() == 5).await;
     for prefix in ["a/", "b/", "c/"] {
         assert_eq!(count(&restarted, prefix).expect("reads"), QueryResponse::Count(PAIRS));
     }
     let Ok(QueryResponse::Value(Some(value))) = restarted.group.read_local(Query::Get("a/000003")) else {
-        panic!("a row")
+        panic!("the key is missing")
     };
-    assert_eq!(value.len(), FILL_VALUE_BYTES + 4, "what was appended came once");
+    assert_eq!(value.len(), FILL_VALUE_BYTES + 4, "the append is applied exactly once");
     restarted.stop().await;
 
-    // A table that has rotted is no table.
-    let (path, _) = log_ssts(corrupt.path()).pop().expect("a table");
+    // A corrupt SST must keep the replica from opening.
+    let (path, _) = log_ssts(corrupt.path()).pop().expect("an SST");
     let file = std::fs::File::options().read(true).write(true).open(path).expect("open");
     file.write_all_at(b"?", 5000).expect("write");
     drop(file);
     let env = Environment::real();
-    let store =
-        Store::open(StoreOptions::new(corrupt.path(), CLUSTER, NodeId(1)), &env).expect("the rest is sound");
+    let store = Store::open(StoreOptions::new(corrupt.path(), CLUSTER, NodeId(1)), &env)
+        .expect("the log database is intact");
     let options = GroupOptions::<TestKv> { limits: limits(), ..GroupOptions::new(replica(1), ()) };
     let error = Group::open(options, &store, &env).await.expect_err("an entry cannot be applied");
-    assert!(error.to_string().contains("is damaged"), "{error}");
+    assert!(error.to_string().contains("fails its checksum"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Snapshots, purged logs, new members.
+//! Snapshots, log purging and retention, membership changes, and range GC.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -12,7 +12,8 @@ use flotilla_types::MemberId;
 
 use crate::common::{Cluster, Node, TEST_TIMEOUT, crash_image, eventually, start_single_node};
 
-/// A snapshot every 20 entries, and only 5 entries kept: everything that can go wrong with snapshots does so often.
+/// Returns limits that take a snapshot every 20 entries and keep only 5, so that tests exercise snapshots
+/// often.
 fn tiny_limits() -> GroupLimits {
     GroupLimits {
         snapshot_entries: 20,
@@ -44,7 +45,7 @@ async fn follower_behind_purged_log_gets_snapshot() {
     assert!(node.group.status().snapshot > Some(40), "{:?}", node.group.status());
     assert_eq!(node.group.read_local(Query::Count("big")), Ok(QueryResponse::Count(60)));
     assert_eq!(node.group.read_local(Query::Count("before")), Ok(QueryResponse::Count(10)));
-    // What was installed survives, and can be sent on.
+    // The installed snapshot survives a restart, and replication continues from it.
     cluster.kill(lagging).await;
     cluster.start_node(lagging).await;
     cluster.propose(command(PUT, "after", "x")).await;
@@ -54,7 +55,8 @@ async fn follower_behind_purged_log_gets_snapshot() {
     cluster.stop().await;
 }
 
-/// Three voters with two megabytes that do not shrink, all of it in their snapshots; and a fourth node that is no member yet.
+/// Starts three voters whose snapshots hold 2 MB of incompressible data, and a fourth node that is not a
+/// member yet.
 async fn filled_cluster_with_spare_node(limits: GroupLimits) -> Cluster {
     let mut cluster = Cluster::start(3, limits).await;
     for n in 0..20 {
@@ -73,13 +75,14 @@ async fn filled_cluster_with_spare_node(limits: GroupLimits) -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_member_catches_up_under_writes() {
     let cluster = filled_cluster_with_spare_node(tiny_limits()).await;
-    // Two seconds for each, in which the leader builds many more.
+    // At this rate a snapshot transfer takes two seconds, during which the leader builds many newer
+    // snapshots.
     cluster.nodes.values().for_each(|node| node.store.set_snapshot_rate_limit(1 << 20));
     let (leader, new) = (cluster.leader().await, &cluster.nodes[&4]);
     leader.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
     let started = std::time::Instant::now();
     while new.group.machine().applied() + 10 < leader.group.machine().applied() {
-        assert!(started.elapsed() < TEST_TIMEOUT, "it never catches up: {:?}", new.group.status());
+        assert!(started.elapsed() < TEST_TIMEOUT, "the learner did not catch up: {:?}", new.group.status());
         cluster.propose(command(PUT, "again", "x")).await;
     }
     eventually("the log is short again", || {
@@ -103,7 +106,7 @@ async fn large_group_retains_log_for_briefly_offline_member() {
     cluster.wait_caught_up(offline, leader).await;
     let last_index = cluster.nodes[&offline].group.status().last_log;
     let dir = cluster.dir(offline).join("data").join(crate::common::replica(offline).to_string());
-    let database = || std::fs::read(dir.join("CURRENT")).expect("it names the database");
+    let database = || std::fs::read(dir.join("CURRENT")).expect("read CURRENT");
     let before = database();
     cluster.kill(offline).await;
     write_keys(&cluster, "meanwhile", 100, 10).await;
@@ -111,8 +114,8 @@ async fn large_group_retains_log_for_briefly_offline_member() {
     group.snapshot_now().await.expect("a snapshot");
     cluster.start_node(offline).await;
     cluster.wait_caught_up(offline, leader).await;
-    assert_eq!(database(), before, "it was sent a snapshot");
-    eventually("the log goes without another write", || {
+    assert_eq!(database(), before, "the member installed a snapshot instead of catching up from the log");
+    eventually("the retained log is purged without another write", || {
         group.status().purged > last_index.map(|last_index| last_index + 70)
     })
     .await;
@@ -127,13 +130,17 @@ async fn log_retention_for_slow_snapshot_is_bounded() {
     cluster.nodes.values().for_each(|node| node.store.set_snapshot_rate_limit(1));
     let leader = cluster.leader().await;
     leader.group.add_learner(MemberId(4), cluster.nodes[&4].peer()).await.expect("a learner");
-    eventually("a snapshot is on its way", || leader.group.is_catching_up_member()).await;
+    eventually("a snapshot transfer is in progress", || leader.group.is_catching_up_member()).await;
     let sent = leader.group.status().snapshot;
     for _ in 0..150 {
         cluster.propose(command(PUT, "again", vec![b'v'; 100_000])).await;
     }
     eventually("the log is purged", || leader.group.status().purged > sent).await;
-    assert_eq!(cluster.nodes[&4].group.machine().applied(), 0, "it was not waited for");
+    assert_eq!(
+        cluster.nodes[&4].group.machine().applied(),
+        0,
+        "the log must be purged before the learner has its snapshot"
+    );
     cluster.stop().await;
 }
 
@@ -146,7 +153,7 @@ async fn leader_with_corrupt_snapshot_transfers_leadership() {
     let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);
     let ssts =
         list(&dir).filter(|dir| dir.to_string_lossy().contains("/snapshot-")).flat_map(|dir| list(&dir));
-    let sst = ssts.filter(|file| file.extension() == Some("sst".as_ref())).find(large).expect("a table");
+    let sst = ssts.filter(|file| file.extension() == Some("sst".as_ref())).find(large).expect("an SST");
     let file = std::fs::File::options().write(true).open(sst).expect("opens");
     file.write_all_at(&[0; 64], 250_000).expect("writes");
     corrupt.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
@@ -163,11 +170,11 @@ async fn log_is_never_purged_past_flushed_data() {
     for n in 0u64..250 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
         if n % 50 == 49 {
-            // A crash now: the data's memory is gone, the log must reach back far enough.
+            // A crash loses the unflushed data, so the log must still hold every entry after the last flush.
             let image = crash_image(dir.path());
             let restarted = Node::start(1, image.path(), Some(free_address()), &tiny_limits()).await;
             restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-            eventually("it leads", || restarted.group.is_leader()).await;
+            eventually("the replica is the leader", || restarted.group.is_leader()).await;
             let result = restarted.group.read(Query::Get("a")).await.expect("a read");
             assert_eq!(result, QueryResponse::Value(Some(vec![b'x'; n as usize + 1].into())));
             restarted.stop().await;
@@ -184,7 +191,7 @@ fn free_address() -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn membership_change_replaces_leader_with_learner() {
     let mut cluster = Cluster::start(3, tiny_limits()).await;
-    write_keys(&cluster, "row", 50, 1000).await;
+    write_keys(&cluster, "initial", 50, 1000).await;
     cluster.start_node(4).await;
     let leader = cluster.leader().await;
     leader.group.add_learner(MemberId(4), cluster.nodes[&4].peer()).await.expect("a learner");
@@ -204,7 +211,7 @@ async fn membership_change_replaces_leader_with_learner() {
     assert_eq!(members.voters.len(), 3);
     assert!(members.learners.is_empty() && !members.is_joint, "{members:?}");
     cluster.wait_caught_up(4, cluster.leader().await.n).await;
-    assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("row")), Ok(QueryResponse::Count(50)));
+    assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("initial")), Ok(QueryResponse::Count(50)));
     removed_node.group.shutdown().await;
     removed_node.store.destroy_replica(crate::common::replica(removed)).await.expect("destroy");
     assert_eq!(removed_node.store.replicas().expect("list"), []);
@@ -217,12 +224,12 @@ async fn membership_change_replaces_leader_with_learner() {
 async fn range_gc_deletes_only_garbage() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    let rows = |name: &str| (0..3000).map(|n| command(PUT, &format!("{name}/{n}"), "x")).collect();
-    node.group.propose_many(rows("dead")).await.expect("rows");
-    node.group.propose_many(rows("live")).await.expect("rows");
+    let puts = |name: &str| (0..3000).map(|n| command(PUT, &format!("{name}/{n}"), "x")).collect();
+    node.group.propose_many(puts("dead")).await.expect("writes");
+    node.group.propose_many(puts("live")).await.expect("writes");
     assert_eq!(node.group.read(Query::Count("dead/")).await, Ok(QueryResponse::Count(3000)));
-    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
-    eventually("the garbage is gone", || {
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("mark as garbage");
+    eventually("the garbage is deleted", || {
         node.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0))
     })
     .await;
@@ -242,21 +249,21 @@ async fn range_gc_is_staggered_on_large_replicas() {
     let marked_at = std::time::Instant::now();
     cluster.propose(command(MARK_GARBAGE, "", "")).await;
     for n in 1..=3 {
-        let rows = || cluster.nodes[&n].group.read_local(Query::Count("dead/"));
-        eventually("the garbage is gone", || rows() == Ok(QueryResponse::Count(0))).await;
-        assert!(marked_at.elapsed().as_secs() >= n, "member {n} has not waited for its turn");
+        let garbage = || cluster.nodes[&n].group.read_local(Query::Count("dead/"));
+        eventually("the garbage is deleted", || garbage() == Ok(QueryResponse::Count(0))).await;
+        assert!(marked_at.elapsed().as_secs() >= n, "member {n} skipped its stagger delay");
     }
     cluster.stop().await;
 }
 
-/// The files below a directory, by inode: hard links take no space.
+/// Returns the size of every file under `dir`, keyed by inode so that hard links count once.
 fn files(dir: &Path) -> BTreeMap<u64, u64> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => found.extend(files(&entry.path())),
             Ok(metadata) => drop(found.insert(metadata.ino(), metadata.len())),
-            // It went away meanwhile.
+            // The file was deleted during the listing.
             Err(_) => {}
         }
     }
@@ -273,21 +280,21 @@ async fn range_gc_frees_disk_space_on_idle_node() {
         node.group
             .propose_many((iteration * 10..iteration * 10 + 10).map(row).collect())
             .await
-            .expect("rows");
+            .expect("writes");
     }
-    node.group.propose(command(PUT, "live", "x")).await.expect("a row");
-    // The snapshot holds the same files, and must not keep them.
+    node.group.propose(command(PUT, "live", "x")).await.expect("a write");
+    // The snapshot hard-links the same SSTs, so it must be replaced before the space is freed.
     node.group.snapshot_now().await.expect("a flush");
     let bytes = || files(&dir.path().join("data")).values().sum::<u64>();
     let before = bytes();
     assert!(before > 500 * VALUE_BYTES as u64, "{before} bytes");
-    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
-    eventually("the space is back", || bytes() < before / 10).await;
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("mark as garbage");
+    eventually("the disk space is reclaimed", || bytes() < before / 10).await;
     assert_eq!(node.group.read(Query::Get("live")).await, Ok(QueryResponse::Value(Some("x".into()))));
     node.stop().await;
 }
 
-/// The replica's live database, opened without what its log says.
+/// Counts the keys under `prefix` in the replica's live database, without replaying the Raft log.
 fn keys_on_disk(node_dir: &Path, prefix: &str) -> usize {
     let replica_dir = node_dir.join("data").join(crate::common::replica(1).to_string());
     let data = RocksDisk::new(&RocksOptions::default()).open_data(&replica_dir.join("db-1")).expect("open");
@@ -299,26 +306,28 @@ fn keys_on_disk(node_dir: &Path, prefix: &str) -> usize {
 async fn range_gc_is_not_durable_before_its_cause() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    // Too few flushes for a merge: these rows go by the delete. Dropped tables are tested in `state/delete_files_in_range.rs`.
+    // Too few flushes to trigger a compaction, so all SSTs stay in L0 and only the range delete removes these
+    // keys. `state/delete_files_in_range.rs` tests dropping whole SSTs.
     for iteration in 0..6 {
-        let rows =
+        let puts =
             (0..3000).map(|n| command(PUT, &format!("dead/{iteration}-{n}"), vec![b'x'; 100])).collect();
-        node.group.propose_many(rows).await.expect("rows");
+        node.group.propose_many(puts).await.expect("writes");
         node.group.snapshot_now().await.expect("a flush");
     }
     node.group.propose(command(APPEND, "dead/0-7", "y")).await.expect("a write");
-    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("mark as garbage");
     let is_deleted = || node.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0));
-    eventually("the garbage is gone", is_deleted).await;
+    eventually("the garbage is deleted", is_deleted).await;
     let image = crash_image(dir.path());
-    // What is applied again after the crash finds what it found before it.
+    // The keys must still be on disk, so that entries replayed after the crash read the same values as
+    // before.
     assert_eq!(keys_on_disk(image.path(), "dead/"), 6 * 3000);
     let restarted = Node::start(1, image.path(), Some(free_address()), &GroupLimits::default()).await;
-    eventually("it leads", || restarted.group.is_leader()).await;
+    eventually("the replica is the leader", || restarted.group.is_leader()).await;
     restarted.group.read(Query::Get("a")).await.expect("a read");
     assert_eq!(restarted.group.machine(), node.group.machine());
     let is_deleted = || restarted.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0));
-    eventually("the garbage is gone again", is_deleted).await;
+    eventually("the garbage is deleted again", is_deleted).await;
     restarted.stop().await;
     node.stop().await;
 }
@@ -331,15 +340,15 @@ async fn partially_removed_snapshot_is_cleaned_up_on_start() {
     node.group.snapshot_now().await.expect("a snapshot");
     let started = std::time::Instant::now();
     node.group.snapshot_now().await.expect("nothing to do");
-    assert!(started.elapsed() < TEST_TIMEOUT, "it waits for nothing");
+    assert!(started.elapsed() < TEST_TIMEOUT, "a snapshot with no new entries must not block");
     node.stop().await;
     let replica_dir = dir.path().join("data").join(crate::common::replica(1).to_string());
     let partial = replica_dir.join("snapshot-1-1-1");
     std::fs::create_dir_all(&partial).expect("create");
     std::fs::write(partial.join("000007.sst"), "half").expect("write");
     let restarted = Node::start(1, dir.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || restarted.group.is_leader()).await;
-    assert!(!partial.exists(), "what was being removed goes");
-    assert!(restarted.group.status().snapshot.is_some(), "the whole one stays");
+    eventually("the replica is the leader", || restarted.group.is_leader()).await;
+    assert!(!partial.exists(), "the partial snapshot is removed");
+    assert!(restarted.group.status().snapshot.is_some(), "the complete snapshot is kept");
     restarted.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Disks that are not ours, in use, damaged or incomplete; replicas that die.
+//! Opening a data directory that is foreign, locked, corrupt or incomplete, and stopping replicas after
+//! failures.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -21,7 +22,7 @@ fn open(dir: &Path) -> Result<Arc<Store>, StoreError> {
     Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())
 }
 
-/// A stopped node's directory with some commands in its log.
+/// Returns the directory of a stopped node that has some commands in its log.
 async fn populated_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
@@ -32,7 +33,7 @@ async fn populated_dir() -> tempfile::TempDir {
     dir
 }
 
-/// The newest file of the log's WAL that holds anything.
+/// Returns the newest non-empty WAL file of the log database.
 fn newest_wal(dir: &Path) -> PathBuf {
     let files = std::fs::read_dir(dir.join("log")).expect("list").map(|entry| entry.expect("entry").path());
     let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
@@ -40,7 +41,7 @@ fn newest_wal(dir: &Path) -> PathBuf {
     non_empty.max().expect("a WAL")
 }
 
-/// How far the file is filled: recycled files end in old bytes, new ones do not.
+/// Returns a file's length. For a WAL file that was not recycled, this is the end of its last record.
 fn file_len(path: &Path) -> u64 {
     path.metadata().expect("metadata").len()
 }
@@ -65,7 +66,7 @@ async fn locked_or_foreign_directory_is_refused() {
     assert!(error.to_string().contains("node 1") && error.to_string().contains("node 2"), "{error}");
     let other = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
     assert!(matches!(Store::open(other, &Environment::real()), Err(StoreError::IdentityMismatch { .. })));
-    assert_eq!(open(dir.path()).expect("its own").identity(), &identity);
+    assert_eq!(open(dir.path()).expect("the owning node opens it").identity(), &identity);
     std::fs::remove_file(dir.path().join("identity")).expect("remove");
     assert!(matches!(open(dir.path()), Err(StoreError::Corrupt { .. })));
     let file = dir.path().join("file");
@@ -82,7 +83,7 @@ async fn bit_flip_in_wal_is_detected() {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
         flip_bit(&copy, size * eighth / 8);
-        let error = open(image.path()).expect_err("rot");
+        let error = open(image.path()).expect_err("the WAL is corrupt");
         assert!(matches!(error, StoreError::LogCorrupted { .. } | StoreError::Corrupt { .. }), "{error}");
     }
 }
@@ -91,7 +92,7 @@ async fn bit_flip_in_wal_is_detected() {
 async fn wal_corruption_is_detected_when_sync_marker_lags() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    let marker = std::fs::read(dir.path().join("mark")).expect("the mark");
+    let marker = std::fs::read(dir.path().join("mark")).expect("read the sync marker");
     for _ in 0..100 {
         node.group.propose(command(PUT, "a", vec![b'x'; 3000])).await.expect("a write");
     }
@@ -103,7 +104,7 @@ async fn wal_corruption_is_detected_when_sync_marker_lags() {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
         flip_bit(&copy, file_len(&wal) * eighth / 8);
-        let error = open(image.path()).expect_err("rot");
+        let error = open(image.path()).expect_err("the WAL is corrupt");
         assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
     }
 }
@@ -122,7 +123,7 @@ fn bad_wal_record_is_corruption_unless_last() {
         };
         write("small", 10);
         let end = file_len(&newest_wal(dir.path()));
-        // Of pieces in several blocks, of which the later ones stay sound.
+        // This record spans several WAL blocks. Only its first fragment is corrupted below.
         write("large", 100_000);
         if !is_last {
             write("later", 10);
@@ -135,8 +136,8 @@ fn bad_wal_record_is_corruption_unless_last() {
                 assert_eq!(present, [true, false]);
             }
             Err(error) if !is_last => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
-            Ok(_) => panic!("a write that was synced is gone"),
-            Err(error) => panic!("a write that was never acknowledged is missed: {error}"),
+            Ok(_) => panic!("the log opened although an fsynced write was lost"),
+            Err(error) => panic!("a torn tail was reported as corruption: {error}"),
         }
     }
 }
@@ -148,8 +149,8 @@ async fn torn_tail_opens_but_lost_synced_write_is_refused() {
     for _ in 0..20 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
-    // The mark may lag after a power cut, and the log may then end in the middle of a record.
-    let marker = std::fs::read(dir.path().join("mark")).expect("the mark");
+    // After a power loss the sync marker may lag, and the WAL may end in the middle of a record.
+    let marker = std::fs::read(dir.path().join("mark")).expect("read the sync marker");
     for _ in 0..20 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
@@ -160,11 +161,11 @@ async fn torn_tail_opens_but_lost_synced_write_is_refused() {
     log.set_len(size - 7).expect("truncate");
     assert!(
         matches!(open(image.path()), Err(StoreError::LogCorrupted { .. })),
-        "the mark says it was synced"
+        "the sync marker covers the truncated batch"
     );
     std::fs::write(image.path().join("mark"), &marker).expect("write");
     let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || restarted.group.is_leader()).await;
+    eventually("the replica is the leader", || restarted.group.is_leader()).await;
     let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
         panic!("no value")
     };
@@ -172,8 +173,9 @@ async fn torn_tail_opens_but_lost_synced_write_is_refused() {
     restarted.stop().await;
 }
 
-/// The data may be ahead of a log that failed, as others commit what this disk does not take. That log begins anew behind the last
-/// snapshot, from which nobody could go on.
+/// The data can be ahead of the local log, because a quorum of other members can commit entries that this
+/// disk failed to write. On open, the log restarts after the applied index. That is past the last snapshot,
+/// so a new snapshot is needed: a follower could not continue from the old one.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_ahead_of_log_triggers_snapshot_on_open() {
     let dir = tempfile::tempdir().expect("temporary directory");
@@ -187,7 +189,7 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
     write(35).await;
     eventually("there is a snapshot", || node.group.status().snapshot.is_some()).await;
     let short_log_image = crash_image(dir.path());
-    // Too few for another one to be due anyway.
+    // Too few writes to trigger another snapshot on their own.
     write(5).await;
     let applied = node.group.status().progress.applied;
     node.stop().await;
@@ -196,9 +198,10 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
         std::fs::rename(short_log_image.path().join(part), dir.path().join(part)).expect("rename");
     }
     let restarted = Node::start(1, dir.path(), None, &limits).await;
-    eventually("its log begins anew", || restarted.group.status().purged >= applied).await;
-    eventually("the snapshot reaches as far", || restarted.group.status().snapshot >= applied).await;
-    eventually("it leads", || restarted.group.is_leader()).await;
+    eventually("the log is purged up to the applied index", || restarted.group.status().purged >= applied)
+        .await;
+    eventually("a snapshot covers the applied index", || restarted.group.status().snapshot >= applied).await;
+    eventually("the replica is the leader", || restarted.group.is_leader()).await;
     let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
         panic!("no value")
     };
@@ -215,7 +218,7 @@ async fn acknowledged_writes_survive_crash() {
     }
     let image = crash_image(dir.path());
     let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || restarted.group.is_leader()).await;
+    eventually("the replica is the leader", || restarted.group.is_leader()).await;
     let result = restarted.group.read(Query::Get("a")).await;
     assert_eq!(result, Ok(QueryResponse::Value(Some(vec![b'x'; 100].into()))));
     restarted.stop().await;
@@ -243,7 +246,8 @@ async fn replica_missing_data_or_log_is_refused() {
     drop(store);
     let store = open(image.path()).expect("the store");
     assert_eq!(store.replicas().expect("list"), []);
-    let error = Group::open(options(), &store, &env).await.expect_err("it would have forgotten its vote");
+    let error =
+        Group::open(options(), &store, &env).await.expect_err("a destroyed replica cannot be recreated");
     assert!(matches!(error, StoreError::Destroyed(id) if id == replica(1)), "{error}");
     let data = image.path().join("data").join(replica(2).to_string());
     std::fs::create_dir_all(&data).expect("create");
@@ -266,7 +270,7 @@ async fn groups_sharing_a_log_are_isolated() {
         matches!(Group::open(options(), &node.store, &env).await, Err(StoreError::AlreadyOpen(id)) if id == other)
     );
     group.initialize([(MemberId(7), node.peer())].into()).await.expect("initialize");
-    eventually("it leads", || group.is_leader()).await;
+    eventually("the replica is the leader", || group.is_leader()).await;
     for _ in 0..30 {
         let (one, two) = (node.group.clone(), group.clone());
         let (one, two) =
@@ -323,7 +327,7 @@ async fn misrouted_requests_are_refused() {
         pre_vote: true,
         ..Default::default()
     };
-    client.vote(vote(route, 9)).await.expect("a proper request");
+    client.vote(vote(route, 9)).await.expect("a correctly routed request");
     let wrong = [
         pb::Route { cluster_low: 43, ..route },
         pb::Route { gid: 2, ..route },
@@ -332,10 +336,10 @@ async fn misrouted_requests_are_refused() {
         pb::Route { protocol: route.protocol + 1, ..route },
     ];
     for wrong in wrong {
-        let refused = client.vote(vote(wrong, 9)).await.expect_err("another address");
+        let refused = client.vote(vote(wrong, 9)).await.expect_err("the route does not match");
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
     }
-    let refused = client.vote(vote(route, 8)).await.expect_err("for somebody else");
+    let refused = client.vote(vote(route, 8)).await.expect_err("the candidate is not the sender");
     assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
     assert_eq!(node.group.watch().borrow().role, Role::Leader);
     drop(client);
@@ -348,9 +352,9 @@ async fn corruption_during_read_stops_replica() {
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     node.group.propose(command(PUT, "a", "x")).await.expect("a write");
     assert!(!node.group.is_corrupt());
-    let failed = node.group.read(Query::Fail).await.expect_err("rows that contradict themselves");
+    let failed = node.group.read(Query::Fail).await.expect_err("the query reports corruption");
     assert!(failed.to_string().contains("told to fail"), "{failed}");
-    let reason = tokio::time::timeout(TEST_TIMEOUT, node.group.stopped()).await.expect("it stops");
+    let reason = tokio::time::timeout(TEST_TIMEOUT, node.group.stopped()).await.expect("the replica stops");
     assert!(reason.contains("told to fail"), "{reason}");
     assert!(node.group.is_corrupt());
     assert_eq!(node.group.read(Query::Get("a")).await, Err(ReadError::Stopped));
@@ -364,7 +368,7 @@ async fn log_write_failure_stops_replicas_permanently() {
     let full = {
         let fails = fails.clone();
         move || match fails.load(Ordering::Relaxed) {
-            true => Err(io::Error::new(io::ErrorKind::StorageFull, "no space left, says the test")),
+            true => Err(io::Error::new(io::ErrorKind::StorageFull, "no space left (injected)")),
             false => Ok(()),
         }
     };
@@ -375,14 +379,15 @@ async fn log_write_failure_stops_replicas_permanently() {
     let group = Group::<TestKv>::open(GroupOptions::new(replica(1), ()), &store, &env).await.expect("group");
     let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
     group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
-    eventually("it leads", || group.is_leader()).await;
+    eventually("the replica is the leader", || group.is_leader()).await;
     group.propose(command(APPEND, "a", "1")).await.expect("a write");
     fails.store(true, Ordering::Relaxed);
     let result = group.propose(command(APPEND, "a", "2")).await;
     assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
     fails.store(false, Ordering::Relaxed);
-    // The node learns it from the store: a replica that writes nothing would not.
-    let reason = tokio::time::timeout(TEST_TIMEOUT, store.poisoned()).await.expect("the store says so");
+    // The node watches the store for this failure, because an idle replica would never notice it.
+    let reason =
+        tokio::time::timeout(TEST_TIMEOUT, store.poisoned()).await.expect("the store reports the failure");
     assert!(reason.contains("no space left"), "{reason}");
     let reason = group.stopped().await;
     assert!(reason.contains("no space left"), "{reason}");
@@ -404,7 +409,7 @@ async fn replica_reopens_in_same_process() {
     assert!(matches!(old.read_local(Query::Get("a")), Err(ReadError::Failed(_))));
     let options = GroupOptions::<TestKv>::new(replica(1), ());
     let restarted = Group::open(options, &node.store, &Environment::real()).await.expect("open again");
-    eventually("it leads", || restarted.is_leader()).await;
+    eventually("the replica is the leader", || restarted.is_leader()).await;
     assert_eq!(restarted.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some("1".into()))));
     restarted.shutdown().await;
     drop((restarted, old));

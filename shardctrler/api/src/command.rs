@@ -1,15 +1,17 @@
-//! What goes through the controller's log.
+//! The commands in the controller's Raft log.
 
 /// One replicated command.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
-    /// The same on every retry of one admin request (64 random bits); 0: this command is harmless to repeat.
+    /// 64 random bits that deduplicate the retries of one admin request. 0 disables deduplication, for
+    /// commands that are idempotent.
     #[prost(fixed64, tag = "1")]
     pub request_id: u64,
-    /// The leader's clock when it proposed this, in milliseconds since 1970 UTC.
+    /// The leader's Unix time in milliseconds when it proposed the command, or 0 if it does not trust its
+    /// clock.
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
-    /// Which; none is refused as invalid.
+    /// The command. A missing kind is refused with `Invalid`.
     #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 22")]
     pub kind: Option<Kind>,
 }
@@ -17,248 +19,259 @@ pub struct Command {
 /// The kinds of [`Command`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
-    /// The cluster's birth: the first command of the controller's log; later ones answer as the first did if equal.
+    /// Creates the cluster. It must be the first command; repeating it with the same values succeeds.
     #[prost(message, tag = "3")]
     Bootstrap(Bootstrap),
-    /// A node is there, with this disk and these addresses.
+    /// Adds or updates a node in the registry.
     #[prost(message, tag = "4")]
     Register(Register),
-    /// New groups.
+    /// Creates groups.
     #[prost(message, tag = "5")]
     Join(Join),
-    /// Groups go.
+    /// Removes groups.
     #[prost(message, tag = "6")]
     Leave(Leave),
-    /// One shard goes to one group, by hand.
+    /// Assigns one shard to a group.
     #[prost(message, tag = "7")]
     Move(Move),
-    /// What a group says of itself.
+    /// Records a group's progress.
     #[prost(message, tag = "8")]
     Report(Report),
-    /// Takes or renews a lock.
+    /// Acquires or renews a lock.
     #[prost(message, tag = "9")]
     Lock(Lock),
-    /// Gives a lock back.
+    /// Releases a lock.
     #[prost(message, tag = "10")]
     Unlock(Unlock),
-    /// Something about a cloud migration.
+    /// Changes a cloud migration or a restore.
     #[prost(message, tag = "11")]
     Migration(flotilla_cloud_migration_api::Command),
-    /// A shard that moves stays where it was.
+    /// Rolls back a shard move.
     #[prost(message, tag = "12")]
     CancelMove(CancelMove),
-    /// Several shards go to new owners, all in one configuration.
+    /// Assigns several shards in one config.
     #[prost(message, tag = "13")]
     MoveMany(MoveMany),
-    /// A setting of the cluster changes.
+    /// Changes a cluster setting.
     #[prost(message, tag = "14")]
     Configure(Configure),
-    /// A group's replicas change.
+    /// Starts a change of a group's replicas.
     #[prost(message, tag = "20")]
     ChangeReplicas(ChangeReplicas),
-    /// A group's members are what the directory says.
+    /// Completes a change of a group's replicas.
     #[prost(message, tag = "21")]
     FinishReplicaChange(FinishReplicaChange),
-    /// A node is to host nothing, or may host again.
+    /// Drains a node, or undoes that.
     #[prost(message, tag = "22")]
     Drain(Drain),
 }
 
-/// The cluster's birth.
+/// Creates the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Bootstrap {
-    /// 32 hex digits.
+    /// The cluster id, as 32 hex digits.
     #[prost(string, tag = "1")]
     pub cluster: String,
-    /// How many shards, for ever: 1 to 16384.
+    /// The number of shards, from 1 to 16384. It can never change.
     #[prost(uint32, tag = "2")]
     pub shards: u32,
-    /// The controller's own first replicas. Their disks may be 0, not known yet: each is bound when its node registers
-    /// for the first time.
+    /// The controller's initial replicas. A disk id of 0 means unknown, and is filled in when the node first
+    /// registers.
     #[prost(message, repeated, tag = "3")]
     pub controllers: Vec<super::Replica>,
 }
 
-/// A node is there.
+/// Adds a node to the registry, or updates its record. Idempotent.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Register {
-    /// The cluster it belongs to, 32 hex digits; another one is refused.
+    /// The node's cluster id, as 32 hex digits. Another cluster's id is refused with `WrongCluster`.
     #[prost(string, tag = "1")]
     pub cluster: String,
-    /// Its id, from 1.
+    /// The node id, from 1.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// Its disk. Another one than before: every replica of the old disk gets a new member id.
+    /// The node's disk id. If it has changed, the node has lost its Raft state, so each of its replicas is
+    /// replaced by a new member.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
-    /// Where its gRPC port is reached, `host:port`.
+    /// The node's gRPC address, as `host:port`.
     #[prost(string, tag = "4")]
     pub address: String,
-    /// Its failure domain; may be empty.
+    /// The node's failure domain, of up to 64 bytes. May be empty.
     #[prost(string, tag = "5")]
     pub zone: String,
 }
 
-/// New groups, all in one configuration.
+/// Creates groups and rebalances the shards over all live groups, in one new config.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Join {
-    /// The groups, each with the nodes of its replicas.
+    /// The groups to create. Must not be empty.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<NewGroup>,
 }
 
-/// One new group.
+/// A group to create.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct NewGroup {
-    /// Its gid, from 1; never one that is live.
+    /// The gid, from 1. It must be unused, or belong to a group that has been torn down.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Registered nodes, 1 to 9, all different.
+    /// The nodes that host the replicas: 1 to 9 distinct nodes that are registered and not drained.
     #[prost(uint64, repeated, tag = "2")]
     pub nodes: Vec<u64>,
 }
 
-/// Groups go, all in one configuration.
+/// Removes groups and assigns their shards to the remaining groups, in one new config.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Leave {
-    /// Which; at least one group must remain.
+    /// The groups to remove. At least one live group must remain.
     #[prost(uint64, repeated, tag = "1")]
     pub gids: Vec<u64>,
 }
 
-/// One shard goes to one group.
+/// Assigns one shard to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Move {
-    /// The shard.
+    /// The shard to move.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Its new owner. If it is the owner already: done, no new configuration.
+    /// The target group, which must be live. Naming the current owner succeeds and changes nothing.
     #[prost(uint64, tag = "2")]
     pub gid: u64,
 }
 
-/// A shard that moves stays where it was.
+/// Rolls back a shard move, with a new config that assigns the shard to its source again. If the source has
+/// already sealed the shard, the move completes and the shard then moves back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct CancelMove {
-    /// The shard.
+    /// The shard that is moving.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
 }
 
-/// Several shards go to new owners, all in one configuration, all or none.
+/// Assigns several shards atomically, in one new config.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct MoveMany {
-    /// The configuration that this was planned for: refused if there is a newer one.
+    /// The config that the moves were planned for. The request is refused unless this is still the latest
+    /// config.
     #[prost(uint64, tag = "1")]
     pub base: u64,
-    /// Which, each shard once.
+    /// The moves. Each shard may appear only once.
     #[prost(message, repeated, tag = "2")]
     pub moves: Vec<Move>,
 }
 
-/// A setting of the cluster changes.
+/// Changes a cluster setting.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Configure {
-    /// Its name.
+    /// The setting's name: a field of `ClusterSettings` with hyphens for underscores, such as `moves-max`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its value, a number; `default`: each node's own.
+    /// A decimal number, or `default` to unset the setting.
     #[prost(string, tag = "2")]
     pub value: String,
 }
 
-/// What a group says of itself. Numbers only grow; a report of another incarnation is ignored.
+/// A group's report of its progress. Idempotent: the recorded progress never decreases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Report {
-    /// The group.
+    /// The reporting group.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Its life.
+    /// The group's incarnation. A report from any but the latest incarnation is ignored.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// It has elected a leader: from now on an empty disk never initialises it.
+    /// Whether the group has elected a leader. From then on, a replica with an empty disk must not bootstrap
+    /// the group.
     #[prost(bool, tag = "3")]
     pub initialised: bool,
-    /// It settled everything up to this configuration: no shard of it waits for an earlier one, nothing is owed.
+    /// The latest settled config: all of the group's moves up to it have finished, including the deletions at
+    /// their sources.
     #[prost(uint64, tag = "4")]
     pub settled: u64,
-    /// The member that speaks: one of founders that were given up initialises nothing.
+    /// The reporting member. `initialised` is ignored if it belongs to a set of initial members that has been
+    /// replaced.
     #[prost(uint64, tag = "5")]
     pub member: u64,
 }
 
-/// Takes a lock, or renews it (same holder).
+/// Acquires a named lock, or renews it if the holder is the same. A renewal keeps the fencing token and never
+/// shortens the lease. If another holder has the lock, the request fails at once with `Refused`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Lock {
-    /// Its name, 1 to 256 bytes.
+    /// The lock's name, of 1 to 256 bytes.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Who wants it, 1 to 256 bytes.
+    /// The holder's name, of 1 to 256 bytes. It must be unique among the clients that compete for the lock.
     #[prost(string, tag = "2")]
     pub holder: String,
-    /// For how long, from the command's `now_ms`; 1 ms to 1 h.
+    /// The lease duration in milliseconds, from 1 ms to 1 hour, counted from the controller leader's clock.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
-    /// The same request was sent before, and no answer came: it may arrive after this one.
+    /// Set this when retrying a request that got no response. The controller then caches a refusal under the
+    /// request id, so that a delayed first attempt cannot acquire the lock later.
     #[prost(bool, tag = "4")]
     pub maybe_duplicate: bool,
 }
 
-/// Gives a lock back.
+/// Releases a lock.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Unlock {
-    /// Its name.
+    /// The lock's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The token that taking it gave; another one changes nothing.
+    /// The fencing token from acquiring the lock. Any other token is refused.
     #[prost(uint64, tag = "2")]
     pub token: u64,
 }
 
-/// A group gets a replica, or loses one, or both at once: a replica moves.
+/// Adds a replica to a group, removes one, or does both to move a replica. A group has one change in progress
+/// at a time. Requesting the opposite of that change rolls it back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeReplicas {
-    /// The group; 0: the controller.
+    /// The group. 0 is the controller.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Its life; 0: the present one.
+    /// The expected incarnation of the group, or 0 for the current one.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The node that gets a replica; 0: none.
+    /// The node that gets a new replica, or 0 for none.
     #[prost(uint64, tag = "3")]
     pub add: u64,
-    /// The node that loses its replica; 0: none.
+    /// The node whose replica is removed, or 0 for none.
     #[prost(uint64, tag = "4")]
     pub remove: u64,
-    /// Why.
+    /// The reason for the change. Clients leave it at its default, `Requested`.
     #[prost(enumeration = "super::ChangeCause", tag = "5")]
     pub cause: i32,
 }
 
-/// What a group's leader found: its voters, committed, with no learner beside them.
+/// A group leader's report of its committed Raft membership, which has no learners. It completes the replica
+/// change if the voters match the registry, and is ignored otherwise.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FinishReplicaChange {
-    /// The group.
+    /// The reporting group.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Its life.
+    /// The group's incarnation.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The directory's revision that the leader knew before it looked.
+    /// The registry revision that the leader knew before it read its membership. The report is ignored if
+    /// this is older than the change.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// The voters.
+    /// The member ids of the voters.
     #[prost(uint64, repeated, tag = "4")]
     pub members: Vec<u64>,
 }
 
-/// A node is to host nothing, or may host again.
+/// Marks a node as drained, so that the scheduler moves its replicas and leaders to other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Drain {
-    /// Which.
+    /// The node to drain.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// It may host again.
+    /// Whether to clear the mark instead, so that the node may host replicas again.
     #[prost(bool, tag = "2")]
     pub undo: bool,
 }

@@ -1,5 +1,10 @@
 //! The commands, queries and replies of the shard controller.
 //!
+//! The controller is Raft group 0. It stores the numbered configs, which assign shards to groups, and the
+//! [`Registry`], which lists the nodes and the replicas of each group. It also stores the cluster settings,
+//! named locks and cloud migration jobs. A [`Command`] changes this state and yields a [`Response`]; a
+//! [`Query`] reads it.
+//!
 //! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling
 //! the state machine (`flotilla-shardctrler`). Messages that derive `prost::Message` are stored in the Raft
 //! log or sent on the wire, so a tag must never change its meaning.

@@ -1,4 +1,4 @@
-//! What the controller can be asked without touching its log.
+//! The reads of the controller, which do not go through the Raft log.
 
 use std::collections::BTreeMap;
 
@@ -7,68 +7,69 @@ use flotilla_types::{ConfigNum, ShardConfig};
 
 use super::Registry;
 
-/// A read.
+/// A read of the controller's state machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Query {
-    /// A configuration by number; none: the latest.
+    /// Reads the config with this number, or the latest config if `None`.
     Config(Option<ConfigNum>),
-    /// The directory.
+    /// Reads the registry.
     Registry,
-    /// Numbers for `GetStatus`.
+    /// Reads the counters for `GetStatus`.
     Status,
-    /// A digest over every row.
+    /// Computes a digest of all rows.
     Digest,
-    /// The cloud migrations.
+    /// Reads all cloud migration jobs.
     Migrations,
-    /// Files of a cloud migration, from this number on, at most so many.
+    /// Reads a page of a job's files. The fields are the job id, the first file index and the maximum number
+    /// of files.
     MigrationFiles(u64, u32, u32),
-    /// The parts that are recorded of one file of a cloud migration.
+    /// Reads the uploaded parts of one file. The fields are the job id and the file index.
     MigrationParts(u64, u32),
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`], in the variant of the same name.
 #[derive(Clone, PartialEq, Debug)]
 pub enum QueryResult {
-    /// `Config`.
+    /// The config, or the reason why it is unavailable.
     Config(ConfigLookup),
-    /// `Registry`.
+    /// The current registry.
     Registry(std::sync::Arc<Registry>),
-    /// `Status`.
+    /// The controller's counters.
     Status(ControllerStatus),
-    /// `Digest`.
+    /// The digest. Replicas at the same applied index have the same digest.
     Digest(u64),
-    /// `Migrations`.
+    /// The jobs by id.
     Migrations(std::sync::Arc<BTreeMap<u64, Job>>),
-    /// `MigrationFiles`.
+    /// The files, in index order.
     MigrationFiles(Vec<DumpFile>),
-    /// `MigrationParts`.
+    /// The parts, in order of their numbers.
     MigrationParts(Vec<UploadedPart>),
 }
 
-/// What there is to say of a configuration number.
+/// The result of looking up a config by number.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConfigLookup {
-    /// Here it is.
+    /// The requested config.
     Found(ShardConfig),
-    /// The latest is this one (0 also before the cluster's birth, when there is none at all).
+    /// The config does not exist yet. Holds the latest config number, which is 0 before bootstrap.
     NotYet(ConfigNum),
-    /// Forgotten: every group settled it long ago. The oldest kept is this one.
+    /// The config was deleted after every group had settled it. Holds the oldest retained config number.
     Compacted(ConfigNum),
 }
 
-/// The controller's numbers.
+/// The controller's counters, for `GetStatus`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ControllerStatus {
-    /// The latest configuration.
+    /// The number of the latest config.
     pub config: u64,
-    /// The oldest configuration kept.
+    /// The number of the oldest retained config.
     pub config_oldest: u64,
-    /// The directory's revision.
+    /// The registry's revision.
     pub revision: u64,
-    /// Live groups.
+    /// The number of live shard groups.
     pub groups: u64,
-    /// Registered nodes.
+    /// The number of registered nodes.
     pub nodes: u64,
-    /// Locks held, as of the last lock command that took effect.
+    /// The number of locks that were held when the last successful lock command was applied.
     pub locks: u64,
 }

@@ -1,193 +1,207 @@
-//! Who is where: groups with their replicas, nodes with their addresses.
+//! The registry: the cluster's nodes with their addresses, and its groups with their replicas.
 
 /// One replica of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Replica {
-    /// The node that hosts it.
+    /// The node that hosts the replica.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// Its Raft member id: issued once, never reused.
+    /// The replica's Raft member id. The controller never reuses one.
     #[prost(uint64, tag = "2")]
     pub member: u64,
-    /// The disk it lives on. A node with another disk does not start it.
+    /// The id of the disk that holds the replica. A node with a different disk id does not start it.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
 }
 
-/// Where a group stands.
+/// The lifecycle state of a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum GroupState {
-    /// It may own shards.
+    /// The group may own shards.
     Live = 0,
-    /// It left: it gives its shards away and then has nothing more to do.
+    /// The group has left and is still moving its shards to other groups.
     Leaving = 1,
-    /// It owes nothing and is owed nothing: nodes remove its replicas.
+    /// The group has left and finished all of its moves. Nodes delete its replicas.
     TornDown = 2,
 }
 
-/// One group.
+/// The registry's record of one incarnation of a group.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct GroupRecord {
-    /// Its gid; 0 is the controller.
+    /// The group id. 0 is the controller.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// Its life: the number of the configuration whose Join created it (0 for the controller).
+    /// The number of the config that the group's Join created, or 0 for the controller. It distinguishes
+    /// groups that reuse a gid.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// Its replicas as they should be.
+    /// The desired replicas. During a change, the Raft membership may not match them yet.
     #[prost(message, repeated, tag = "3")]
     pub replicas: Vec<Replica>,
-    /// Where it stands.
+    /// The group's lifecycle state.
     #[prost(enumeration = "GroupState", tag = "4")]
     pub state: i32,
-    /// It has been initialised: from now on an empty disk never initialises it.
+    /// Whether the group has elected a leader. From then on, a replica with an empty disk must not bootstrap
+    /// the group.
     #[prost(bool, tag = "5")]
     pub initialised: bool,
-    /// Everything up to this configuration is settled there.
+    /// The latest config that the group has reported as settled.
     #[prost(uint64, tag = "6")]
     pub settled: u64,
-    /// The configuration whose Leave made it go; 0 while it is live.
+    /// The number of the config that the group's Leave created, or 0 while the group is live.
     #[prost(uint64, tag = "7")]
     pub leave_config: u64,
-    /// The directory's revision that tore it down; 0 before.
+    /// The registry revision at which the group was torn down, or 0 before that.
     #[prost(uint64, tag = "8")]
     pub teardown_revision: u64,
-    /// The members that make the group: each of them initialises itself with exactly these, and nobody else does. While the
-    /// group is not initialised and most of them are lost, there are new ones. None for the controller.
+    /// The replicas that bootstrap the Raft group, each with exactly this membership. If a quorum of them
+    /// lose their disks before the group is initialised, all are replaced by new members. Empty for the
+    /// controller.
     #[prost(message, repeated, tag = "9")]
     pub initial_members: Vec<Replica>,
-    /// A change of its replicas that is under way; `replicas` says what they will be. A member of the group that neither
-    /// names is out of Raft's members for good.
+    /// The replica change in progress, if any. A member that appears neither here nor in `replicas` has
+    /// permanently left the Raft membership.
     #[prost(message, optional, tag = "20")]
     pub change: Option<ReplicaChange>,
 }
 
-/// Why a group's replicas change.
+/// The reason for a replica change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum ChangeCause {
-    /// Somebody asked for it.
+    /// An operator requested the change.
     Requested = 0,
-    /// The node is drained.
+    /// The replica's node is drained.
     Drain = 1,
-    /// The node has not been seen for too long.
+    /// The replica's node has been down, or the replica stopped, for longer than `node_lost_after_ms`.
     Lost = 2,
-    /// Two replicas were in one zone, and there is a node in another.
+    /// Two replicas share a zone, and a node in another zone is available.
     Zone = 3,
-    /// A change was taken back.
+    /// An earlier change is being rolled back.
     Rollback = 4,
-    /// The node came with another disk.
+    /// The replica's node registered with a new disk id.
     Wiped = 5,
-    /// The node hosts more replicas than another one.
+    /// The replica's node hosts more replicas than another node.
     Balance = 6,
 }
 
-/// A change of a group's replicas, from its decision until its leader has reported that Raft's members are the replicas.
+/// A replica change in progress. It lasts until the group's leader reports that the Raft membership matches
+/// the desired replicas.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct ReplicaChange {
-    /// The directory's revision that decided it: what a leader saw before says nothing of it.
+    /// The registry revision that recorded the change. A report based on an earlier revision cannot complete
+    /// it.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// Why.
+    /// The reason for the change.
     #[prost(enumeration = "ChangeCause", tag = "2")]
     pub cause: i32,
-    /// The node that gets a replica; 0: none.
+    /// The node that gets a new replica, or 0 for none.
     #[prost(uint64, tag = "3")]
     pub adding_node: u64,
-    /// The replicas that go. They stay on their nodes until the members have changed.
+    /// The replicas being removed. Their nodes keep them running until the change is complete.
     #[prost(message, repeated, tag = "4")]
     pub removing: Vec<Replica>,
-    /// The first member id that could be issued for it: members below it are from before.
+    /// The next member id when the change began. Members with lower ids predate the change.
     #[prost(uint64, tag = "5")]
     pub first_new_member: u64,
 }
 
 impl GroupRecord {
-    /// Whether the group has a replica on a node, or will have one.
+    /// Returns whether one of the desired replicas is on `node`.
     pub fn has_replica_on(&self, node: u64) -> bool {
         self.replicas.iter().any(|replica| replica.node == node)
     }
 
-    /// The replicas that go.
+    /// Returns the replicas that the change in progress removes.
     pub fn removing_replicas(&self) -> &[Replica] {
         self.change.as_ref().map_or(&[], |change| &change.removing)
     }
 
-    /// Whether a member belongs to a set that was given up before it had made the group.
+    /// Returns whether `member` belongs to a set of initial members that was replaced before it initialised
+    /// the group.
     pub fn is_superseded_member(&self, member: u64) -> bool {
         self.initial_members.iter().map(|replica| replica.member).min().is_some_and(|first| member < first)
     }
 }
 
-/// One node.
+/// The registry's record of a node.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct NodeRecord {
-    /// Its id, from 1.
+    /// The node id, from 1.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// Where its gRPC port is reached, `host:port`.
+    /// The node's gRPC address, as `host:port`.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// Its failure domain; may be empty.
+    /// The node's failure domain. May be empty.
     #[prost(string, tag = "3")]
     pub zone: String,
-    /// Its present disk.
+    /// The disk id with which the node last registered.
     #[prost(fixed64, tag = "4")]
     pub disk: u64,
-    /// It gets no replicas and leads nothing, and what it has goes elsewhere.
+    /// Whether the node is drained: it gets no new replicas, and its replicas and leaders are moved to other
+    /// nodes.
     #[prost(bool, tag = "20")]
     pub drained: bool,
 }
 
-/// The whole directory.
+/// The cluster's nodes, groups and settings.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Registry {
-    /// Grows by one with each change.
+    /// The revision, which increases by one with each change.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The cluster, 32 hex digits.
+    /// The cluster id, as 32 hex digits.
     #[prost(string, tag = "2")]
     pub cluster: String,
-    /// How many shards there are.
+    /// The number of shards. It never changes.
     #[prost(uint32, tag = "3")]
     pub shards: u32,
-    /// Every group by gid, the controller (0) first; groups that left stay until torn down, and after that as a
-    /// record (bounded) so that nodes that were away still remove their replicas.
+    /// The groups in gid order, starting with the controller. A bounded number of torn-down groups are
+    /// retained, so that nodes that were down still delete their replicas. A gid can therefore appear more
+    /// than once; the record with the highest incarnation is the current one.
     #[prost(message, repeated, tag = "4")]
     pub groups: Vec<GroupRecord>,
-    /// Every node, in the order of their ids.
+    /// The nodes in id order.
     #[prost(message, repeated, tag = "5")]
     pub nodes: Vec<NodeRecord>,
-    /// The cluster's settings; none: never changed.
+    /// The cluster settings. Absent if none has ever been set.
     #[prost(message, optional, tag = "10")]
     pub settings: Option<super::ClusterSettings>,
-    /// The next member id. A member below it that no record names is gone for good. 0 before the cluster's birth.
+    /// The next member id to issue, or 0 before bootstrap. A lower id that appears in no group record has
+    /// been removed permanently.
     #[prost(uint64, tag = "20")]
     pub next_member: u64,
 }
 
 impl Registry {
-    /// The newest life of a group.
+    /// Returns the latest incarnation of group `gid`.
     pub fn group(&self, gid: u64) -> Option<&GroupRecord> {
         self.groups.iter().filter(|group| group.gid == gid).max_by_key(|group| group.incarnation)
     }
 
-    /// The life of a group that could own shards at configuration `config`.
+    /// Returns the incarnation of group `gid` that could own shards in `config`: the latest that had joined
+    /// by then.
     pub fn group_at(&self, gid: u64, config: u64) -> Option<&GroupRecord> {
         let incarnations = self.groups.iter().filter(|group| group.gid == gid && group.incarnation <= config);
         incarnations.max_by_key(|group| group.incarnation)
     }
 
-    /// The nodes that may take one more replica of a group.
+    /// Returns the nodes that could host another replica of `group`.
     pub fn candidate_nodes(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.iter().filter(move |record| !record.drained && !group.has_replica_on(record.node))
     }
 
-    /// Whether the life of a group that owned shards at configuration `config` is torn down: whatever it was still to
-    /// be asked has been done, only the answer was lost. A life that this directory does not know may be newer than the
-    /// directory, so it has not departed: neither one of an unknown gid, nor one that joined after the last known one had
-    /// left. (A record is forgotten only when nobody can have a question left.)
+    /// Returns whether the incarnation of group `gid` that owned shards in `config` is known to be torn down.
+    ///
+    /// A group is torn down only after all of its moves have finished. A target that is still waiting for
+    /// such a source to confirm a deletion can therefore conclude that only the response was lost.
+    ///
+    /// This copy of the registry may be stale, so an incarnation that it does not know has not departed. That
+    /// applies to an unknown gid, and to a `config` in which the last known incarnation had already left. The
+    /// controller deletes a record only when no group can still need it.
     pub fn has_departed(&self, gid: u64, config: u64) -> bool {
         let newest = self.group(gid).map_or(0, |group| group.incarnation);
         match self.group_at(gid, config) {
@@ -195,18 +209,20 @@ impl Registry {
                 let is_known_incarnation = config < group.leave_config || group.incarnation < newest;
                 is_known_incarnation && group.state() == GroupState::TornDown
             }
-            // Only a gid whose earlier life was torn down can join again.
+            // The record was deleted. If the gid has joined again, its earlier incarnation was torn down.
             None => newest > 0,
         }
     }
 
-    /// Whether no life of a group that this directory knows, and that began before configuration `config`, is there any more.
+    /// Returns whether the registry knows group `gid`, and every known incarnation that had joined by
+    /// `config` is torn down. Unlike [`Registry::has_departed`], it ignores that a newer incarnation may
+    /// exist.
     pub fn is_torn_down(&self, gid: u64, config: u64) -> bool {
         let record = self.group_at(gid, config).or_else(|| self.group(gid));
         record.is_some_and(|group| group.incarnation > config || group.state() == GroupState::TornDown)
     }
 
-    /// A node.
+    /// Returns the record of `node`.
     pub fn node(&self, node: u64) -> Option<&NodeRecord> {
         self.nodes.get(self.nodes.binary_search_by_key(&node, |record| record.node).ok()?)
     }
@@ -225,13 +241,13 @@ mod tests {
     fn lookup_resolves_incarnation_by_config() {
         use GroupState::{Leaving, Live, TornDown};
         let mut registry = Registry { groups: vec![group_record(3, Leaving)], ..Registry::default() };
-        assert!(!registry.has_departed(7, 4), "it still has to answer");
-        assert!(!registry.has_departed(8, 4), "an unknown gid may be newer than the directory");
+        assert!(!registry.has_departed(7, 4), "a leaving group has not departed");
+        assert!(!registry.has_departed(8, 4), "an unknown gid may be newer than the registry");
         registry.groups[0].set_state(TornDown);
         assert!(registry.has_departed(7, 5) && registry.is_torn_down(7, 5));
         assert!(
             !registry.has_departed(7, 6),
-            "who owned shards after it had left is a life that is not known here yet"
+            "an owner in or after the leave config must be a newer, unknown incarnation"
         );
         assert!(registry.is_torn_down(7, 6) && !registry.is_torn_down(8, 6));
         registry.groups.push(group_record(9, Live));
@@ -239,6 +255,6 @@ mod tests {
         assert_eq!(registry.group(7).map(|group| group.incarnation), Some(9));
         assert_eq!(registry.group_at(7, 8).map(|group| group.incarnation), Some(3));
         registry.groups.remove(0);
-        assert!(registry.has_departed(7, 8), "a newer life says that the older one is gone");
+        assert!(registry.has_departed(7, 8), "a newer incarnation implies that the older one departed");
     }
 }

@@ -1,62 +1,66 @@
-//! What applying a command answers.
+//! The response to a controller command.
 
 /// The result of a command. Every code except `Ok` and `Unspecified` is a refusal: nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum Code {
-    /// The code is missing, or this build does not know its number. The outcome is unknown.
+    /// Never sent. Treat it, and any unrecognized number, as an unknown outcome: retry with the same request
+    /// id.
     Unspecified = 0,
-    /// Done (or done before, for a repeated request id).
+    /// The command succeeded, now or in an earlier attempt with the same request id.
     Ok = 1,
-    /// A field is malformed or out of range.
+    /// A field is malformed or out of range. Do not retry the request unchanged.
     Invalid = 2,
-    /// The group, node or shard does not exist.
+    /// The named group, node, shard, lock or migration does not exist.
     NotFound = 3,
-    /// It exists already.
+    /// The group or replica already exists, or another migration or restore is in progress.
     AlreadyExists = 4,
-    /// Not in this state: the last group cannot leave, a lock is held, ...
+    /// The current state does not allow the command; for example, the last group cannot leave, or the lock is
+    /// held. Resolve the cause that the message names, then retry with a new request id.
     Refused = 5,
-    /// It belongs to another cluster.
+    /// The request names another cluster. Check the endpoints and the node's data directory.
     WrongCluster = 6,
-    /// Over a limit.
+    /// The command would exceed the limit that the message names.
     TooMany = 7,
-    /// Not now: a cloud migration holds the configuration still, or there is no trusted time for a lock. Not remembered: the
-    /// same request succeeds later.
+    /// A cloud migration or a restore has paused config changes, or the leader has no trusted time for a
+    /// lock. This refusal is not cached, so retry later with the same request id.
     Paused = 8,
-    /// Of a migration: somebody else has claimed it, or been assigned, since.
+    /// The sender is no longer the migration's owner or the group's assigned worker, and must stop.
     Fenced = 9,
-    /// Of a migration: it is over, and nothing leaves a terminal state.
+    /// The migration is in a terminal state and cannot change.
     Terminal = 10,
 }
 
-/// The answer.
+/// The response to a controller command.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Response {
-    /// What became of it.
+    /// The result. Check it before using any other field.
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
-    /// For people: names the field, the limit and the next step. Empty unless refused.
+    /// A human-readable explanation of a refusal. Empty on success.
     #[prost(string, tag = "2")]
     pub message: String,
-    /// The latest configuration's number, after this command.
+    /// The number of the latest config after the command.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// The directory's revision, after this command.
+    /// The registry's revision after the command.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
-    /// A lock's fencing token, which grows with every taking; a migration's epoch, assignment or freeze.
+    /// For `Lock`, the fencing token, which increases with every acquisition. For a migration command, the
+    /// owner epoch, assignment number or freeze id that it created.
     #[prost(uint64, tag = "5")]
     pub token: u64,
-    /// A lock that was taken, or refused since it is held: who holds it, ...
+    /// The lock's holder, if the lock was acquired or the request was refused because the lock is held.
     #[prost(string, tag = "6")]
     pub holder: String,
-    /// ... and until when, in milliseconds since 1970 UTC.
+    /// The Unix time in milliseconds at which that holder's lease expires.
     #[prost(uint64, tag = "7")]
     pub expires_at_ms: u64,
-    /// The cloud migration that was made or changed, or that stands in the way.
+    /// The id of the cloud migration that the command created or changed, or that blocks it. 0 if none.
     #[prost(uint64, tag = "8")]
     pub migration: u64,
-    /// How many migrations a cancellation ended.
+    /// For a cancellation, the number of migrations cancelled. For a step of a restore, 1 if the restore is
+    /// published.
     #[prost(uint64, tag = "9")]
     pub count: u64,
 }

@@ -1,125 +1,162 @@
-//! The cluster's settings: what can be changed while it runs. They are replicated with the directory, so every node hears of a
-//! change within milliseconds, and a node that was away when it comes back. What is not set is left to each node.
+//! The cluster settings, which an operator can change at run time with `flotilla ctl settings`.
+//!
+//! The controller replicates them as part of the registry. Connected nodes therefore see a change within
+//! milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes the value
+//! of its [`Fallback`].
 
-/// The cluster's settings.
+/// The values of the cluster settings. `None` means that the setting is unset.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct ClusterSettings {
-    /// How fast each node pulls moving shards, all together, in bytes a second; 0: as fast as it can.
+    /// The rate limit of each node for all shards that it pulls, in bytes per second; 0 is unlimited.
     #[prost(uint64, optional, tag = "1")]
     pub move_bytes_per_second: Option<u64>,
-    /// How many shards each node pulls at a time.
+    /// The maximum number of shards that each node pulls concurrently.
     #[prost(uint64, optional, tag = "2")]
     pub moves_max: Option<u64>,
-    /// 1: shards are moved by weight when groups are too unequal; 0: only when somebody asks for it.
+    /// 1 if the scheduler moves shards automatically when the load of the groups is uneven; 0 if it does not.
     #[prost(uint64, optional, tag = "3")]
     pub auto_rebalance: Option<u64>,
-    /// A group may weigh so many percent more than the average before shards are moved away from it.
+    /// The percentage by which a group's load may exceed the average before a rebalance moves shards off it.
     #[prost(uint64, optional, tag = "4")]
     pub rebalance_tolerance_percent: Option<u64>,
-    /// How long all shards must have been at rest before some are moved by weight without being asked for, in seconds.
+    /// The time for which all groups must have been settled before an automatic rebalance, in seconds.
     #[prost(uint64, optional, tag = "5")]
     pub rebalance_pause_seconds: Option<u64>,
-    /// A node that was not seen for so long is given up: its replicas are placed elsewhere; 0: never.
+    /// The time without a heartbeat after which a node is declared lost and its replicas are replaced; 0
+    /// disables this.
     #[prost(uint64, optional, tag = "20")]
     pub node_lost_after_ms: Option<u64>,
-    /// How many groups may be changing their replicas at a time because of lost, drained or badly placed nodes.
+    /// The maximum number of groups with a concurrent automatic replica change; 0 disables such changes.
     #[prost(uint64, optional, tag = "21")]
     pub replica_changes_max: Option<u64>,
-    /// How long leaders must have been unevenly spread before one is moved; 0: they stay where they are.
+    /// The time for which leaders must be unbalanced before one is transferred; 0 disables leader balancing.
     #[prost(uint64, optional, tag = "22")]
     pub balance_leaders_after_ms: Option<u64>,
-    /// How fast each node sends snapshots, all together, in bytes a second; 0: as fast as it can.
+    /// The rate limit of each node for all Raft snapshots that it sends, in bytes per second; 0 is unlimited.
     #[prost(uint64, optional, tag = "23")]
     pub snapshot_bytes_per_second: Option<u64>,
-    /// How long nodes must have hosted unequally many replicas before one is moved; 0: they stay where they are.
+    /// The time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
+    /// balancing.
     #[prost(uint64, optional, tag = "24")]
     pub balance_replicas_after_ms: Option<u64>,
 }
 
-/// No node is given up after a shorter silence, in milliseconds: nodes that fall silent together are by then all seen to be away, though
-/// their last beats are up to some seconds apart. Else the first of them would be replaced before most are missed.
+/// The smallest nonzero `node_lost_after_ms`.
+///
+/// The last heartbeats of nodes that fail together can be several seconds apart. After this time the
+/// scheduler suspects all of them. With a shorter one, it would start to replace the first node before it
+/// noticed that most of the cluster is unreachable.
 pub const NODE_LOST_AFTER_MS_MIN: u64 = 8000;
 
-/// One setting.
+/// The value of `rebalance_tolerance_percent` while it is unset.
+pub const REBALANCE_TOLERANCE_PERCENT_DEFAULT: u64 = 20;
+
+/// The value of `rebalance_pause_seconds` while it is unset.
+pub const REBALANCE_PAUSE_SECONDS_DEFAULT: u64 = 120;
+
+/// The source of the effective value of a cluster setting that is unset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fallback {
+    /// Each node uses its own node setting of the same name.
+    EachNode,
+    /// The scheduler uses the node setting of the same name on the node that leads the controller.
+    ControllerLeader,
+    /// This constant. There is no corresponding node setting.
+    BuiltIn(u64),
+}
+
+/// The definition of one cluster setting.
 pub struct Setting {
-    /// As it is typed.
+    /// The name that operators use. It states the unit of the value.
     pub name: &'static str,
-    /// What it is, for people.
+    /// A one-line description for operators.
     pub description: &'static str,
-    /// The least and the greatest value.
+    /// The minimum and maximum value, both inclusive.
     pub range: (u64, u64),
+    /// The source of the effective value while the setting is unset.
+    pub fallback: Fallback,
     get: fn(&ClusterSettings) -> Option<u64>,
     set: fn(&mut ClusterSettings, Option<u64>),
 }
 
-/// Every setting there is.
+/// All cluster settings.
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "move-bytes-per-second",
-        description: "how fast each node pulls moving shards, all together; 0: as fast as it can",
+        description: "per-node rate limit for pulling shards (0: unlimited)",
+        fallback: Fallback::EachNode,
         range: (0, u64::MAX),
         get: |settings| settings.move_bytes_per_second,
         set: |settings, value| settings.move_bytes_per_second = value,
     },
     Setting {
         name: "moves-max",
-        description: "how many shards each node pulls at a time",
+        description: "per-node limit on concurrently pulled shards",
+        fallback: Fallback::EachNode,
         range: (1, 1024),
         get: |settings| settings.moves_max,
         set: |settings, value| settings.moves_max = value,
     },
     Setting {
         name: "auto-rebalance",
-        description: "1: move shards by weight when groups are too unequal; 0: only on request",
+        description: "rebalance shards by load automatically (1: on, 0: off)",
+        fallback: Fallback::BuiltIn(0),
         range: (0, 1),
         get: |settings| settings.auto_rebalance,
         set: |settings, value| settings.auto_rebalance = value,
     },
     Setting {
         name: "rebalance-tolerance-percent",
-        description: "how much heavier than the average a group may be before shards leave it",
+        description: "load above the average, in percent, that a group may have",
+        fallback: Fallback::BuiltIn(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
         range: (1, 1000),
         get: |settings| settings.rebalance_tolerance_percent,
         set: |settings, value| settings.rebalance_tolerance_percent = value,
     },
     Setting {
         name: "rebalance-pause-seconds",
-        description: "how long to wait after a change before shards move by themselves",
+        description: "time without shard moves before an automatic rebalance",
+        fallback: Fallback::BuiltIn(REBALANCE_PAUSE_SECONDS_DEFAULT),
         range: (1, 86_400),
         get: |settings| settings.rebalance_pause_seconds,
         set: |settings, value| settings.rebalance_pause_seconds = value,
     },
     Setting {
         name: "node-lost-after-ms",
-        description: "how long a node may be silent, or a replica stopped, before replicas are placed elsewhere, at least 8000; 0: for ever",
+        description: "downtime after which replicas are replaced (at least 8s; 0: never)",
+        fallback: Fallback::ControllerLeader,
         range: (0, u64::MAX),
         get: |settings| settings.node_lost_after_ms,
         set: |settings, value| settings.node_lost_after_ms = value,
     },
     Setting {
         name: "replica-changes-max",
-        description: "how many groups may be changing their replicas by themselves at a time; 0: none",
+        description: "limit on concurrent automatic replica changes (0: disabled)",
+        fallback: Fallback::ControllerLeader,
         range: (0, 1024),
         get: |settings| settings.replica_changes_max,
         set: |settings, value| settings.replica_changes_max = value,
     },
     Setting {
         name: "balance-leaders-after-ms",
-        description: "how long leaders must have been unevenly spread before one is moved; 0: they stay",
+        description: "duration of leader imbalance before a transfer (0: disabled)",
+        fallback: Fallback::ControllerLeader,
         range: (0, u64::MAX),
         get: |settings| settings.balance_leaders_after_ms,
         set: |settings, value| settings.balance_leaders_after_ms = value,
     },
     Setting {
         name: "snapshot-bytes-per-second",
-        description: "how fast each node sends snapshots to replicas, all together; 0: as fast as it can",
+        description: "per-node rate limit for sending Raft snapshots (0: unlimited)",
+        fallback: Fallback::EachNode,
         range: (0, u64::MAX),
         get: |settings| settings.snapshot_bytes_per_second,
         set: |settings, value| settings.snapshot_bytes_per_second = value,
     },
     Setting {
         name: "balance-replicas-after-ms",
-        description: "how long nodes must have hosted unequally many replicas before one is moved; 0: they stay",
+        description: "duration of replica imbalance before a move (0: disabled)",
+        fallback: Fallback::ControllerLeader,
         range: (0, u64::MAX),
         get: |settings| settings.balance_replicas_after_ms,
         set: |settings, value| settings.balance_replicas_after_ms = value,
@@ -127,30 +164,36 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 impl Setting {
-    /// The setting of that name.
+    /// Returns the setting called `name`, if there is one.
     pub fn from_name(name: &str) -> Option<&'static Self> {
         SETTINGS.iter().find(|setting| setting.name == name)
     }
 
-    /// Its value; none: each node's own.
+    /// Returns the value of this setting in `settings`, or `None` if it is unset.
     pub fn value(&self, settings: &ClusterSettings) -> Option<u64> {
         (self.get)(settings)
     }
 
-    /// Changes it, if the text is a value for it; `default` leaves it to each node again.
+    /// Sets this setting in `settings`. `text` is a bare number, or `default` to unset the setting.
+    ///
+    /// # Errors
+    /// Returns a message for the operator, and leaves `settings` unchanged, if `text` is not a valid value.
     pub fn set_from_str(&self, settings: &mut ClusterSettings, text: &str) -> Result<(), String> {
         let (min, max) = self.range;
         let value = match text {
             "default" => None,
             text => Some(text.parse().ok().filter(|value| (min..=max).contains(value)).ok_or_else(|| {
                 let short: String = text.chars().take(40).collect();
-                format!("{}: {short:?} is no number from {min} to {max}, nor \"default\"", self.name)
+                format!(
+                    "{}: invalid value {short:?}: expected an integer from {min} to {max}, or \"default\"",
+                    self.name
+                )
             })?),
         };
         if let ("node-lost-after-ms", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
             return Err(format!(
-                "{}: {ms} is too short to tell one failed node from several that failed together; \
-                 choose at least {NODE_LOST_AFTER_MS_MIN}, or 0 for never",
+                "{}: {ms} ms is too short to distinguish one failed node from a wider outage; \
+                 use at least {NODE_LOST_AFTER_MS_MIN} ms, or 0 to never replace nodes",
                 self.name
             ));
         }
@@ -165,7 +208,7 @@ mod tests {
 
     #[test]
     fn node_lost_after_ms_is_zero_or_at_least_the_minimum() {
-        let setting = Setting::from_name("node-lost-after-ms").expect("it exists");
+        let setting = Setting::from_name("node-lost-after-ms").expect("the setting exists");
         let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
         assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
         assert!(!accepts("1") && !accepts("7999"));
@@ -180,7 +223,7 @@ mod tests {
             for (other_at, other) in SETTINGS.iter().enumerate() {
                 assert_eq!(other.value(&settings), (at == other_at).then_some(value), "{}", other.name);
             }
-            setting.set_from_str(&mut settings, "default").expect("what was set can be left to the nodes");
+            setting.set_from_str(&mut settings, "default").expect("every setting can be unset");
             assert_eq!(settings, ClusterSettings::default());
             for wrong in ["", "-1", "x", "1.5", "99999999999999999999"] {
                 assert!(setting.set_from_str(&mut settings, wrong).is_err(), "{} = {wrong:?}", setting.name);

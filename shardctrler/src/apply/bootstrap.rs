@@ -1,4 +1,5 @@
-//! Bootstrap: the cluster's name, its number of shards and its controller, fixed for ever.
+//! The Bootstrap command, which fixes the cluster id and the shard count permanently and names the
+//! controller's initial replicas.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +11,14 @@ use crate::api::{Code, GroupRecord, GroupState};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::txn::CtrlerTxn;
 
-/// The first member id that the controller issues. Below it are its own first members, who choose theirs.
+/// The first member id that the controller issues. Lower ids are reserved for the controller's initial
+/// members, which need ids before the controller exists.
 pub(crate) const FIRST_ISSUED_MEMBER_ID: u64 = 1000;
 
-/// Bears the cluster; the same again is done already.
+/// Creates the cluster with config 0, in which no shard has an owner. Repeating the same request is a no-op.
 pub(crate) fn bootstrap(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Bootstrap) -> CommandResult {
     check(request)?;
-    // Hexadecimal digits have two cases; from here on there is one.
+    // Normalize the case of the hexadecimal cluster id, so that ids can be compared as strings.
     let request = &Bootstrap { cluster: parse_cluster_id(&request.cluster)?.to_string(), ..request.clone() };
     if let Some(existing) = &txn.bootstrap {
         check_same_bootstrap(existing, request)?;
@@ -25,7 +27,7 @@ pub(crate) fn bootstrap(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Bootstrap) ->
     txn.put_bootstrap(request);
     txn.counters_mut().next_member = FIRST_ISSUED_MEMBER_ID;
     txn.put_config(ShardConfig { num: 0, shards: vec![0; request.shards as usize] });
-    // This command is in the log of the controller's group: so that group is initialised.
+    // This command was committed in the controller's own Raft log, so that group is already initialised.
     txn.put_group(GroupRecord {
         gid: 0,
         replicas: request.controllers.clone(),
@@ -36,7 +38,7 @@ pub(crate) fn bootstrap(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Bootstrap) ->
     Ok(CommandOutput::default())
 }
 
-/// The cluster id in `text`.
+/// Parses a cluster id, refusing a malformed one as invalid.
 pub(crate) fn parse_cluster_id(text: &str) -> Result<ClusterId, Refusal> {
     text.parse().map_err(|error| Refusal::invalid(format!("cluster: {error}")))
 }
@@ -48,18 +50,18 @@ fn check(request: &Bootstrap) -> Result<(), Refusal> {
     })?;
     let replicas = &request.controllers;
     ensure((1..=REPLICAS_MAX).contains(&replicas.len()), || {
-        format!("controllers: {} replicas, not 1 to {REPLICAS_MAX}; name that many nodes", replicas.len())
+        format!("controllers: got {} replicas; specify 1 to {REPLICAS_MAX} nodes", replicas.len())
     })?;
     let (mut nodes, mut members) = (BTreeSet::new(), BTreeSet::new());
     for replica in replicas {
         ensure(replica.node >= 1 && nodes.insert(replica.node), || {
-            format!("controllers: node {} is 0 or named twice; name each node once, from 1", replica.node)
+            format!("controllers: node {} is 0 or listed twice; use distinct ids from 1", replica.node)
         })?;
         ensure(
             (1..FIRST_ISSUED_MEMBER_ID).contains(&replica.member) && members.insert(replica.member),
             || {
                 format!(
-                    "controllers: member id {} is named twice or not in 1..{FIRST_ISSUED_MEMBER_ID}",
+                    "controllers: member id {} is listed twice or not in 1..{FIRST_ISSUED_MEMBER_ID}",
                     replica.member
                 )
             },
@@ -70,12 +72,13 @@ fn check(request: &Bootstrap) -> Result<(), Refusal> {
 
 fn check_same_bootstrap(existing: &Bootstrap, request: &Bootstrap) -> Result<(), Refusal> {
     if existing.cluster != request.cluster {
-        let message = format!("cluster: this is {}, not {}", existing.cluster, request.cluster);
+        let message = format!("cluster: this cluster's id is {}, not {}", existing.cluster, request.cluster);
         return Err(Refusal::new(Code::WrongCluster, message));
     }
     if existing.shards != request.shards || existing.controllers != request.controllers {
         return Err(Refusal::refused(format!(
-            "cluster {} is born already, with {} shards and other settings than these; they stay",
+            "cluster {} is already bootstrapped with {} shards; the shard count and the initial \
+             controllers cannot be changed",
             existing.cluster, existing.shards
         )));
     }

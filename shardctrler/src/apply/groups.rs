@@ -1,4 +1,4 @@
-//! Join and Leave: groups come and go, each request in one configuration.
+//! The Join and Leave commands. Each request creates one config, however many groups it lists.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,19 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
 
-/// New groups, all or none. They get their share of the shards.
+/// Adds the requested groups atomically and rebalances the shards over all live groups.
 pub(crate) fn join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Join) -> CommandResult {
-    ensure(!request.groups.is_empty(), || "groups: none named; name at least one".to_owned())?;
+    ensure(!request.groups.is_empty(), || "groups: the list is empty; specify at least one".to_owned())?;
     check_counts(txn, request.groups.len())?;
     let mut groups = BTreeSet::new();
     for group in &request.groups {
         check_gid(txn, group.gid)?;
-        ensure(groups.insert(group.gid), || format!("groups: group {} is named twice", group.gid))?;
+        ensure(groups.insert(group.gid), || format!("groups: group {} is listed twice", group.gid))?;
         check_nodes(txn, group)?;
     }
     check_not_paused(txn)?;
     check_config_capacity(txn)?;
-    // Member ids are issued by gid, so that the order in the request changes nothing.
+    // Issue member ids in gid order, so that the result does not depend on the order in the request.
     let mut groups: Vec<_> = request.groups.iter().collect();
     groups.sort_by_key(|group| group.gid);
     let incarnation = txn.counters.config + 1;
@@ -38,13 +38,13 @@ pub(crate) fn join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Join) -> CommandRe
     Ok(CommandOutput::default())
 }
 
-/// Groups go, all or none. Their shards go to those that stay.
+/// Marks the requested groups as leaving, atomically, and reassigns their shards to the remaining groups.
 pub(crate) fn leave(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Leave) -> CommandResult {
-    ensure(!request.gids.is_empty(), || "gids: none named; name at least one".to_owned())?;
+    ensure(!request.gids.is_empty(), || "gids: the list is empty; specify at least one".to_owned())?;
     let mut leaving = BTreeSet::new();
     for gid in &request.gids {
         check_live(txn, *gid)?;
-        ensure(leaving.insert(*gid), || format!("gids: group {gid} is named twice"))?;
+        ensure(leaving.insert(*gid), || format!("gids: group {gid} is listed twice"))?;
     }
     if txn.live_groups().count() == leaving.len() {
         return Err(Refusal::refused("gids: no group would remain; join another one first, then retry"));
@@ -60,13 +60,15 @@ pub(crate) fn leave(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Leave) -> Command
     Ok(CommandOutput::default())
 }
 
-/// Refuses unless shards can be given to, or taken from, group `gid`.
+/// Refuses unless `gid` is a live shard group.
 pub(crate) fn check_live(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
     ensure(gid >= 1, || "gid: group 0 is the controller and owns no shards; groups start at 1".to_owned())?;
     match state.registry.group(gid).map(GroupRecord::state) {
         Some(GroupState::Live) => Ok(()),
         Some(GroupState::Leaving) => Err(Refusal::refused(format!("gid: group {gid} is leaving"))),
-        Some(GroupState::TornDown) => Err(Refusal::not_found(format!("gid: group {gid} left and is gone"))),
+        Some(GroupState::TornDown) => {
+            Err(Refusal::not_found(format!("gid: group {gid} has left the cluster")))
+        }
         None => Err(Refusal::not_found(format!("gid: there is no group {gid}; join it first"))),
     }
 }
@@ -75,14 +77,15 @@ fn check_counts(state: &ShardCtrler, new: usize) -> Result<(), Refusal> {
     let active = state.active_groups().count();
     if active + new > GROUPS_MAX {
         return Err(Refusal::too_many(format!(
-            "groups: {active} present and {new} new are more than the limit of {GROUPS_MAX}"
+            "groups: {active} existing and {new} new groups exceed the limit of {GROUPS_MAX}"
         )));
     }
-    // Records of torn-down groups are kept while a group that settles nothing may need them. They too are bounded.
+    // The record of a torn-down group is retained until every active group has settled its Leave, so a
+    // lagging group makes such records accumulate. Bound their number too.
     let records = state.registry.groups.len() - 1;
     if records + new > GROUPS_MAX + state.options.retained_torn_down_groups {
         return Err(Refusal::too_many(format!(
-            "groups: the records of {} groups that left cannot be forgotten yet; {}",
+            "groups: the records of {} torn-down groups cannot be garbage-collected yet; {}",
             records - active,
             describe_slowest_group(state)
         )));
@@ -91,11 +94,11 @@ fn check_counts(state: &ShardCtrler, new: usize) -> Result<(), Refusal> {
 }
 
 fn check_gid(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
-    ensure(gid >= 1, || "gid: 0 is the controller's; groups start at 1".to_owned())?;
+    ensure(gid >= 1, || "gid: 0 is reserved for the controller; groups start at 1".to_owned())?;
     match state.registry.group(gid).map(GroupRecord::state) {
         None | Some(GroupState::TornDown) => Ok(()),
         Some(GroupState::Live) => {
-            Err(already_exists(format!("gid: group {gid} is there already; choose another gid")))
+            Err(already_exists(format!("gid: group {gid} already exists; choose another gid")))
         }
         Some(GroupState::Leaving) => Err(already_exists(format!(
             "gid: group {gid} is still leaving; wait until it is torn down, or choose another gid"
@@ -109,15 +112,17 @@ fn already_exists(message: String) -> Refusal {
 
 fn check_nodes(state: &ShardCtrler, group: &NewGroup) -> Result<(), Refusal> {
     let gid = group.gid;
-    ensure(!group.nodes.is_empty(), || format!("nodes: group {gid} names none; name 1 to {REPLICAS_MAX}"))?;
+    ensure(!group.nodes.is_empty(), || {
+        format!("nodes: group {gid} lists no nodes; specify 1 to {REPLICAS_MAX}")
+    })?;
     if group.nodes.len() > REPLICAS_MAX {
         let count = group.nodes.len();
-        let message = format!("nodes: group {gid} names {count}, the limit is {REPLICAS_MAX}");
+        let message = format!("nodes: group {gid} lists {count} nodes, the limit is {REPLICAS_MAX}");
         return Err(Refusal::too_many(message));
     }
     let mut seen = BTreeSet::new();
     for node in &group.nodes {
-        ensure(seen.insert(node), || format!("nodes: group {gid} names node {node} twice"))?;
+        ensure(seen.insert(node), || format!("nodes: group {gid} lists node {node} twice"))?;
         check_can_host_replica(state, *node).map_err(|refusal| Refusal {
             message: format!("nodes: group {gid}: {}", refusal.message),
             ..refusal
@@ -126,23 +131,25 @@ fn check_nodes(state: &ShardCtrler, group: &NewGroup) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses a node that cannot take a new replica.
+/// Refuses unless `node` is registered and not drained.
 pub(crate) fn check_can_host_replica(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
     match state.registry.node(node) {
         None => Err(Refusal::not_found(format!("node {node} never registered; start it first"))),
         Some(record) if record.drained => Err(Refusal::refused(format!(
-            "node {node} is drained and takes no replicas; name another node, or undo it: flotilla ctl undrain {node}"
+            "node {node} is drained and accepts no replicas; choose another node, or run: \
+             flotilla ctl undrain {node}"
         ))),
         Some(_) => Ok(()),
     }
 }
 
-/// Who holds everybody else back, in words.
+/// Returns advice for a refusal message, naming the active group with the lowest settled config. That group
+/// blocks garbage collection.
 pub(crate) fn describe_slowest_group(state: &ShardCtrler) -> String {
     match state.active_groups().min_by_key(|group| group.settled) {
         Some(group) => {
             let (gid, settled) = (group.gid, group.settled);
-            format!("group {gid} has settled configuration {settled} only: bring it back, then retry")
+            format!("group {gid} has only settled config {settled}: let it catch up, then retry")
         }
         None => "retry later".to_owned(),
     }
@@ -151,7 +158,7 @@ pub(crate) fn describe_slowest_group(state: &ShardCtrler) -> String {
 fn create_group(txn: &mut CtrlerTxn<'_, '_, '_>, group: &NewGroup, incarnation: u64) {
     let mut replicas: Vec<Replica> = Vec::with_capacity(group.nodes.len());
     for node in &group.nodes {
-        let disk = txn.registry.node(*node).expect("check_nodes found it").disk;
+        let disk = txn.registry.node(*node).expect("check_nodes verified that the node exists").disk;
         replicas.push(txn.allocate_member(*node, disk));
     }
     txn.put_group(GroupRecord {
@@ -160,7 +167,7 @@ fn create_group(txn: &mut CtrlerTxn<'_, '_, '_>, group: &NewGroup, incarnation: 
         initial_members: replicas.clone(),
         replicas,
         state: GroupState::Live.into(),
-        // It owned nothing before.
+        // The group owned no shards before this config, so all earlier configs count as settled.
         settled: incarnation - 1,
         ..GroupRecord::default()
     });

@@ -1,8 +1,8 @@
 //! Named locks with fencing tokens.
 //!
-//! A token is given out once, to one taking of one lock, and tokens only grow. So whoever guards a resource and remembers the
-//! greatest token it has seen can refuse a holder whose lock ran out without its noticing. (M. Kleppmann, "How to do distributed
-//! locking", 2016.)
+//! Each acquisition of a lock gets a new token, greater than all earlier ones. A resource that remembers the
+//! greatest token it has seen can therefore reject a holder that has not noticed that its lock expired. See
+//! M. Kleppmann, "How to do distributed locking" (2016).
 
 use crate::api::Code;
 use crate::api::command::{Lock, Unlock};
@@ -10,23 +10,26 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::LockRecord;
 use crate::txn::CtrlerTxn;
 
-/// The longest name of a lock or a holder, in bytes.
+/// The maximum length of a lock name or a holder name.
 const NAME_BYTES_MAX: usize = 256;
-/// The longest time to live: an hour.
+/// The maximum time to live of a lock: one hour.
 const TTL_MS_MAX: u64 = 3_600_000;
 
-/// Takes a lock that is free or has run out, or renews one's own. A renewal keeps the token and never shortens the time.
+/// Acquires a free or expired lock, or renews a lock that the requester holds. A renewal keeps the token and
+/// never shortens the expiry time.
 pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64) -> CommandResult {
     check_name("name", &request.name)?;
     check_name("holder", &request.holder)?;
     ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
         format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", request.ttl_ms)
     })?;
-    // Counted from the last time known, however old, it would have run out as soon as time goes on: with two holders.
+    // A timestamp of 0 means that the leader does not trust its clock. Counting the TTL from the last
+    // replicated time instead would be unsafe: that time may be old, so the lock could expire as soon as time
+    // advances, and two clients would both believe that they hold it.
     if now_ms == 0 {
-        let message = "no trusted time now, so a lock's time to live means nothing: the clocks of most of the \
-                       controller's nodes differ from its leader's, or are not known yet; correct them if it lasts, \
-                       then retry";
+        let message = "cannot grant a lock without a trusted clock: the controller leader's clock is not \
+                       confirmed by a quorum of the controller's nodes; retry, and synchronize their clocks \
+                       if this persists";
         return Err(Refusal::new(Code::Paused, message));
     }
     let now_ms = txn.counters.time_ms.max(now_ms);
@@ -55,14 +58,15 @@ pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64)
     })
 }
 
-/// Gives a lock back, also one that ran out and that nobody took since.
+/// Releases a lock if the token matches. An expired lock can be released until it is acquired again or
+/// evicted.
 pub(crate) fn unlock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Unlock, now_ms: u64) -> CommandResult {
     check_name("name", &request.name)?;
     let Some(lock) = txn.locks.get(&request.name).cloned() else {
-        return Err(Refusal::not_found(format!("name: nobody holds lock {:?}", request.name)));
+        return Err(Refusal::not_found(format!("name: lock {:?} is not held", request.name)));
     };
     if lock.token != request.token {
-        let message = format!("token: {} is not the one that holds lock {:?}", request.token, request.name);
+        let message = format!("token: {} is not the current token of lock {:?}", request.token, request.name);
         return Err(Refusal {
             lock_holder: Some((lock.holder, lock.expires_at_ms)),
             ..Refusal::refused(message)
@@ -75,17 +79,18 @@ pub(crate) fn unlock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Unlock, now_ms: 
 
 fn check_name(field: &str, text: &str) -> Result<(), Refusal> {
     ensure((1..=NAME_BYTES_MAX).contains(&text.len()), || {
-        format!("{field}: {} bytes, not 1 to {NAME_BYTES_MAX}; choose another one", text.len())
+        format!("{field}: length is {} bytes, must be 1 to {NAME_BYTES_MAX}", text.len())
     })
 }
 
 fn held_refusal(name: &str, lock: LockRecord) -> Refusal {
     let (holder, expires_at_ms) = (lock.holder, lock.expires_at_ms);
-    let message = format!("lock {name:?} is held by {holder:?} until {expires_at_ms} ms; retry then");
+    let message =
+        format!("lock {name:?} is held by {holder:?} until Unix time {expires_at_ms} ms; retry later");
     Refusal { lock_holder: Some((holder, expires_at_ms)), ..Refusal::refused(message) }
 }
 
-/// Makes room for one more lock. Those that ran out go only now, when they are in the way.
+/// Frees capacity for a new lock. Expired locks are removed lazily, only when the limit is reached.
 fn evict_expired_locks(txn: &mut CtrlerTxn<'_, '_, '_>, name: &str, now_ms: u64) -> Result<(), Refusal> {
     let limit = txn.options.locks_max;
     if txn.locks.contains_key(name) || txn.locks.len() < limit {
@@ -94,8 +99,7 @@ fn evict_expired_locks(txn: &mut CtrlerTxn<'_, '_, '_>, name: &str, now_ms: u64)
     let expired = txn.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);
     let expired: Vec<_> = expired.map(|(name, _)| name.clone()).collect();
     if expired.is_empty() {
-        let message =
-            format!("name: {limit} locks are held, which is the limit; retry when one is given back");
+        let message = format!("name: the limit of {limit} held locks is reached; retry when one is released");
         return Err(Refusal::too_many(message));
     }
     expired.iter().for_each(|name| txn.remove_lock(name));

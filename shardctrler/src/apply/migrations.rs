@@ -1,11 +1,14 @@
-//! Cloud migrations: their commands are judged by the crate that knows them; here are their rows, and the pause.
+//! Cloud migration commands.
+//!
+//! The `flotilla-cloud-migration` crate validates and applies them. This module stores that crate's jobs in
+//! the controller's rows, and refuses config changes while a migration or a restore has paused them.
 
 use std::collections::BTreeMap;
 
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
-    ApplyResult, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as No, RefusalKind,
-    RestoreRecord, UploadedPart,
+    ApplyResult, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
+    RefusalKind, RestoreRecord, UploadedPart,
 };
 use flotilla_types::{EngineError, ShardConfig};
 
@@ -16,7 +19,7 @@ use crate::rows::RowKey;
 use crate::state_machine::{ShardCtrler, read};
 use crate::txn::CtrlerTxn;
 
-/// One command to the migrations.
+/// Applies a cloud migration or restore command.
 pub(crate) fn apply(
     txn: &mut CtrlerTxn<'_, '_, '_>,
     request: &Command,
@@ -31,23 +34,23 @@ pub(crate) fn apply(
     }
 }
 
-/// Refuses while a migration or a restore holds the configuration still.
+/// Refuses with [`Code::Paused`] while a migration or an open restore has paused config changes.
 pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
     if let Some(open) = state.latest_restore.as_ref().filter(|restore| restore.is_open()) {
         let message =
-            format!("a restore from {} holds the configuration still; retry when it is over", open.url);
+            format!("config changes are paused by a restore from {}; retry when it has finished", open.url);
         return Err(Refusal::new(Code::Paused, message));
     }
     let Some(holder) = state.migrations.values().find(|job| job.pauses_moves) else { return Ok(()) };
     let message = format!(
-        "migration {} ({}) holds the configuration still; retry when it lets go, or cancel it",
+        "config changes are paused by migration {} ({}); retry later, or cancel the migration",
         holder.id,
         holder.state()
     );
     Err(Refusal { migration: holder.id, ..Refusal::new(Code::Paused, message) })
 }
 
-fn convert_refusal(job_refusal: No, id: u64) -> Refusal {
+fn convert_refusal(job_refusal: JobRefusal, id: u64) -> Refusal {
     let (code, migration) = match job_refusal.kind {
         RefusalKind::Invalid => (Code::Invalid, id),
         RefusalKind::NotFound => (Code::NotFound, id),

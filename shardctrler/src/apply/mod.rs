@@ -1,4 +1,7 @@
-//! Commands, one file for each family. A handler judges first and writes after: what it refuses changed nothing.
+//! Command dispatch and request deduplication, with one submodule per family of commands.
+//!
+//! Every handler finishes validating before its first write. There is no rollback, so this order is what
+//! guarantees that a refused command changes nothing.
 
 mod bootstrap;
 mod groups;
@@ -19,7 +22,7 @@ use crate::rows::{CachedResponse, RowKey};
 use crate::state_machine::{ShardCtrler, read};
 use crate::txn::CtrlerTxn;
 
-/// Applies one command, unless its request was answered before.
+/// Applies one command, or returns the cached response if its request id was seen before.
 pub(crate) fn apply(
     state: &mut ShardCtrler,
     rows: &mut Txn<'_>,
@@ -32,7 +35,7 @@ pub(crate) fn apply(
     let result = dispatch(&mut txn, command)?;
     txn.bump_registry_revision();
     let reply = response(result, txn.counters.config, txn.counters.revision);
-    // Before its birth a cluster stores nothing.
+    // Nothing is stored before bootstrap, not even a cached refusal.
     if command.request_id != 0 && txn.is_bootstrapped() && !is_transient_refusal(command, reply.code()) {
         txn.cache_response(command.request_id, &reply)?;
     }
@@ -40,24 +43,28 @@ pub(crate) fn apply(
     Ok(reply)
 }
 
-/// Whether a refusal only means "not yet": the same request is to succeed later, so it is not remembered. Who waits for a lock asks
-/// many times a second, each time under a new id: remembered, that would soon push out the requests of everybody else. The few that
-/// were sent twice are remembered: the first copy may come late, when the lock is free, and would take it for nobody.
+/// Returns whether a refusal is transient. It is then not cached, so the same request can succeed later.
+///
+/// A client that waits for a lock polls many times per second, each time with a new request id. Caching those
+/// refusals would soon evict the responses of all other clients. The exception is a lock request that was
+/// resent (`maybe_duplicate`): its first copy may still arrive after the lock is released, and would then
+/// acquire the lock for a client that has already been refused.
 fn is_transient_refusal(command: &Command, code: Code) -> bool {
     let is_first_lock_attempt = matches!(&command.kind, Some(Kind::Lock(lock)) if !lock.maybe_duplicate);
     code == Code::Paused || (is_first_lock_attempt && code != Code::Ok)
 }
 
-/// The answer that a request got, if it is remembered. Refusals are: a retry must not succeed where its request did not.
+/// Returns the cached response for `request_id`, if any. Refusals are cached too, because a duplicate must
+/// not succeed after the original request was refused.
 fn cached_response(
     state: &ShardCtrler,
     rows: &Txn<'_>,
     request_id: u64,
 ) -> Result<Option<Response>, EngineError> {
-    // Id 0 means "no id" and is never remembered.
+    // Request id 0 means "no id" and is never cached.
     let Some(serial) = state.requests.get(&request_id) else { return Ok(None) };
     let cached: Option<CachedResponse> = read(rows, &RowKey::Request(*serial))?;
-    let missing = || EngineError::corrupt(format!("the row of remembered request {serial} is missing"));
+    let missing = || EngineError::corrupt(format!("the row of cached response {serial} is missing"));
     cached.and_then(|cached| cached.response).ok_or_else(missing).map(Some)
 }
 
@@ -75,7 +82,7 @@ fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Co
     let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
     let kind = command.kind.as_ref().ok_or_else(unknown)?;
     if !txn.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_)) {
-        return Err(Refusal::refused("the cluster is not born yet: bootstrap it first, then retry"));
+        return Err(Refusal::refused("the cluster is not bootstrapped yet: bootstrap it, then retry"));
     }
     match kind {
         Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(txn, bootstrap),
@@ -91,7 +98,7 @@ fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Co
         Kind::Drain(request) => replicas::drain(txn, request),
         Kind::MoveMany(request) => moves::move_many(txn, request),
         Kind::Configure(request) => settings::configure(txn, request),
-        Kind::CancelMove(_) => Err(Refusal::invalid("kind: a cancellation is judged elsewhere")),
-        Kind::Migration(_) => Err(Refusal::invalid("kind: a migration's commands are judged elsewhere")),
+        Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
+        Kind::Migration(_) => Err(Refusal::invalid("kind: internal error: misrouted Migration command")),
     }
 }

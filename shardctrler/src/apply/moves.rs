@@ -1,5 +1,5 @@
-//! Moves by hand, and taking them back. A shard stays where it was moved to until a Join, a Leave or a plan by weight
-//! balances again.
+//! The Move, MoveMany and CancelMove commands. A moved shard stays with its new owner until a Join, a Leave
+//! or the load balancer reassigns it.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,19 @@ use crate::rows::RowKey;
 use crate::state_machine::{ShardCtrler, read};
 use crate::txn::CtrlerTxn;
 
-/// Gives one shard to one group. To its owner: done already, no new configuration.
+/// Assigns one shard to a group. Creates no config if the group already owns the shard.
 pub(crate) fn move_shard(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Move) -> CommandResult {
     check_live_move(txn, request)?;
     assign_shards(txn, std::slice::from_ref(request))
 }
 
-/// Gives several shards to new owners in one configuration, all or none, if nothing changed since that was planned.
+/// Assigns several shards atomically in one config, provided that `request.base` is still the latest config.
 pub(crate) fn move_many(txn: &mut CtrlerTxn<'_, '_, '_>, request: &MoveMany) -> CommandResult {
-    ensure(!request.moves.is_empty(), || "moves: none named; name at least one".to_owned())?;
+    ensure(!request.moves.is_empty(), || "moves: the list is empty; specify at least one".to_owned())?;
     let mut seen = BTreeSet::new();
     for shard_move in &request.moves {
         ensure(seen.insert(shard_move.shard), || {
-            format!("moves: shard {} is named twice", shard_move.shard)
+            format!("moves: shard {} is listed twice", shard_move.shard)
         })?;
         check_live_move(txn, shard_move)?;
     }
@@ -35,7 +35,7 @@ pub(crate) fn move_many(txn: &mut CtrlerTxn<'_, '_, '_>, request: &MoveMany) -> 
     if request.base != latest {
         let base = request.base;
         let message =
-            format!("base: this was planned for configuration {base}, the latest is {latest}; plan again");
+            format!("base: the plan is based on config {base}, but the latest is {latest}; plan again");
         return Err(Refusal::refused(message));
     }
     assign_shards(txn, &request.moves)
@@ -54,7 +54,7 @@ fn check_shard(state: &ShardCtrler, shard: u32) -> Result<u64, Refusal> {
     })
 }
 
-// To their owners: done already.
+/// Creates a config with `moves` applied, unless no owner would change.
 fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResult {
     let mut shards = txn.latest_config.shards.clone();
     for Move { shard, gid } in moves {
@@ -70,8 +70,11 @@ fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResu
     Ok(CommandOutput::default())
 }
 
-/// Gives a shard that moves back to its old owner, by a new configuration. What that means is for the old owner's log to say:
-/// before the seal it serves on as if nothing had been; after it the move ends, and the shard comes back.
+/// Cancels a shard's move by creating a config that assigns the shard back to the source group.
+///
+/// The order of entries in the source group's log decides the effect. If the source has not sealed the shard
+/// yet, it keeps serving it as if the move had never started. Otherwise the move completes, and the shard
+/// then moves back.
 pub(crate) fn cancel(
     txn: &mut CtrlerTxn<'_, '_, '_>,
     request: &CancelMove,
@@ -86,7 +89,7 @@ pub(crate) fn cancel(
     Ok(roll_back_move(txn, request.shard, change, previous))
 }
 
-/// A configuration that changed a shard's owner.
+/// A change of a shard's owner from group `from` to group `to` in config `num`.
 #[derive(Clone, Copy)]
 struct OwnerChange {
     num: u64,
@@ -94,7 +97,7 @@ struct OwnerChange {
     to: u64,
 }
 
-// The last change of a shard's owner at or before a configuration, among those that are kept.
+/// Returns the last change of the shard's owner at or before config `up_to`, among the retained configs.
 fn last_owner_change(
     state: &CtrlerTxn<'_, '_, '_>,
     shard: u32,
@@ -103,7 +106,7 @@ fn last_owner_change(
     let mut later_owner: Option<u64> = None;
     for num in (state.counters.oldest_config..=up_to).rev() {
         let config: Option<ShardConfig> = read(state.rows(), &RowKey::Config(num))?;
-        let missing = || EngineError::corrupt(format!("the row of configuration {num} is missing"));
+        let missing = || EngineError::corrupt(format!("the row of config {num} is missing"));
         let owner = config.ok_or_else(missing)?.shards.get(shard as usize).copied().unwrap_or(0);
         if let Some(to) = later_owner.filter(|to| *to != owner) {
             return Ok(Some(OwnerChange { num: num + 1, from: owner, to }));
@@ -120,21 +123,24 @@ fn roll_back_move(
     previous: Option<OwnerChange>,
 ) -> CommandResult {
     let OwnerChange { num, from, to } = change;
-    // Of a whole group: that this shard has arrived while others move is not known here. Whoever proposes this asks its owner before.
+    // Settling is tracked per group, so the controller cannot tell that this shard has arrived while others
+    // of the same group are still moving. The proposer checks that with the target group beforehand.
     let has_settled =
         |gid: u64, num: u64| txn.registry.group(gid).is_none_or(|group: &GroupRecord| group.settled >= num);
     if from == 0 || has_settled(to, num) {
         return Err(not_moving(shard));
     }
-    // There and back, and the way there had not ended: the way back is the cancellation itself.
+    // If the latest change reverses an earlier move that has not settled, it is itself a cancellation.
+    // Reversing it would restart the cancelled move.
     if previous.is_some_and(|previous| previous.from == to && !has_settled(from, previous.num)) {
         return Err(Refusal::refused(format!(
-            "shard: the move of shard {shard} was taken back already, by configuration {num}"
+            "shard: the move of shard {shard} was already cancelled by config {num}"
         )));
     }
     check_live(txn, from).map_err(|refusal| Refusal {
         message: format!(
-            "shard: {shard} cannot go back: {}; let it arrive, or move it elsewhere: flotilla ctl move {shard} GID",
+            "shard: cannot return shard {shard} to its source: {}; let the move finish, or choose another \
+             group: flotilla ctl move {shard} GID",
             refusal.message
         ),
         ..refusal
@@ -146,14 +152,14 @@ fn not_moving(shard: u32) -> Refusal {
     Refusal::refused(format!("shard: {shard} is not moving, so there is nothing to cancel"))
 }
 
-/// Refuses when one more configuration would be more than are kept at most.
+/// Refuses if one more config would exceed `retained_configs_max`.
 pub(crate) fn check_config_capacity(state: &ShardCtrler) -> Result<(), Refusal> {
     let retained = state.counters.config + 1 - state.counters.oldest_config;
     if retained < state.options.retained_configs_max {
         return Ok(());
     }
     Err(Refusal::too_many(format!(
-        "{retained} configurations are not settled by all yet; {}",
+        "the limit of {retained} retained configs is reached; {}",
         describe_slowest_group(state)
     )))
 }

@@ -1,4 +1,4 @@
-//! Register: a node is there, with this disk at this address.
+//! The Register command, by which a node announces its address, zone and disk id.
 
 use flotilla_types::limits::NODES_MAX;
 
@@ -10,12 +10,14 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
 
-/// The longest zone, in bytes.
+/// The maximum length of a zone name.
 const ZONE_BYTES_MAX: usize = 64;
 
-/// Records a node; what it says of itself last counts, also if an address was another node's. With another disk than before, its
-/// replicas become new members: what the old disk promised (votes, entries) is gone, so whoever comes back must not speak under the
-/// old name.
+/// Creates or updates a node's record. The latest registration wins, even if another node has registered the
+/// same address.
+///
+/// If the disk id has changed, the node's replicas get new member ids. The votes and acknowledged entries on
+/// the old disk are lost, so a replica that rejoined under its old member id could violate Raft's safety.
 pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> CommandResult {
     check(txn, request)?;
     let record = NodeRecord {
@@ -29,7 +31,8 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
         return Ok(CommandOutput::default());
     }
     txn.put_node(record);
-    // Not only replicas of the disk registered before: the controller's first ones are named before any node is registered.
+    // Compare with each replica's disk id, not with the node's previous record: the controller's initial
+    // replicas are recorded before any node has registered.
     let is_on_other_disk = |group: &&GroupRecord| {
         let mut replicas = group.replicas.iter();
         replicas.any(|replica| replica.node == request.node && replica.disk != request.disk)
@@ -44,7 +47,8 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
 
 fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node: u64, disk: u64) {
     let first_new_member = txn.counters.next_member;
-    // A disk that comes back while its member is still to go was only away: it has all that the member promised.
+    // If an earlier disk returns while its member is still waiting to be removed, reinstate that member. Its
+    // votes and acknowledged entries are intact.
     let reinstated = group.change.as_mut().and_then(|change| {
         let index =
             change.removing.iter().position(|removed| (removed.node, removed.disk) == (node, disk))?;
@@ -52,7 +56,7 @@ fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node:
     });
     let mut lost = Vec::new();
     for replica in group.replicas.iter_mut().filter(|replica| replica.node == node) {
-        // Disk 0 is a first controller whose disk nobody knew at the cluster's birth: this is the one.
+        // Disk id 0 marks an initial controller replica whose disk was unknown at bootstrap. Bind it now.
         if replica.disk == 0 {
             replica.disk = disk;
         } else {
@@ -80,8 +84,11 @@ fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node:
     txn.put_group(group);
 }
 
-/// Whether most founders are still there. If not, they have made nothing and never will: all members start anew. Never only
-/// some of them: each initialises itself with the set it knows, and two sets have majorities that do not meet.
+/// Returns whether a quorum of the group's initial members still exists.
+///
+/// Without one, an uninitialised group can never elect a leader, and the caller issues new member ids to all
+/// replicas. Replacing only some would be unsafe: each member initialises Raft with the member set that it
+/// knows, and two different sets can have disjoint quorums.
 fn has_initial_quorum(group: &GroupRecord) -> bool {
     let remaining = group.initial_members.iter().filter(|member| group.replicas.contains(member)).count();
     2 * remaining > group.initial_members.len()
@@ -91,13 +98,14 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     let own_cluster = &state.registry.cluster;
     if parse_cluster_id(&request.cluster)? != parse_cluster_id(own_cluster)? {
         let message = format!(
-            "cluster: this is {own_cluster}, not {}; check the node's data directory and endpoints",
+            "cluster: this cluster's id is {own_cluster}, not {}; check the node's data directory and \
+             endpoints",
             request.cluster
         );
         return Err(Refusal::new(Code::WrongCluster, message));
     }
     ensure(request.node >= 1, || "node: ids start at 1".to_owned())?;
-    ensure(request.disk != 0, || "disk: its id is missing".to_owned())?;
+    ensure(request.disk != 0, || "disk: the disk id is missing".to_owned())?;
     address::check(&request.address).map_err(|reason| {
         Refusal::invalid(format!(
             "address: {:?} is not host:port: {reason}",
@@ -105,16 +113,16 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
         ))
     })?;
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
-        format!("zone: {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())
+        format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())
     })?;
     let known = state.registry.node(request.node).is_some();
     if !known && state.registry.nodes.len() >= NODES_MAX {
-        return Err(Refusal::too_many(format!("node: there are {NODES_MAX} already, which is the limit")));
+        return Err(Refusal::too_many(format!("node: the limit of {NODES_MAX} nodes is reached")));
     }
     Ok(())
 }
 
-/// A refusal does not carry megabytes back.
+/// Truncates an address so that a refusal message does not echo arbitrarily large input.
 fn truncate_address(text: &str) -> String {
     text.chars().take(address::ADDRESS_BYTES_MAX).collect()
 }

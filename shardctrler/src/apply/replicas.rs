@@ -1,17 +1,26 @@
-//! Which nodes host a group: replicas come and go, one change of a group at a time, and nodes are drained.
+//! Replica changes and node draining: the ChangeReplicas, FinishReplicaChange and Drain commands.
+//!
+//! A group has at most one replica change in flight:
 //!
 //! ```text
-//!   ChangeReplicas            the group's leader: learner, snapshot, joint change        Placed
-//!   ------------> change ------------------------------------------------------> none ------->
-//!                   |  another ChangeReplicas that removes the node that joins: the change is turned round, or goes elsewhere
-//!                   |  or that adds the node of a plain removal: its replica stays
-//!                   |  or that replaces a lost node: it becomes part of the change
-//!                   '-> change
+//!              ChangeReplicas                FinishReplicaChange
+//!   no change ----------------> in flight -----------------------> no change
+//!                                |     ^
+//!                                '-----'
+//!                             ChangeReplicas
 //! ```
 //!
-//! The directory says at once what the replicas will be; whoever leads the group then, and whoever leads it after a crash, carries
-//! it out. A replica that goes stays named in the change until the leader has reported that the members are the replicas; from then
-//! on its node removes it.
+//! ChangeReplicas writes the desired replica set to the registry immediately. The group's leader then adds a
+//! learner, catches it up and changes the Raft membership by joint consensus. After a crash the next leader
+//! continues from the registry. An outgoing replica stays listed in the change until the leader reports, with
+//! FinishReplicaChange, that the voters match the desired set. Only then does its node delete it.
+//!
+//! While a change is in flight, a different ChangeReplicas is refused unless it does one of the following:
+//!
+//! - It removes the node that is being added. This rolls the change back, or redirects it if the request also
+//!   adds another node.
+//! - It adds the node of a plain removal, which cancels the removal.
+//! - It replaces a lost node. The replacement becomes part of the change.
 
 use std::collections::BTreeSet;
 
@@ -24,14 +33,14 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
 
-/// Decides a change of a group's replicas.
+/// Starts, amends or rolls back a change of a group's replicas. Repeating the in-flight change is a no-op.
 pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeReplicas) -> CommandResult {
     let group = find_group(txn, request)?.clone();
     ensure(request.add != 0 || request.remove != 0, || {
-        "add, remove: neither names a node; name one".to_owned()
+        "add, remove: both are unset; specify a node to add or to remove".to_owned()
     })?;
     ensure(request.add != request.remove, || {
-        format!("add, remove: both name node {}; name two", request.add)
+        format!("add, remove: both name node {}; they must differ", request.add)
     })?;
     match &group.change {
         Some(in_flight) if is_same_change(in_flight, request) => return Ok(CommandOutput::default()),
@@ -41,7 +50,7 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
             txn.put_group(next);
             return Ok(CommandOutput::default());
         }
-        // The change might wait for that node for ever.
+        // Allow replacing a lost node, because the in-flight change might otherwise wait for it forever.
         Some(_) if request.cause() == ChangeCause::Lost && request.add != 0 && request.remove != 0 => {}
         Some(in_flight) if in_flight.adding_node == 0 || request.remove != in_flight.adding_node => {
             return Err(change_in_progress(txn, &group, in_flight));
@@ -75,7 +84,8 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
     Ok(CommandOutput::default())
 }
 
-/// Takes note that a group's members are what they should be. What says something else, or is old, changes nothing.
+/// Ends a group's replica change if the reported voters match the desired replicas. A stale or mismatching
+/// report is ignored.
 pub(crate) fn finish_replica_change(
     txn: &mut CtrlerTxn<'_, '_, '_>,
     finish_replica_change: &FinishReplicaChange,
@@ -97,7 +107,7 @@ pub(crate) fn finish_replica_change(
     Ok(CommandOutput::default())
 }
 
-/// Decides that a node is to host nothing, or may host again.
+/// Marks a node as drained, or clears the mark. The scheduler then moves a drained node's replicas away.
 pub(crate) fn drain(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Drain) -> CommandResult {
     let unknown =
         || Refusal::not_found(format!("node: {} never registered; see flotilla ctl nodes", request.node));
@@ -119,7 +129,7 @@ fn find_group<'s>(state: &'s ShardCtrler, request: &ChangeReplicas) -> Result<&'
     let group = group.ok_or_else(unknown)?;
     if request.incarnation != 0 && request.incarnation != group.incarnation {
         return Err(Refusal::refused(format!(
-            "gid: group {gid} is not the one it was; look again, then retry"
+            "gid: group {gid} has a different incarnation; see flotilla ctl groups, then retry"
         )));
     }
     if !group.initialised {
@@ -136,7 +146,8 @@ fn is_same_change(in_flight: &ReplicaChange, request: &ChangeReplicas) -> bool {
     in_flight.adding_node == request.add && removals == expected
 }
 
-/// The replica that was to come goes instead, and those that were to go stay, unless their disk is gone.
+/// Returns `group` with its in-flight change rolled back: the incoming replica is removed, and the outgoing
+/// replicas stay unless their disks were replaced.
 fn reverse_change(
     state: &ShardCtrler,
     group: &GroupRecord,
@@ -152,12 +163,14 @@ fn reverse_change(
     }
     if next.replicas.is_empty() {
         let gid = group.gid;
-        let message = format!("remove: nothing would be left of group {gid}; add a replica elsewhere first");
+        let message =
+            format!("remove: group {gid} would have no replicas left; add a replica elsewhere first");
         return Err(Refusal::refused(message));
     }
     if next.replicas.len() > REPLICAS_MAX {
         return Err(Refusal::too_many(format!(
-            "remove: group {} would have more than {REPLICAS_MAX} replicas if all that are going stayed; wait until the change is done",
+            "remove: rolling back would leave group {} with more than {REPLICAS_MAX} replicas; wait until \
+             the change has finished",
             group.gid
         )));
     }
@@ -172,7 +185,8 @@ fn reverse_change(
     Ok(next)
 }
 
-/// The node whose replica a change does nothing but remove, on somebody's wish, if its disk is still there.
+/// Returns the outgoing node if the change is a removal that can be cancelled: an operator requested it, it
+/// removes exactly one replica and adds none, and the node still has that replica's disk.
 fn removed_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
     let ([replica], 0, ChangeCause::Requested) =
         (&in_flight.removing[..], in_flight.adding_node, in_flight.cause())
@@ -182,7 +196,7 @@ fn removed_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
     state.registry.node(replica.node).filter(|node| node.disk == replica.disk).map(|node| node.node)
 }
 
-/// The replica that was to go stays.
+/// Returns `group` with its in-flight removal cancelled. The replica keeps its member id.
 fn cancel_removal(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> GroupRecord {
     let mut next = group.clone();
     next.replicas.extend(&in_flight.removing);
@@ -201,28 +215,28 @@ fn cancel_removal(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaC
 fn change_in_progress(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> Refusal {
     let gid = group.gid;
     let advice = match (in_flight.adding_node, removed_node(state, in_flight)) {
-        (0, None) => "wait until it is done".to_owned(),
+        (0, None) => "wait until it has finished".to_owned(),
         (0, Some(node)) => {
-            format!("wait until it is done, or take it back: flotilla ctl add-replica {gid} {node}")
+            format!("wait until it has finished, or roll it back: flotilla ctl add-replica {gid} {node}")
         }
         (node, _) => {
-            format!("wait until it is done, or take it back: flotilla ctl remove-replica {gid} {node}")
+            format!("wait until it has finished, or roll it back: flotilla ctl remove-replica {gid} {node}")
         }
     };
     Refusal::refused(format!(
-        "gid: group {gid} is changing already ({}); {advice}",
+        "gid: group {gid} already has a replica change in progress ({}); {advice}",
         describe_change(in_flight)
     ))
 }
 
-/// A change for people: `node 4 joins, node 2 goes`.
+/// Describes a change for a refusal message, for example `adding node 4, removing node 2`.
 fn describe_change(change: &ReplicaChange) -> String {
     if change.cause() == ChangeCause::Wiped {
         return format!("node {} has a new disk", change.adding_node);
     }
     let addition =
-        Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
-    let removals = change.removing.iter().map(|replica| format!("node {} goes", replica.node));
+        Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("adding node {node}"));
+    let removals = change.removing.iter().map(|replica| format!("removing node {}", replica.node));
     addition.into_iter().chain(removals).collect::<Vec<_>>().join(", ")
 }
 
@@ -238,12 +252,13 @@ fn check_add(state: &ShardCtrler, group: &GroupRecord, request: &ChangeReplicas)
     }
     check_target_node(state, node)?;
     if group.has_replica_on(node) {
-        let message = format!("add: group {gid} has a replica on node {node} already; name another node");
+        let message = format!("add: group {gid} has a replica on node {node} already; choose another node");
         return Err(Refusal::new(Code::AlreadyExists, message));
     }
     if group.removing_replicas().iter().any(|replica| replica.node == node) {
         return Err(Refusal::refused(format!(
-            "add: the replica of group {gid} on node {node} is just going; name another node, or wait until it is gone"
+            "add: the replica of group {gid} on node {node} is being removed; choose another node, or wait \
+             until the removal has finished"
         )));
     }
     if request.remove == 0 && group.replicas.len() >= REPLICAS_MAX {
@@ -262,26 +277,27 @@ fn check_remove(group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Ref
     if !group.has_replica_on(node) {
         let nodes: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let message =
-            format!("remove: group {gid} has no replica on node {node}; it is on {}", nodes.join(", "));
+            format!("remove: group {gid} has no replica on node {node}; its nodes are {}", nodes.join(", "));
         return Err(Refusal::not_found(message));
     }
     if request.add == 0 && group.replicas.len() == 1 {
         return Err(Refusal::refused(format!(
-            "remove: node {node} has the only replica of group {gid}; add another first: flotilla ctl add-replica {gid} NODE"
+            "remove: node {node} has the only replica of group {gid}; add another first: \
+             flotilla ctl add-replica {gid} NODE"
         )));
     }
     Ok(())
 }
 
-/// Refuses to drain a node whose replicas could go nowhere.
+/// Refuses to drain a node if no other node could take one of its replicas.
 fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
     let hosts = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.has_replica_on(node);
     for group in state.registry.groups.iter().filter(hosts) {
         if state.registry.candidate_nodes(group).next().is_none() {
             let gid = group.gid;
             return Err(Refusal::refused(format!(
-                "node: no other node can take the replica of group {gid} on node {node}; start another node and retry, or give \
-                 the replica up first: flotilla ctl remove-replica {gid} {node}"
+                "node: no other node can take the replica of group {gid} on node {node}; start another node \
+                 and retry, or remove the replica first: flotilla ctl remove-replica {gid} {node}"
             )));
         }
     }

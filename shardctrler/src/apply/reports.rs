@@ -1,15 +1,20 @@
-//! Report: what a group says of itself.
+//! The Report command, by which a group tells the controller that it is initialised and which config it has
+//! settled.
 //!
-//! A leaving group is torn down once it has settled the configuration of its Leave. Settled up to `n` means, as the
-//! group's own log says: each of its shards has been brought to `n`, none is Pulling, BePulling or GCing, and it owes no deletion
-//! to anybody. Why nothing is lost by removing its replicas then:
+//! A group has settled config `n` when, according to its own log, all its shards have reached `n`, none is
+//! Pulling, BePulling or GCing, and no source group still has to delete a shard that this group pulled.
 //!
-//! * It owns nothing in any configuration from its Leave on: only live groups are given shards. So nothing is to come.
-//! * Nobody still has to pull from it. Each shard that it lost was BePulling there, and left that state only by a
-//!   DeleteShards, which the new owner asks for only from a committed GCing, that is when it holds every row.
-//! * Somebody may still wait for the answer to that request, if the answer was lost. It finds the group torn down (or the
-//!   gid in a newer life) in the directory, and takes that for the answer: see `Registry::departed`.
-//! * It is owed nothing: a shard that it was still pulling, or whose source had not confirmed the deletion, would not be settled.
+//! A leaving group is torn down once it has settled the config of its Leave. Deleting its replicas is then
+//! safe:
+//!
+//! - The group will receive no more shards, because only live groups are assigned any.
+//! - No group still has to pull from it. Each shard that it lost was BePulling, and only DeleteShards ends
+//!   that state. The target requests the deletion only after committing GCing, when it has every row.
+//! - A target whose deletion request got no response may still retry it. The target finds the group torn down
+//!   in the registry (or a newer incarnation of the gid) and treats that as success. See
+//!   `Registry::has_departed`.
+//! - The group waits for no other group. It would not have settled while it was still pulling a shard or
+//!   while a source had not confirmed a deletion.
 
 use crate::api::command::Report;
 use crate::api::{GroupRecord, GroupState};
@@ -17,15 +22,15 @@ use crate::gc;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::txn::CtrlerTxn;
 
-/// Takes note. Nothing ever goes back, and another life's report says nothing of this one.
+/// Records a group's progress. Progress never regresses, and a report from another incarnation is ignored.
 pub(crate) fn report(txn: &mut CtrlerTxn<'_, '_, '_>, report: &Report) -> CommandResult {
     let latest = txn.counters.config;
     ensure(report.settled <= latest, || {
-        format!("settled: configuration {} does not exist yet, the latest is {latest}", report.settled)
+        format!("settled: config {} does not exist yet, the latest is {latest}", report.settled)
     })?;
     let unknown = || Refusal::not_found(format!("gid: there is no group {}", report.gid));
     let current = txn.registry.group(report.gid).ok_or_else(unknown)?;
-    // The controller itself settles nothing; it is initialised by its first command.
+    // The controller's own group settles no configs, and Bootstrap already marked it as initialised.
     if report.gid == 0 || current.incarnation != report.incarnation {
         return Ok(CommandOutput::default());
     }

@@ -1,17 +1,17 @@
-//! Configure: one of the cluster's settings changes.
+//! The Configure command, which changes one cluster setting.
 
 use crate::api::command::Configure;
 use crate::api::settings::{SETTINGS, Setting};
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::txn::CtrlerTxn;
 
-/// Changes a setting. To what it is: done already, nothing is written.
+/// Changes a cluster setting. Writes nothing if it already has the requested value.
 pub(crate) fn configure(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Configure) -> CommandResult {
     let Some(setting) = Setting::from_name(&request.name) else {
         let names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
         let name: String = request.name.chars().take(40).collect();
         return Err(Refusal::not_found(format!(
-            "there is no setting {name:?}; there are {}",
+            "unknown cluster setting {name:?}; valid names are {}",
             names.join(", ")
         )));
     };

@@ -17,10 +17,10 @@ pub const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 pub struct TestCtrler {
     /// The state machine under test.
     pub state_machine: ShardCtrler,
-    /// Its storage.
+    /// The in-memory storage of the state machine.
     pub engine: MemEngine,
     options: Options,
-    /// Every configuration ever seen.
+    /// Every config seen so far, by number.
     configs: BTreeMap<u64, ShardConfig>,
     /// Every member id ever seen, with (gid, incarnation, node, disk).
     members: BTreeMap<u64, (u64, u64, u64, u64)>,
@@ -30,11 +30,12 @@ impl TestCtrler {
     /// Returns a controller that has not been bootstrapped.
     pub fn new(options: Options) -> Self {
         let engine = MemEngine::default();
-        let state_machine = ShardCtrler::open(&options, &engine.view()).expect("memory");
+        let state_machine =
+            ShardCtrler::open(&options, &engine.view()).expect("the in-memory engine does not fail");
         Self { state_machine, engine, options, configs: BTreeMap::new(), members: BTreeMap::new() }
     }
 
-    /// A cluster with `nodes` registered nodes, the first of them the controller.
+    /// Returns a bootstrapped controller with registered nodes `1..=nodes`. Node 1 hosts its only replica.
     pub fn bootstrapped(options: Options, shards: u32, nodes: u64) -> Self {
         let mut ctrler = Self::new(options);
         assert_eq!(ctrler.apply(bootstrap(shards, 1)).code(), Code::Ok);
@@ -54,38 +55,41 @@ impl TestCtrler {
         let (before, digest) = (self.state_machine.clone(), self.digest());
         let response = self.write(&command);
         if response.code() != Code::Ok && command.request_id == 0 {
-            assert_eq!(self.digest(), digest, "a refusal wrote something: {command:?}");
+            assert_eq!(self.digest(), digest, "a refused command changed the stored rows: {command:?}");
         }
         self.check_step(&before, &command);
-        let reopened = ShardCtrler::open(&self.options, &self.engine.view()).expect("its own rows");
-        assert_eq!(reopened, self.state_machine, "rows and mirror differ after {command:?}");
+        let reopened =
+            ShardCtrler::open(&self.options, &self.engine.view()).expect("the stored rows are valid");
+        assert_eq!(reopened, self.state_machine, "stored and in-memory state differ after {command:?}");
         response
     }
 
     fn write(&mut self, command: &Command) -> Response {
-        let command = Command::decode_from(command.to_bytes()).expect("its own bytes");
+        let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
         let view = self.engine.view();
         let mut txn = Txn::new(&view);
-        let response = self.state_machine.apply(&mut txn, command).expect("memory");
-        self.engine.write(txn.into_batch()).expect("memory");
+        let response =
+            self.state_machine.apply(&mut txn, command).expect("the in-memory engine does not fail");
+        self.engine.write(txn.into_batch()).expect("the in-memory engine does not fail");
         response
     }
 
     /// Rebuilds the state machine from storage, as a restart does.
     pub fn reopen(&mut self) {
-        self.state_machine = ShardCtrler::open(&self.options, &self.engine.view()).expect("its own rows");
+        self.state_machine =
+            ShardCtrler::open(&self.options, &self.engine.view()).expect("the stored rows are valid");
     }
 
-    /// Answers a query from the current state.
+    /// Executes a query on the current state.
     pub fn query(&self, query: Query) -> QueryResult {
-        self.state_machine.query(&self.engine.view(), query).expect("its own rows")
+        self.state_machine.query(&self.engine.view(), query).expect("the stored rows are valid")
     }
 
-    /// Returns configuration `num`, or the latest one for `None`.
+    /// Returns config `num`, or the latest config for `None`.
     pub fn config(&self, num: Option<u64>) -> ConfigLookup {
         match self.query(Query::Config(num.map(ConfigNum))) {
             QueryResult::Config(answer) => answer,
-            other => panic!("not a configuration: {other:?}"),
+            other => panic!("expected a config: {other:?}"),
         }
     }
 
@@ -93,7 +97,7 @@ impl TestCtrler {
     pub fn digest(&self) -> u64 {
         match self.query(Query::Digest) {
             QueryResult::Digest(digest) => digest,
-            other => panic!("not a digest: {other:?}"),
+            other => panic!("expected a digest: {other:?}"),
         }
     }
 
@@ -106,10 +110,13 @@ impl TestCtrler {
     fn check_step(&mut self, before: &ShardCtrler, command: &Command) {
         let (old, new) = (before.latest_config(), self.state_machine.latest_config());
         let just_bootstrapped = self.state_machine.is_bootstrapped() && !before.is_bootstrapped();
-        assert!(new.num == old.num || new.num == old.num + 1, "numbers grow by one");
+        assert!(
+            new.num == old.num || new.num == old.num + 1,
+            "the config number must increase by at most one"
+        );
         assert!(
             just_bootstrapped || new.num != old.num || new == old,
-            "a configuration changed under its number"
+            "the config changed but its number did not"
         );
         check_registry(before.registry(), self.state_machine.registry());
         self.check_owners();
@@ -125,7 +132,7 @@ impl TestCtrler {
     fn check_owners(&self) {
         let (live, latest) = (self.live_groups(), self.state_machine.latest_config());
         let legal = |gid: &u64| if latest.num == 0 { *gid == 0 } else { live.contains(gid) };
-        assert!(latest.shards.iter().all(legal), "a shard belongs to nobody alive: {latest:?}");
+        assert!(latest.shards.iter().all(legal), "a shard has no live owner: {latest:?}");
         assert_eq!(latest.shards.len(), self.state_machine.registry().shards as usize);
     }
 
@@ -134,7 +141,7 @@ impl TestCtrler {
             for replica in &group.replicas {
                 let identity = (group.gid, group.incarnation, replica.node, replica.disk);
                 let known = self.members.entry(replica.member).or_insert(identity);
-                // A first controller's disk, unknown at the birth, is bound once.
+                // An initial controller replica whose disk was unknown at bootstrap is bound to a disk once.
                 if (known.0, known.3) == (0, 0) {
                     known.3 = replica.disk;
                 }
@@ -144,7 +151,8 @@ impl TestCtrler {
         }
     }
 
-    /// Each configuration that is kept is the one that was once the latest; the numbers kept have no gap.
+    /// Checks that retained configs are unchanged and contiguous, and that no config is compacted while a
+    /// group still needs it.
     fn check_history(&mut self) {
         if !self.state_machine.is_bootstrapped() {
             return;
@@ -158,7 +166,9 @@ impl TestCtrler {
                 ConfigLookup::Compacted(oldest) => {
                     assert!(oldest.get() > *num && oldest <= self.min_settled_config());
                 }
-                ConfigLookup::NotYet(_) => panic!("configuration {num} vanished"),
+                ConfigLookup::NotYet(_) => {
+                    panic!("config {num} existed but is now reported as not yet created")
+                }
             }
         }
         assert_eq!(self.config(Some(num + 1)), ConfigLookup::NotYet(ConfigNum(num)));
@@ -172,13 +182,13 @@ impl TestCtrler {
 }
 
 fn check_registry(old: &Registry, new: &Registry) {
-    assert_eq!(new.revision, old.revision + u64::from(old != new), "one revision for each change");
+    assert_eq!(new.revision, old.revision + u64::from(old != new), "each change must add one revision");
     assert!(new.groups.is_sorted_by_key(|group| (group.gid, group.incarnation)));
     assert!(new.nodes.is_sorted_by_key(|node| node.node));
     for group in new.groups.iter().filter(|group| group.state() == GroupState::TornDown) {
         assert!(
             group.leave_config > group.incarnation && group.settled >= group.leave_config,
-            "torn down too early"
+            "a group was torn down before it settled its Leave"
         );
     }
     let active = new.groups.iter().filter(|group| group.state() != GroupState::TornDown);
@@ -188,13 +198,13 @@ fn check_registry(old: &Registry, new: &Registry) {
         let same = |a: &Replica, b: &Replica| a.member == b.member || (a.node, a.disk) == (b.node, b.disk);
         let conflict =
             group.removing_replicas().iter().find(|removed| group.replicas.iter().any(|r| same(r, removed)));
-        assert_eq!(conflict, None, "it goes and stays");
+        assert_eq!(conflict, None, "a replica is both a member and being removed");
         assert!(group.change.as_ref().is_none_or(|change| change.revision <= new.revision));
     }
     for old_group in &old.groups {
         let same = |group: &&_| (old_group.gid, old_group.incarnation) == group_key(group);
         match new.groups.iter().find(same) {
-            None => assert_eq!(old_group.state(), GroupState::TornDown, "forgotten before it was torn down"),
+            None => assert_eq!(old_group.state(), GroupState::TornDown, "group deleted before teardown"),
             Some(new_group) => {
                 assert!(
                     new_group.state() >= old_group.state()
@@ -242,23 +252,24 @@ pub fn register(node: u64, disk: u64) -> Kind {
     })
 }
 
-/// Whether this forgets a migration although something is left to tidy up.
+/// Returns whether the command force-removes a migration job, which is allowed even with cleanup pending.
 fn is_forced_forget(command: &Command) -> bool {
     use flotilla_cloud_migration::command::Kind as Step;
     let Some(Kind::Migration(command)) = &command.kind else { return false };
     matches!(&command.kind, Some(Step::Forget(forget)) if forget.force)
 }
 
-/// At most one migration goes on; states go forward, progress never falls, nothing leaves a terminal state,
-/// epochs grow, and a configuration that is held still does not move.
+/// Checks the cloud migration invariants: at most one job is active, states only advance, terminal states are
+/// final, progress and epochs never decrease, a failed or cancelled job has ended its freeze, and no config
+/// is created while config changes are paused.
 fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
     let active = after.migrations().values().filter(|job| !job.state().is_terminal());
-    assert!(active.count() <= 1, "two migrations at a time");
+    assert!(active.count() <= 1, "more than one migration is active");
     for (id, old) in before.migrations().iter() {
         let Some(new) = after.migrations().get(id) else {
-            // What is left to tidy up is left behind by force alone.
+            // Only a forced removal may skip pending cleanup.
             let may_be_removed = old.state().is_terminal() && (forced || !old.has_pending_work());
-            assert!(may_be_removed, "migration {id} was forgotten with work left");
+            assert!(may_be_removed, "migration {id} was removed while it had pending work");
             continue;
         };
         let (old_state, new_state) = (old.state(), new.state());
@@ -267,8 +278,11 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
                 || old_state.transition_to(new_state) == flotilla_shardctrler::migration::Transition::Forward,
             "m{id}: {old_state} -> {new_state}"
         );
-        assert!(new.progress >= old.progress && new.epoch() >= old.epoch(), "m{id}: progress or epoch fell");
-        assert!(new.revision > old.revision || new == old, "m{id}: changed under its revision");
+        assert!(
+            new.progress >= old.progress && new.epoch() >= old.epoch(),
+            "m{id}: progress or epoch decreased"
+        );
+        assert!(new.revision > old.revision || new == old, "m{id}: the job changed but its revision did not");
         let is_aborted = matches!(
             new_state,
             flotilla_shardctrler::migration::JobState::Error
@@ -280,6 +294,6 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
     let is_paused = before.migrations().values().any(|job| job.pauses_moves);
     assert!(
         !is_paused || before.latest_config().num == after.latest_config().num,
-        "a held configuration moved"
+        "a config was created while config changes were paused"
     );
 }

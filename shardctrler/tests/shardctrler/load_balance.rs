@@ -1,4 +1,4 @@
-//! Planning by weight: it converges, moves little, never swings, and gives the same plan everywhere.
+//! Tests that load-based shard balancing converges, moves few shards and does not oscillate.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ const TOLERANCE: u64 = 20;
 
 fn apply_plan(shards: &mut [u64], plan: &BalancePlan) {
     for PlannedMove { shard, from, to, .. } in &plan.moves {
-        assert_eq!(shards[*shard as usize], *from, "a shard moves from its owner");
+        assert_eq!(shards[*shard as usize], *from, "a move must start at the shard's owner");
         assert_ne!(from, to);
         shards[*shard as usize] = *to;
     }
 }
 
-/// Bytes and operations as they are in life: most shards are alike, some are hot, some are large, some are empty.
+/// Generates realistic usage: most shards are similar, and a few are hot, large or empty.
 fn load() -> impl Strategy<Value = ShardUsage> {
     let bytes = prop_oneof![4 => 90u64..110, 2 => 0u64..1000, 1 => 1000u64..20_000, 1 => Just(0)];
     let ops = prop_oneof![4 => 900u64..1100, 2 => 0u64..10_000, 1 => 10_000u64..200_000, 1 => Just(0)];
@@ -29,7 +29,7 @@ fn cluster() -> impl Strategy<Value = (Vec<u64>, Vec<ShardUsage>, BTreeSet<u64>)
     })
 }
 
-/// What each group would weigh, by the same rule written down in another way.
+/// Computes a group's weight in floating point, independently of the planner's implementation.
 fn weight_of(gid: u64, groups: usize, shards: &[u64], loads: &[ShardUsage]) -> f64 {
     let total = |part: fn(&ShardUsage) -> u64| loads.iter().map(part).sum::<u64>() as f64;
     let (bytes, ops, count) = (total(|load| load.bytes), total(|load| load.milli_ops), shards.len() as f64);
@@ -48,7 +48,8 @@ fn sum_of_squares(shards: &[u64], loads: &[ShardUsage], live: &BTreeSet<u64>) ->
     live.iter().map(|gid| weight_of(*gid, live.len(), shards, loads).powi(2)).sum()
 }
 
-/// The least that can be asked of a plan: one that ends heavy may not have left out a single move that helps a lot.
+/// Returns whether a group above the tolerance has a shard whose move would clearly help. No such move may
+/// remain after a plan.
 fn has_helpful_move(shards: &[u64], loads: &[ShardUsage], live: &BTreeSet<u64>) -> bool {
     let weights: Vec<(f64, u64)> =
         live.iter().map(|gid| (weight_of(*gid, live.len(), shards, loads), *gid)).collect();
@@ -75,17 +76,17 @@ proptest! {
         let first = plan(&shards, &loads, &live, TOLERANCE);
         apply_plan(&mut shards, &first);
         let moved: BTreeSet<u32> = first.moves.iter().map(|planned| planned.shard).collect();
-        prop_assert_eq!(moved.len(), first.moves.len(), "a shard moves once at most");
+        prop_assert_eq!(moved.len(), first.moves.len(), "a shard must move at most once");
         let (before, after) = (sum_of_squares(&initial, &loads, &live), sum_of_squares(&shards, &loads, &live));
         prop_assert!(first.moves.is_empty() || after < before, "{before} -> {after}");
         prop_assert!(heaviest(&shards, &loads, &live) <= heaviest(&initial, &loads, &live) + 1e-9);
         prop_assert!(!has_helpful_move(&shards, &loads, &live), "{:?}", first);
         let second = plan(&shards, &loads, &live, TOLERANCE);
-        prop_assert_eq!(&second.moves, &vec![], "the same weights start nothing new");
+        prop_assert_eq!(&second.moves, &vec![], "unchanged weights must cause no further moves");
         prop_assert_eq!(second.before, first.after);
     }
 
-    // Carried out a few moves at a time, planned anew each time: no shard is sent here and there.
+    // Executing a few moves at a time and replanning must not take many more moves than a single plan.
     #[test]
     fn incremental_execution_converges((mut shards, loads, live) in cluster(), batch_size in 1usize..5) {
         let planned_at_once = plan(&shards, &loads, &live, TOLERANCE).moves.len();
@@ -103,7 +104,7 @@ proptest! {
         prop_assert!(!has_helpful_move(&shards, &loads, &live));
     }
 
-    // Weights that waver by three parts in a hundred, round after round, as measured ones do.
+    // Traffic fluctuates by 3% in every round, like real measurements.
     #[test]
     fn noisy_loads_cause_no_oscillation((mut shards, loads, live) in cluster(), seeds in prop::collection::vec(any::<u64>(), 40)) {
         let first = plan(&shards, &loads, &live, TOLERANCE);
@@ -121,12 +122,13 @@ proptest! {
             let next = plan(&shards, &jittered, &live, TOLERANCE);
             rounds += usize::from(!next.moves.is_empty());
             for planned in &next.moves {
-                prop_assert!(moved.insert(planned.shard), "shard {} goes to and fro, from {balanced:?}", planned.shard);
+                prop_assert!(moved.insert(planned.shard), "shard {} moved twice, starting from {balanced:?}", planned.shard);
             }
             apply_plan(&mut shards, &next);
         }
-        // A group that ended just below the tolerance, or that nothing could be taken from, may be helped later; then there is rest.
-        prop_assert!(rounds <= live.len() + 1, "{rounds} rounds under weights that only waver, from {balanced:?}");
+        // Noise can push a group just over the tolerance, or enable a move that did not help before. That may
+        // cause a few more rounds of moves, but then they must stop.
+        prop_assert!(rounds <= live.len() + 1, "{rounds} rounds of moves caused by noise alone, starting from {balanced:?}");
     }
 }
 
@@ -176,9 +178,9 @@ fn new_group_is_filled_from_heaviest_groups() {
     assert!(result.after.heaviest <= 1150 && result.after.lightest >= 800, "{:?}", result.after);
 }
 
-/// Far above what it takes, far below what is allowed, so that a busy machine does not fail it.
+/// The time limit is far above the usual run time, so that the test passes on a busy host.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn planning_is_fast_for_1000_groups_and_10000_shards() {
     let live: BTreeSet<u64> = (1..=1000).collect();
     let mut shards: Vec<u64> = (0..10_000).map(|at| at * at % 97 % 1000 + 1).collect();

@@ -1,4 +1,5 @@
-//! Placement and leadership: any cluster, any health. What is proposed is sensible, and doing it again and again comes to an end.
+//! Tests of replica placement and leader balancing: for any cluster and node health, the proposed changes are
+//! safe and justified, and applying them repeatedly converges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +9,12 @@ use flotilla_shardctrler::leader_balance::{self, GroupLeader};
 use flotilla_shardctrler::placement::{self, Health, PlacementPlan, StoppedReplicaHealth};
 use proptest::prelude::*;
 
-/// Nothing is held, and no replica has stopped.
+/// Calls `placement::plan` with no deferred changes and no stopped replicas.
 fn plan(registry: &Registry, health: &BTreeMap<u64, Health>, changes_max: usize) -> PlacementPlan {
     placement::plan(registry, health, &StoppedReplicaHealth::new(), changes_max, |_| None)
 }
 
-/// No replica has stopped.
+/// Calls `placement::balance` with no stopped replicas.
 fn balance(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -22,7 +23,7 @@ fn balance(
     placement::balance(registry, health, &StoppedReplicaHealth::new(), is_leader)
 }
 
-/// A cluster: zones of its nodes (0: none), which are drained, and the nodes of each group.
+/// Generates a registry with random zones (0 means no zone), drained nodes and replica sets.
 fn cluster() -> impl Strategy<Value = Registry> {
     let node = (0u8..4, prop::bool::weighted(0.15));
     let group = (1usize..6, any::<prop::sample::Index>(), any::<u64>());
@@ -62,7 +63,7 @@ fn health() -> impl Strategy<Value = BTreeMap<u64, Health>> {
 fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
     let member = registry.next_member;
     registry.next_member += 1;
-    let group = registry.groups.iter_mut().find(|group| group.gid == change.gid).expect("it is there");
+    let group = registry.groups.iter_mut().find(|group| group.gid == change.gid).expect("the group exists");
     let removals: Vec<Replica> =
         group.replicas.extract_if(.., |replica| replica.node == change.remove).collect();
     if change.add != 0 {
@@ -77,8 +78,11 @@ fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
 }
 
 fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
-    let zones: Vec<&str> =
-        group.replicas.iter().map(|r| registry.node(r.node).expect("known").zone.as_str()).collect();
+    let zones: Vec<&str> = group
+        .replicas
+        .iter()
+        .map(|r| registry.node(r.node).expect("in the registry").zone.as_str())
+        .collect();
     let named: Vec<_> = zones.iter().filter(|zone| !zone.is_empty()).collect();
     named.len() - named.iter().collect::<BTreeSet<_>>().len()
 }
@@ -91,24 +95,24 @@ proptest! {
         let plan = plan(&registry, &health, max);
         prop_assert!(plan.changes.len() <= max);
         let groups: BTreeSet<u64> = plan.changes.iter().map(|change| change.gid).collect();
-        prop_assert_eq!(groups.len(), plan.changes.len(), "one change of a group at a time");
+        prop_assert_eq!(groups.len(), plan.changes.len(), "at most one change per group");
         for change in &plan.changes {
-            let group = registry.group(change.gid).expect("a group of the directory");
+            let group = registry.group(change.gid).expect("the group exists");
             prop_assert!(group.has_replica_on(change.remove) && !group.has_replica_on(change.add), "{:?}", change);
             prop_assert_eq!(health[&change.add], Health::Alive);
-            prop_assert!(!registry.node(change.add).expect("known").drained);
+            prop_assert!(!registry.node(change.add).expect("in the registry").drained);
             let alive = |node: u64| health[&node] == Health::Alive;
             let remaining = group.replicas.iter().filter(|replica| replica.node != change.remove && alive(replica.node));
             let voters = group.replicas.iter().filter(|replica| alive(replica.node)).count();
-            prop_assert!(2 * voters > group.replicas.len(), "a group without a majority is left alone");
-            prop_assert!(2 * (remaining.count() + 1) > group.replicas.len(), "it would lose its majority");
+            prop_assert!(2 * voters > group.replicas.len(), "a group without a quorum must not be changed");
+            prop_assert!(2 * (remaining.count() + 1) > group.replicas.len(), "the group would lose its quorum");
             let reason = match change.cause() {
                 ChangeCause::Lost => health[&change.remove] == Health::Lost,
-                ChangeCause::Drain => registry.node(change.remove).expect("known").drained,
+                ChangeCause::Drain => registry.node(change.remove).expect("in the registry").drained,
                 ChangeCause::Zone => {
                     let mut after = registry.clone();
                     apply_change(&mut after, change);
-                    zone_conflicts(&after, after.group(change.gid).expect("known")) < zone_conflicts(&registry, group)
+                    zone_conflicts(&after, after.group(change.gid).expect("in the registry")) < zone_conflicts(&registry, group)
                 }
                 _ => false,
             };
@@ -119,7 +123,7 @@ proptest! {
         let alive = registry.nodes.iter().filter(|node| health[&node.node] == Health::Alive).count();
         let counted = registry.nodes.iter()
             .filter(|node| health[&node.node] == Health::Alive || hosting.contains(&node.node)).count();
-        prop_assert!(2 * alive > counted || plan.changes.is_empty(), "whoever sees no majority does nothing");
+        prop_assert!(2 * alive > counted || plan.changes.is_empty(), "changes were planned with at most half of the nodes reachable");
     }
 
     #[test]
@@ -137,19 +141,19 @@ proptest! {
                 done += 1;
             }
             let running = next.changes.len();
-            prop_assert!(running + plan(&registry, &health, 2).changes.len() <= 2, "no more than two at a time");
+            prop_assert!(running + plan(&registry, &health, 2).changes.len() <= 2, "more than two changes are in flight");
             registry.groups.iter_mut().for_each(|group| group.change = None);
-            prop_assert!(done <= 2 * replicas + zones_before, "it goes on and on");
+            prop_assert!(done <= 2 * replicas + zones_before, "the planner does not converge");
         }
         for group in &registry.groups {
             let alive = |node: u64| health[&node] == Health::Alive;
             let quorum = 2 * group.replicas.iter().filter(|r| alive(r.node)).count() > group.replicas.len();
             let is_target = |node: &&NodeRecord| alive(node.node) && !node.drained && !group.has_replica_on(node.node);
             let free: Vec<&NodeRecord> = registry.nodes.iter().filter(is_target).collect();
-            let bad = |r: &&Replica| health[&r.node] == Health::Lost || registry.node(r.node).expect("known").drained;
-            let is_blind = plan(&registry, &health, 2).blockers.iter().any(|blocker| blocker.contains("are seen"));
-            if quorum && !free.is_empty() && !is_blind {
-                prop_assert_eq!(group.replicas.iter().find(bad), None, "something was left behind");
+            let bad = |r: &&Replica| health[&r.node] == Health::Lost || registry.node(r.node).expect("in the registry").drained;
+            let too_few_reachable = plan(&registry, &health, 2).blockers.iter().any(|blocker| blocker.contains("are reachable"));
+            if quorum && !free.is_empty() && !too_few_reachable {
+                prop_assert_eq!(group.replicas.iter().find(bad), None, "a lost or drained replica was not replaced");
             }
         }
     }
@@ -170,16 +174,16 @@ proptest! {
         let before = replica_counts(&registry);
         let mut moves = 0;
         while let Some(change) = balance(&registry, &health, |_, _| false) {
-            let shared = |registry: &Registry| zone_conflicts(registry, registry.group(change.gid).expect("known"));
+            let shared = |registry: &Registry| zone_conflicts(registry, registry.group(change.gid).expect("in the registry"));
             let (loads, before) = (replica_counts(&registry), shared(&registry));
             let load = |node: u64| loads[node as usize - 1];
             prop_assert!(change.gid != 0 && load(change.remove) >= load(change.add) + 2, "{:?} in {:?}", change, loads);
             apply_change(&mut registry, &change);
             registry.groups.iter_mut().for_each(|group| group.change = None);
             prop_assert!(shared(&registry) <= before, "more replicas share a zone");
-            prop_assert!(plan(&registry, &health, 2).changes.is_empty(), "it is called back");
+            prop_assert!(plan(&registry, &health, 2).changes.is_empty(), "the repair planner would undo the move");
             moves += 1;
-            prop_assert!(moves <= 100, "it goes on and on");
+            prop_assert!(moves <= 100, "the planner does not converge");
         }
         if !zones {
             let total: usize = before.iter().sum();
@@ -204,53 +208,53 @@ proptest! {
         let can_lead = |_: &GroupRecord, _: u64| true;
         let concurrent = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 4);
         let groups: BTreeSet<u64> = concurrent.iter().map(|transfer| transfer.gid).collect();
-        prop_assert_eq!(groups.len(), concurrent.len(), "a leader is sent two ways: {:?}", concurrent);
+        prop_assert_eq!(groups.len(), concurrent.len(), "two transfers for one group: {:?}", concurrent);
         let mut moves = 0;
         loop {
             let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 1);
             let Some(transfer) = next.first() else { break };
-            let group = registry.group(transfer.gid).expect("known");
+            let group = registry.group(transfer.gid).expect("in the registry");
             prop_assert!(group.has_replica_on(transfer.to) && leaders[&transfer.gid].node == transfer.from);
             let for_count = leader_count(&leaders, transfer.from) >= leader_count(&leaders, transfer.to) + 2;
             let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, transfer.from)?.max(leader_load(leaders, transfer.to)?));
             let before = heavier(&leaders);
-            leaders.get_mut(&transfer.gid).expect("led").node = transfer.to;
-            if !for_count && !registry.node(transfer.from).expect("known").drained {
-                prop_assert!(before.is_some() && heavier(&leaders) < before, "moved for nothing: {:?}", transfer);
+            leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to;
+            if !for_count && !registry.node(transfer.from).expect("in the registry").drained {
+                prop_assert!(before.is_some() && heavier(&leaders) < before, "the transfer gained nothing: {:?}", transfer);
             }
             moves += 1;
-            prop_assert!(moves <= 200, "it goes on and on");
+            prop_assert!(moves <= 200, "the planner does not converge");
         }
         loop {
             let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 2);
             let Some(first) = next.first() else { break };
             let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?));
-            let (before, is_exchange) = (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
-            next.iter().for_each(|transfer| leaders.get_mut(&transfer.gid).expect("led").node = transfer.to);
-            prop_assert!(!is_exchange || heavier(&leaders) < before, "exchanged for nothing: {:?}", next);
+            let (before, is_swap) = (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
+            next.iter().for_each(|transfer| leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to);
+            prop_assert!(!is_swap || heavier(&leaders) < before, "the swap gained nothing: {:?}", next);
             moves += next.len();
-            prop_assert!(moves <= 200, "it goes on and on");
+            prop_assert!(moves <= 200, "the planner does not converge");
         }
         for (gid, GroupLeader { node, load: own }) in &leaders {
-            let group = registry.group(*gid).expect("known");
+            let group = registry.group(*gid).expect("in the registry");
             let others = group.replicas.iter().map(|replica| replica.node);
-            for other in others.filter(|node| !registry.node(*node).expect("known").drained) {
+            for other in others.filter(|node| !registry.node(*node).expect("in the registry").drained) {
                 let (from_count, to_count) = (leader_count(&leaders, *node), leader_count(&leaders, other));
-                prop_assert!(from_count <= to_count + 1, "group {} could go to node {}", gid, other);
-                let drained = registry.node(*node).expect("known").drained;
+                prop_assert!(from_count <= to_count + 1, "the leader of group {} should have moved to node {}", gid, other);
+                let drained = registry.node(*node).expect("in the registry").drained;
                 prop_assert!(!drained || other == *node, "a drained node leads");
                 if from_count == to_count + 1
                     && let (Some(own), Some(from), Some(to)) = (*own, leader_load(&leaders, *node), leader_load(&leaders, other))
                 {
                     let after = (from - own).max(to + own);
-                    prop_assert!(after + from / 8 >= from, "group {} would do better on node {}", gid, other);
+                    prop_assert!(after + from / 8 >= from, "moving the leader of group {} to node {} would lower the peak load", gid, other);
                 }
             }
         }
     }
 }
 
-/// How many replicas each node has.
+/// Returns the number of replicas on each node.
 fn replica_counts(registry: &Registry) -> Vec<usize> {
     let count =
         |node: &NodeRecord| registry.groups.iter().filter(|group| group.has_replica_on(node.node)).count();
@@ -277,19 +281,19 @@ fn balancing_moves_followers_first_and_pauses_for_suspect_nodes() {
     };
     assert_eq!(next(&health, 1), Some((1, 4, 2)));
     assert_eq!(next(&health, 2), Some((1, 4, 1)));
-    for silent in [3, 4] {
-        health.insert(silent, Health::Suspect);
-        assert_eq!(next(&health, 1), None, "node {silent} is silent");
-        health.insert(silent, Health::Alive);
+    for suspect in [3, 4] {
+        health.insert(suspect, Health::Suspect);
+        assert_eq!(next(&health, 1), None, "node {suspect} is suspect");
+        health.insert(suspect, Health::Alive);
     }
 }
 
-/// How many groups a node leads.
+/// Returns the number of groups that `node` leads.
 fn leader_count(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> usize {
     leaders.values().filter(|leaders| leaders.node == node).count()
 }
 
-/// What that costs it, if it is known of all of them.
+/// Returns the total load of the groups that `node` leads, or `None` if any of them is unmeasured.
 fn leader_load(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> Option<u64> {
     leaders.values().filter(|leaders| leaders.node == node).map(|leaders| leaders.load).sum()
 }
@@ -313,9 +317,9 @@ fn busy_leader_is_isolated_once_all_loads_are_known() {
         let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
         transfers.iter().map(|item| (item.gid, item.from, item.to)).collect::<Vec<_>>()
     };
-    assert_eq!(next(Some(100)), [(2, 1, 2)], "one node has 900 then, and the other 400");
-    assert!(next(Some(800)).is_empty(), "1100 on the other node are hardly better than 1200 on this one");
-    assert!(next(None).is_empty(), "it may be as busy");
+    assert_eq!(next(Some(100)), [(2, 1, 2)], "the node loads become 900 and 400");
+    assert!(next(Some(800)).is_empty(), "lowering the peak load from 1200 to 1100 is too small a gain");
+    assert!(next(None).is_empty(), "an unmeasured node may be equally busy");
 }
 
 #[test]
@@ -335,10 +339,10 @@ fn busy_leaders_are_separated_by_a_swap() {
         let transfers = leader_balance::plan_transfers(&registry, &leaders, &pinned, |_, _| true, max);
         transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
     };
-    assert_eq!(next(800, &[], 4), [(1, 2), (3, 1)], "910 and 830, and there it ends");
-    assert_eq!(next(800, &[1, 4], 4), [(2, 2), (3, 1)], "of those that may move");
-    assert!(next(800, &[], 1).is_empty(), "half of an exchange would be taken back");
-    assert!(next(100, &[], 4).is_empty(), "910 are hardly better than 1000");
+    assert_eq!(next(800, &[], 4), [(1, 2), (3, 1)], "one swap gives loads of 830 and 910");
+    assert_eq!(next(800, &[1, 4], 4), [(2, 2), (3, 1)], "pinned groups are not swapped");
+    assert!(next(800, &[], 1).is_empty(), "a swap needs two transfers");
+    assert!(next(100, &[], 4).is_empty(), "lowering the peak load from 1000 to 910 is too small a gain");
 }
 
 fn node(node: u64) -> NodeRecord {
@@ -368,12 +372,12 @@ fn change_to_lost_node_is_redirected_or_rolled_back() {
         let [change] = changes.as_slice() else { panic!("one change: {changes:?}") };
         (change.add, change.remove)
     };
-    assert_eq!(next(&health), (0, 4), "the one that was to go stays");
+    assert_eq!(next(&health), (0, 4), "the change is rolled back to node 3");
     health.insert(3, Health::Lost);
     assert_eq!(next(&health), (5, 4));
 }
 
-/// A group on nodes 1 to 3, some of which have come with other disks than those that it was on.
+/// Returns a group on nodes 1 to 3 with a change in flight that replaces the wiped replicas on `nodes`.
 fn group_with_wiped_disks(gid: u64, nodes: &[u64]) -> GroupRecord {
     let new = |node| {
         if nodes.contains(&node) {
@@ -403,7 +407,7 @@ fn change_is_not_rolled_back_to_a_wiped_disk() {
 
 #[test]
 fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
-    // Node 3 is being removed: node 1 alone would be no majority.
+    // Node 3 is being removed, and node 1 alone is not a quorum of the new membership.
     let change = Some(ReplicaChange {
         removing: vec![replica_on(3)],
         first_new_member: 10,
@@ -414,9 +418,9 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
         change,
         ..group_with_wiped_disks(1, &[2])
     };
-    // Node 2 came with a new disk while node 3 was joining, and never got its vote.
+    // Node 2 registered a new disk while node 3 was being added, and has not become a voter yet.
     let mut addition = group_with_wiped_disks(1, &[2]);
-    addition.change.as_mut().expect("it changes").adding_node = 3;
+    addition.change.as_mut().expect("a change is in flight").adding_node = 3;
     let next = |group: &GroupRecord, nodes, node_health| {
         let (nodes, groups) = ((1..=nodes).map(node).collect(), vec![group.clone()]);
         let health =
@@ -428,16 +432,16 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
         let changes: Vec<_> =
             replaced.changes.iter().map(|item| (item.add, item.remove, item.cause())).collect();
         assert_eq!((changes, replaced.free_slots), (vec![(4, 2, ChangeCause::Lost)], 0));
-        assert_eq!(next(group, 4, Health::Suspect).changes, [], "it may come back");
+        assert_eq!(next(group, 4, Health::Suspect).changes, [], "a suspect node is not replaced");
     }
     let stuck = next(&removal, 3, Health::Lost);
-    assert_eq!((stuck.changes.len(), stuck.free_slots), (0, 1), "it holds up no other group");
-    assert!(stuck.blockers[0].contains("group 1 cannot end without node 2"), "{stuck:?}");
+    assert_eq!((stuck.changes.len(), stuck.free_slots), (0, 1), "a blocked change uses no slot");
+    assert!(stuck.blockers[0].contains("group 1 cannot finish without node 2"), "{stuck:?}");
     let enough = GroupRecord { replicas: [1, 2, 4].map(replica_on).into(), ..removal };
-    assert_eq!(next(&enough, 4, Health::Lost), PlacementPlan::default(), "nodes 1 and 4 end it");
+    assert_eq!(next(&enough, 4, Health::Lost), PlacementPlan::default(), "nodes 1 and 4 are a quorum");
 }
 
-/// A group on these nodes that has started and is not changing.
+/// Returns an initialised group on `nodes` with no change in flight.
 fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
     let replicas = nodes.iter().copied().map(replica_on).collect();
     GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
@@ -449,7 +453,7 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
     let nodes = (1..).zip(["a", "a", "b", "b", "c"]).map(zoned).collect();
     let mut registry = Registry { nodes, groups: vec![group(1, &[1, 2, 3])], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
-    assert_eq!(plan(&registry, &health, 2).changes, [], "nobody of the third zone is heard");
+    assert_eq!(plan(&registry, &health, 2).changes, [], "no node in the third zone is reachable");
     health.insert(5, Health::Alive);
     let changes = plan(&registry, &health, 2).changes;
     let proposed: Vec<_> = changes.iter().map(|item| (item.add, item.remove, item.cause())).collect();
@@ -459,10 +463,11 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
     assert_eq!(plan(&registry, &health, 2).changes, []);
 }
 
-/// What the controller's leader asks every second, where most must be looked at to find nothing: one zone has room that nobody may use, or
-/// there is a zone too few. The bound is far above what it takes, so that a busy machine does not fail it.
+/// The controller's leader runs these planners every second. The two layouts are worst cases, in which almost
+/// every candidate is examined and rejected: one zone has capacity that no group may use, or there are too
+/// few zones. The time limit is far above the usual run time, so that the test passes on a busy host.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn planning_is_fast_for_1000_nodes_and_groups() {
     let health = (1..=1000).map(|node| (node, Health::Alive)).collect();
     for zones in [["a", "b", "c"], ["a", "a", "b"]] {
@@ -480,7 +485,7 @@ fn planning_is_fast_for_1000_nodes_and_groups() {
         let elapsed = start.elapsed();
         println!("zones {zones:?}: {elapsed:?}");
         assert_eq!((changes.len(), even.is_some(), transfers.len()), (0, zones[1] == "a", 4));
-        assert!(elapsed.as_millis() < 1000, "with zones {zones:?} a look took {elapsed:?}");
+        assert!(elapsed.as_millis() < 1000, "with zones {zones:?} planning took {elapsed:?}");
     }
 }
 
@@ -503,10 +508,10 @@ fn deferred_change_uses_no_slot_and_lost_node_is_never_deferred() {
     let registry =
         Registry { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
-    let defer_reason = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
+    let defer_reason = |change: &ChangeReplicas| (change.gid == 1).then(|| "deferred".to_owned());
     let gids = |plan: &PlacementPlan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
     let drained = placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason);
-    assert_eq!((gids(&drained), drained.blockers), (vec![2], vec!["held".to_owned()]));
+    assert_eq!((gids(&drained), drained.blockers), (vec![2], vec!["deferred".to_owned()]));
     health.insert(1, Health::Lost);
     assert_eq!(
         gids(&placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason)),
@@ -526,17 +531,17 @@ fn stopped_replica_affects_only_its_group() {
     let changes = |plan: &PlacementPlan| -> Vec<_> {
         plan.changes.iter().map(|item| (item.gid, item.add, item.remove, item.cause())).collect()
     };
-    assert_eq!(changes(&next(&registry, &[(3, Health::Suspect)])), [], "it may run again");
+    assert_eq!(changes(&next(&registry, &[(3, Health::Suspect)])), [], "a suspect replica may restart");
     let two = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
-    assert!(two.changes.is_empty() && two.blockers[0].contains("group 2 has no majority"), "{two:?}");
+    assert!(two.changes.is_empty() && two.blockers[0].contains("group 2 has no quorum"), "{two:?}");
     let lost = next(&registry, &[(3, Health::Lost)]);
     assert_eq!(changes(&lost), [(2, 4, 3, ChangeCause::Lost)]);
     let stopped = StoppedReplicaHealth::from([((2, 3), Health::Lost)]);
-    let deferred = placement::plan(&registry, &health, &stopped, 2, |_| Some("held".to_owned()));
+    let deferred = placement::plan(&registry, &health, &stopped, 2, |_| Some("deferred".to_owned()));
     assert_eq!(
         (changes(&deferred), deferred.blockers),
-        (vec![], vec!["held".to_owned()]),
-        "its files can be read"
+        (vec![], vec!["deferred".to_owned()]),
+        "the node is still reachable, so the change can be deferred"
     );
     for (stopped, moved) in [(1, 2), (2, 1)] {
         let stopped = StoppedReplicaHealth::from([((stopped, 3), Health::Suspect)]);
@@ -546,15 +551,15 @@ fn stopped_replica_affects_only_its_group() {
 
     apply_change(&mut registry, &lost.changes[0]);
     let both = next(&registry, &[(3, Health::Lost), (4, Health::Lost)]);
-    assert_eq!((changes(&both), both.free_slots), (vec![], 2), "taken back, it would begin again");
-    assert!(both.blockers[0].contains("group 2 cannot end without node 4"), "{both:?}");
+    assert_eq!((changes(&both), both.free_slots), (vec![], 2), "a rollback would only restart the change");
+    assert!(both.blockers[0].contains("group 2 cannot finish without node 4"), "{both:?}");
     let stuck = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
-    assert_eq!(stuck.free_slots, 2, "a change that cannot end takes no room: {stuck:?}");
+    assert_eq!(stuck.free_slots, 2, "a change that cannot finish uses no slot: {stuck:?}");
     let successor = next(&registry, &[(4, Health::Lost)]);
     assert_eq!(
         changes(&successor),
         [(2, 0, 4, ChangeCause::Rollback)],
-        "the new one stopped, the old one runs"
+        "the incoming replica has stopped and the outgoing one is running"
     );
 }
 
@@ -572,7 +577,7 @@ fn groups_without_quorum_do_not_block_other_repairs() {
     let now = plan(&registry, &health, 1);
     let changes: Vec<_> = now.changes.iter().map(|change| (change.gid, change.add, change.remove)).collect();
     assert_eq!(changes, [(3, 5, 4)]);
-    assert!(now.blockers.len() == 2 && now.blockers[0].contains("group 1 has no majority"), "{now:?}");
+    assert!(now.blockers.len() == 2 && now.blockers[0].contains("group 1 has no quorum"), "{now:?}");
     let disabled = plan(&registry, &health, 0);
     assert!(
         disabled.changes.is_empty() && disabled.blockers[2].contains("replica-changes-max is 0"),
@@ -580,8 +585,8 @@ fn groups_without_quorum_do_not_block_other_repairs() {
     );
     registry.groups[0] = group_with_wiped_disks(1, &[1]);
     let later = plan(&registry, &health, 1);
-    assert!(later.changes.is_empty(), "this one is changing");
-    let queued = "group 3 on node 4 is replaced when the change of group 1 has ended";
+    assert!(later.changes.is_empty(), "the change of group 1 uses the only slot");
+    let queued = "group 3 on node 4 will be replaced when the change of group 1 has finished";
     assert!(later.blockers.iter().any(|blocker| blocker.contains(queued)), "{later:?}");
 }
 
@@ -590,8 +595,8 @@ fn duplicate_node_addresses_are_reported() {
     let duplicate = NodeRecord { address: "h1:1".to_owned(), ..node(2) };
     let registry = Registry { nodes: vec![node(1), duplicate, node(3)], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
-    let obstacles = plan(&registry, &health, 1).blockers;
-    assert!(obstacles.len() == 1 && obstacles[0].contains("nodes 1 and 2 both"), "{obstacles:?}");
+    let blockers = plan(&registry, &health, 1).blockers;
+    assert!(blockers.len() == 1 && blockers[0].contains("nodes 1 and 2 both"), "{blockers:?}");
     health.insert(1, Health::Lost);
-    assert!(plan(&registry, &health, 1).blockers.is_empty(), "its successor has its address");
+    assert!(plan(&registry, &health, 1).blockers.is_empty(), "a lost node's address may be reused");
 }

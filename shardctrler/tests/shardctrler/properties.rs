@@ -1,5 +1,5 @@
-//! Any sequence of commands, sensible or not, and any bytes at all: nothing panics, and the invariants of the testkit hold at
-//! every step.
+//! Property tests: no sequence of valid commands, invalid commands or arbitrary bytes causes a panic or
+//! violates the testkit's invariants.
 
 use flotilla_shardctrler::api::command::{
     Bootstrap, ChangeReplicas, Command, Drain, FinishReplicaChange, Join, Kind, Leave, Lock, Move, NewGroup,
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// Bounds so small that short sequences reach them.
+/// Returns limits that are small enough for short command sequences to reach.
 fn small_options() -> Options {
     Options {
         retained_configs_min: 3,
@@ -46,7 +46,7 @@ fn valid_join() -> impl Strategy<Value = Kind> {
     (1u64..9).prop_map(|gid| Kind::Join(Join { groups: vec![NewGroup { gid, nodes: vec![1, 2] }] }))
 }
 
-/// Reports of plausible lives; `settled` is often the latest configuration or near it.
+/// Generates reports with small incarnations and config numbers, so that some match existing groups.
 fn report() -> impl Strategy<Value = Kind> {
     let member = 1000u64..1040;
     (0u64..9, 0u64..30, any::<bool>(), 0u64..40, member).prop_map(
@@ -64,12 +64,12 @@ fn lock() -> impl Strategy<Value = Kind> {
     })
 }
 
-/// Commands of owners, nodes and people, mostly of numbers that exist.
+/// Generates the migration commands of job owners, worker nodes and operators, mostly with ids that exist.
 fn migration() -> impl Strategy<Value = Kind> {
     use flotilla_cloud_migration::command::{self as c, Kind as M};
     use flotilla_cloud_migration::{FreezeAck, JobFailure, JobTarget, UploadedPart};
     let empty = c::Empty {};
-    // Mostly the first of everything, or hardly a sequence would get anywhere.
+    // Ids and epochs are mostly 1. Otherwise nearly all commands would be refused and no job would advance.
     let first = |rest: std::ops::Range<u64>| prop_oneof![9 => Just(1u64), 1 => rest];
     let (id, gid, node, file) = (first(0..4), first(1..9), 1u64..4, 0u32..3);
     let create = Just(M::Create(c::Create {
@@ -149,7 +149,7 @@ fn migration() -> impl Strategy<Value = Kind> {
         .prop_map(|(id, epoch, kind)| Kind::Migration(flotilla_cloud_migration::Command { id, epoch, kind }))
 }
 
-/// Changes of replicas, of groups that may be there, and reports about them.
+/// Generates ChangeReplicas, FinishReplicaChange and Drain commands.
 fn replicas() -> impl Strategy<Value = Kind> {
     let change = (0u64..4, prop_oneof![4 => Just(0u64), 1 => 0u64..40], 0u64..6, 0u64..6, 0i32..6).prop_map(
         |(gid, incarnation, add, remove, cause)| {
@@ -192,7 +192,7 @@ fn command() -> impl Strategy<Value = Command> {
         .prop_map(|(request_id, now_ms, kind)| Command { request_id, now_ms, kind })
 }
 
-/// What every present group says once all is settled.
+/// Reports for every group that is not torn down that it has settled the latest config.
 fn settle_all(ctrler: &mut TestCtrler) {
     let settled = ctrler.state_machine.latest_config().num;
     for group in ctrler.state_machine.registry().groups.clone() {
@@ -205,13 +205,14 @@ fn settle_all(ctrler: &mut TestCtrler) {
     }
 }
 
-/// Nothing is left of what all have settled.
+/// Asserts that no group is still leaving, and that configs and group records are within their retention
+/// limits.
 fn assert_garbage_collected(ctrler: &TestCtrler) {
     let groups = &ctrler.state_machine.registry().groups;
     assert!(groups.iter().all(|group| group.state() != GroupState::Leaving));
     let torn_down = groups.iter().filter(|group| group.state() == GroupState::TornDown);
     assert!(torn_down.count() <= small_options().retained_torn_down_groups);
-    let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("not a status") };
+    let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("expected a status") };
     assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_min);
 }
 
@@ -226,12 +227,12 @@ proptest! {
         for (command, settle) in steps {
             let response = ctrler.apply_command(command.clone());
             if command.request_id != 0 {
-                prop_assert_eq!(ctrler.apply_command(command), response, "the same id answers the same");
+                prop_assert_eq!(ctrler.apply_command(command), response, "a repeated request id must get the same response");
             }
             if settle {
                 settle_all(&mut ctrler);
             }
-            let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("not a status") };
+            let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("expected a status") };
             prop_assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_max);
         }
         settle_all(&mut ctrler);
@@ -240,7 +241,7 @@ proptest! {
         }
     }
 
-    /// Sequences about one migration of one group, with somebody who moves shards meanwhile.
+    /// Runs mostly migration commands against one group, interleaved with joins and moves.
     #[test]
     fn random_migration_commands_preserve_invariants(
         steps in vec(prop_oneof![12 => migration(), 1 => valid_join(), 1 => (0u32..4, 1u64..9)
@@ -275,7 +276,7 @@ proptest! {
         }
     }
 
-    /// Bytes that begin as a real command and then go wrong reach deeper than noise.
+    /// Valid commands with one corrupted byte reach deeper code than random bytes do.
     #[test]
     fn corrupted_commands_preserve_invariants(
         commands in vec((command(), any::<prop::sample::Index>(), any::<u8>()), 1..20),
@@ -304,7 +305,7 @@ fn bootstrap_is_idempotent_and_immutable() {
     assert_eq!(ctrler.digest(), digest);
 }
 
-/// The sequences above are no idle talk: they reach what they are meant to reach.
+/// Checks that the random commands reach the interesting outcomes, so that the tests above are not vacuous.
 #[test]
 fn random_commands_cover_expected_outcomes() {
     let mut runner = TestRunner::deterministic();
@@ -344,7 +345,7 @@ fn random_commands_cover_expected_outcomes() {
         "Move TooMany",
         "ChangeReplicas Ok",
         "ChangeReplicas Refused",
-        "Placed Ok",
+        "FinishReplicaChange Ok",
         "Drain Ok",
         "Drain Refused",
         "Report Ok",
@@ -362,13 +363,13 @@ fn random_commands_cover_expected_outcomes() {
     }
 }
 
-/// The saboteur: a row that vanishes behind the machine's back does not go unnoticed.
+/// Negative test: the invariant check must notice a row that is deleted directly from storage.
 #[test]
-#[should_panic(expected = "rows and mirror differ")]
+#[should_panic(expected = "stored and in-memory state differ")]
 fn invariant_check_detects_lost_row() {
     let mut ctrler = TestCtrler::bootstrapped(Options::default(), 4, 2);
     let mut batch = WriteBatch::default();
     batch.delete(RowKey::Node(2).encode());
-    ctrler.engine.write(batch).expect("memory");
+    ctrler.engine.write(batch).expect("the in-memory engine does not fail");
     ctrler.apply(flotilla_shardctrler_testkit::register(1, 101));
 }

@@ -1,4 +1,4 @@
-//! Balancing: exact counts, the least possible number of moves, and no dependence on order.
+//! Tests that rebalancing by count is balanced, minimal and independent of the order of groups in a request.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use flotilla_shardctrler::{Code, Options, rebalance};
 use flotilla_shardctrler_testkit::{TestCtrler, assert_balanced, shard_counts};
 use proptest::prelude::*;
 
-/// The least number of shards that must change owner, from the definition of balance alone: of all ways to choose
-/// who gets the larger quotas, the best one. (Small numbers of groups only.)
+/// Returns the minimum number of moves by trying every way to distribute the larger quotas. The cost is
+/// exponential in the number of groups.
 fn min_moves_brute_force(shards: &[u64], live: &BTreeSet<u64>) -> usize {
     let counts: Vec<usize> = shard_counts(shards, live).into_values().collect();
     let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
@@ -17,10 +17,10 @@ fn min_moves_brute_force(shards: &[u64], live: &BTreeSet<u64>) -> usize {
         let quota = |group: usize| floor + usize::from(choice & (1 << group) != 0);
         counts.iter().enumerate().map(|(group, count)| quota(group).min(*count)).sum()
     };
-    shards.len() - choices.map(kept).max().expect("there is always a choice")
+    shards.len() - choices.map(kept).max().expect("at least one distribution of quotas exists")
 }
 
-/// The formula that the crate states.
+/// Returns the minimum number of moves by the formula in the `rebalance` module's documentation.
 fn min_moves_formula(shards: &[u64], live: &BTreeSet<u64>) -> usize {
     let counts = shard_counts(shards, live);
     let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
@@ -52,7 +52,7 @@ proptest! {
         prop_assert_eq!(rebalance(&next, &live), next.clone(), "balanced shards stay where they are");
         let (before, after) = (shard_counts(&shards, &live), shard_counts(&next, &live));
         for (from, to) in moved(&shards, &next) {
-            prop_assert!(after[&to] > before[&to], "g{} gained, so it gave nothing", to);
+            prop_assert!(after[&to] > before[&to], "g{} received a shard, so its count must grow", to);
             prop_assert!(!live.contains(&from) || after[&from] < before[&from]);
         }
     }
@@ -90,7 +90,8 @@ proptest! {
     }
 }
 
-/// The saboteur: dealing the shards out anew is balanced, and the count of moves tells that it is not minimal.
+/// Negative test: a round-robin reassignment is balanced, but the move count must show that it is not
+/// minimal.
 #[test]
 fn minimality_check_detects_round_robin_reassignment() {
     let shards = [1, 1, 1, 2, 2, 2, 3, 3, 3];
@@ -106,9 +107,9 @@ fn rebalance_without_live_groups_changes_nothing() {
     assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new()), [1, 2, 0]);
 }
 
-/// A8. Far above what it takes (milliseconds), far below what is allowed, so that a busy machine does not fail it.
+/// The time limit is far above the usual few milliseconds, so that the test passes on a busy host.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn rebalance_is_fast_for_10000_shards_and_200_groups() {
     let mut shards = vec![0; 10_000];
     let mut live = BTreeSet::new();

@@ -1,9 +1,28 @@
-//! Golden stories: each file in `stories/` is a list of commands and what they answer. The invariants of the testkit are
-//! checked at every step.
+//! Golden stories: each file in `tests/stories/` lists commands and their expected output, in goldenscript
+//! format. The testkit's invariants are checked after every command.
 //!
-//! A line's prefix (`r7:`) is its request id. `join GID=NODE-NODE ...` and so on as in the command line.
-//! To write the expected output anew: `UPDATE_GOLDENFILES=1 cargo test -p flotilla-shardctrler stories`;
-//! then read every line of it.
+//! A prefix such as `r7:` sets the request id, and parentheses suppress a command's output. These commands
+//! are proposed to the controller (see `migrations` for those of cloud migrations):
+//!
+//! ```text
+//! bootstrap [cluster=ID] [shards=N] [controllers=N] [disks_unknown=BOOL]
+//! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [zone=NAME]
+//! join GID=NODE-NODE...          leave GID...
+//! move SHARD GID                 move-many BASE_CONFIG SHARD=GID...       cancel-move SHARD
+//! report GID INCARNATION SETTLED_CONFIG [initialised=BOOL] [member=ID]
+//! change-replicas GID [add=NODE] [remove=NODE] [lost=BOOL]
+//! finish-replica-change GID INCARNATION REVISION MEMBER...
+//! drain NODE                     undrain NODE                             configure NAME VALUE
+//! lock NAME HOLDER TTL_MS [maybe_duplicate=BOOL]                          unlock NAME TOKEN
+//! ```
+//!
+//! `config [NUM]`, `registry`, `nodes`, `status`, `rows`, `digest`, `migrations` and `files ID` print state.
+//! `options [FIELD=VALUE]...` starts over with an empty controller, `clock MS` sets the timestamp of later
+//! commands, and `reopen` simulates a restart. In the output, `g1` is a group, `n1` a node, and `m1` a member
+//! id or a migration.
+//!
+//! To regenerate the expected output, run `UPDATE_GOLDENFILES=1 cargo test --workspace --test shardctrler stories`
+//! and review every changed line.
 
 mod migrations;
 
@@ -44,8 +63,8 @@ impl goldenscript::Runner for StoryRunner {
             "options" => self.options(&mut args)?,
             "clock" => self.clock(&mut args)?,
             "reopen" => self.reopen(),
-            "config" => show_config_answer(&self.ctrler.config(optional_arg(&mut args)?)),
-            "directory" => self.registry(),
+            "config" => show_config_lookup(&self.ctrler.config(optional_arg(&mut args)?)),
+            "registry" => self.registry(),
             "nodes" => self.nodes(),
             "status" => self.status(),
             "rows" => self.rows(),
@@ -93,10 +112,10 @@ impl StoryRunner {
         let mut options = Options::default();
         while let Some((key, value)) = args.next_key() {
             match key {
-                "configs_kept_min" => options.retained_configs_min = value.parse()?,
-                "configs_kept_max" => options.retained_configs_max = value.parse()?,
-                "requests_kept" => options.cached_responses_max = value.parse()?,
-                "torn_down_kept" => options.retained_torn_down_groups = value.parse()?,
+                "retained_configs_min" => options.retained_configs_min = value.parse()?,
+                "retained_configs_max" => options.retained_configs_max = value.parse()?,
+                "cached_responses_max" => options.cached_responses_max = value.parse()?,
+                "retained_torn_down_groups" => options.retained_torn_down_groups = value.parse()?,
                 "locks_max" => options.locks_max = value.parse()?,
                 _ => return Err(format!("unknown option {key}").into()),
             }
@@ -112,7 +131,7 @@ impl StoryRunner {
 
     fn reopen(&mut self) -> String {
         self.ctrler.reopen();
-        "opened from its rows".to_owned()
+        "reopened from storage".to_owned()
     }
 
     fn registry(&self) -> String {
@@ -156,8 +175,8 @@ impl StoryRunner {
     fn rows(&self) -> String {
         let view = self.ctrler.engine.view();
         let keys = flotilla_types::Reader::scan(&view, b"", b"").map(|row| {
-            let (key, _) = row.expect("memory");
-            format!("{:?}", RowKey::decode(&key).expect("its own key"))
+            let (key, _) = row.expect("the in-memory engine does not fail");
+            format!("{:?}", RowKey::decode(&key).expect("stored keys are valid"))
         });
         keys.collect::<Vec<_>>().join(" ")
     }
@@ -173,7 +192,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
         "register" => Kind::Register(register(args)?),
         "join" => Kind::Join(join(args)?),
         "leave" => Kind::Leave(Leave { gids: numbers(args)? }),
-        "replicas" => Kind::ChangeReplicas(ChangeReplicas {
+        "change-replicas" => Kind::ChangeReplicas(ChangeReplicas {
             gid: required_arg(args)?,
             add: keyword_arg(args, "add", 0)?,
             remove: keyword_arg(args, "remove", 0)?,
@@ -181,7 +200,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
                 .into(),
             ..ChangeReplicas::default()
         }),
-        "placed" => Kind::FinishReplicaChange(FinishReplicaChange {
+        "finish-replica-change" => Kind::FinishReplicaChange(FinishReplicaChange {
             gid: required_arg(args)?,
             incarnation: required_arg(args)?,
             revision: required_arg(args)?,
@@ -202,7 +221,12 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
         }),
         "lock" => {
             let (name, holder, ttl_ms) = (required_arg(args)?, required_arg(args)?, required_arg(args)?);
-            Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: keyword_arg(args, "again", false)? })
+            Kind::Lock(Lock {
+                name,
+                holder,
+                ttl_ms,
+                maybe_duplicate: keyword_arg(args, "maybe_duplicate", false)?,
+            })
         }
         "unlock" => Kind::Unlock(Unlock { name: required_arg(args)?, token: required_arg(args)? }),
         _ => match migrations::parse_command(name, args)? {
@@ -243,7 +267,7 @@ fn join(args: &mut ArgumentConsumer<'_>) -> Result<Join, Box<dyn Error>> {
     Ok(Join { groups })
 }
 
-/// Moves as `SHARD=GID`.
+/// Parses moves of the form `SHARD=GID`.
 fn moves(args: &mut ArgumentConsumer<'_>) -> Result<Vec<Move>, Box<dyn Error>> {
     let mut moves = Vec::new();
     while let Some((shard, gid)) = args.next_key() {
@@ -287,10 +311,11 @@ fn show_response(response: &Response, locking: bool) -> String {
         code => format!("{code:?}: {}", response.message),
     };
     if locking && !response.holder.is_empty() {
-        write!(text, ", held by {} until {}", response.holder, response.expires_at_ms).expect("a string");
+        write!(text, ", held by {} until {}", response.holder, response.expires_at_ms)
+            .expect("writing to a String does not fail");
     }
     if *token > 0 {
-        write!(text, ", token {token}").expect("a string");
+        write!(text, ", token {token}").expect("writing to a String does not fail");
     }
     text
 }
@@ -303,20 +328,20 @@ fn show_migration(response: &Response) -> String {
     };
     for (name, number) in [("token", token), ("count", count)] {
         if *number > 0 {
-            write!(text, ", {name} {number}").expect("a string");
+            write!(text, ", {name} {number}").expect("writing to a String does not fail");
         }
     }
     text
 }
 
-fn show_config_answer(answer: &ConfigLookup) -> String {
-    match answer {
+fn show_config_lookup(lookup: &ConfigLookup) -> String {
+    match lookup {
         ConfigLookup::Found(config) => show_config(config),
         other => format!("{other:?}"),
     }
 }
 
-/// Runs of shards with one owner: `config 2: g1=0..3 g2=4..7`.
+/// Formats a config as runs of consecutive shards with the same owner: `config 2: g1=0..3 g2=4..7`.
 fn show_config(config: &ShardConfig) -> String {
     let mut runs: Vec<(u64, usize, usize)> = Vec::new();
     for (shard, gid) in config.shards.iter().enumerate() {
@@ -334,9 +359,10 @@ fn show_config(config: &ShardConfig) -> String {
 
 fn show_group(group: &GroupRecord) -> String {
     let replicas = group.replicas.iter().map(|r| format!("n{}/m{}/disk{}", r.node, r.member, r.disk));
-    let left = if group.leave_config > 0 { format!(" left {}", group.leave_config) } else { String::new() };
+    let left =
+        if group.leave_config > 0 { format!(" leave_config {}", group.leave_config) } else { String::new() };
     format!(
-        "g{} life {} {:?}{} settled {}{left}: {}",
+        "g{} incarnation {} {:?}{} settled {}{left}: {}",
         group.gid,
         group.incarnation,
         group.state(),
@@ -350,5 +376,10 @@ fn show_change(change: &ReplicaChange) -> String {
     let removals: Vec<String> =
         change.removing.iter().map(|r| format!("n{}/m{}", r.node, r.member)).collect();
     let ReplicaChange { revision, adding_node, .. } = change;
-    format!("; {:?} since {revision}: n{adding_node} joins, goes {}", change.cause(), removals.join(" "))
+    let adding = if *adding_node == 0 { String::new() } else { format!("n{adding_node}") };
+    format!(
+        "; {:?} change at revision {revision}: adding [{adding}], removing [{}]",
+        change.cause(),
+        removals.join(" ")
+    )
 }

@@ -1,4 +1,4 @@
-//! What goes through a shard group's log.
+//! The commands in a shard group's Raft log.
 
 use flotilla_types::ShardConfig;
 
@@ -9,66 +9,66 @@ use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 /// One replicated command.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
-    /// Which; none is refused as invalid.
+    /// The command. A missing kind is refused with `Invalid`.
     #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20")]
     pub kind: Option<Kind>,
 }
 
-/// Which command.
+/// The kinds of [`Command`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
     /// A client's write.
     #[prost(message, tag = "1")]
     Write(Write),
-    /// The next configuration.
+    /// Applies the next config.
     #[prost(message, tag = "2")]
     Reconfigure(ShardConfig),
-    /// A piece of a shard that moves here.
+    /// Installs a chunk at the target of a move.
     #[prost(message, tag = "3")]
     InsertShards(Chunk),
-    /// The old owner stops serving a moving shard.
+    /// Stops the source of a move from serving the shard.
     #[prost(message, tag = "4")]
     Seal(Seal),
-    /// The new owner has everything: the old rows die.
+    /// Deletes a shard at the source, after the target has installed all of it.
     #[prost(message, tag = "5")]
     DeleteShards(MoveId),
     /// Records that the source group has deleted the shard.
     #[prost(message, tag = "6")]
     AckSourceGc(MoveId),
-    /// Moves a shard's replicated time on, so that a read can see a key expire.
+    /// Advances a shard's replicated time, so that a read can observe a key's expiry.
     #[prost(message, tag = "7")]
     Tick(Tick),
-    /// Removes some keys whose time has come, for space; answers never depend on it.
+    /// Deletes a batch of expired keys to reclaim space. Reads already ignore expired keys.
     #[prost(message, tag = "8")]
     Expire(Tick),
-    /// The controller has been told that this group settled a configuration.
+    /// Records that the controller has received this group's report of a settled config.
     #[prost(message, tag = "9")]
     SettledReported(SettledReported),
-    /// The group becomes read-only.
+    /// Makes the group read-only.
     #[prost(message, tag = "10")]
     Freeze(Freeze),
-    /// A freeze ends.
+    /// Ends a freeze.
     #[prost(message, tag = "11")]
     Thaw(Thaw),
-    /// A freeze goes on.
+    /// Renews the lease of a freeze.
     #[prost(message, tag = "12")]
     RenewFreeze(RenewFreeze),
-    /// A freeze ends because nobody has renewed it.
+    /// Ends a freeze whose lease has expired.
     #[prost(message, tag = "13")]
     ExpireFreeze(ExpireFreeze),
-    /// The group takes a dump.
+    /// Starts restoring a dump into the group.
     #[prost(message, tag = "14")]
     OpenRestore(OpenRestore),
-    /// Rows of the dump.
+    /// Imports a batch of rows from the dump.
     #[prost(message, tag = "15")]
     RestoreRows(RestoreRows),
-    /// The dump is complete: the group serves.
+    /// Completes the restore. The group starts serving the imported rows.
     #[prost(message, tag = "16")]
     PublishRestore(PublishRestore),
-    /// The dump comes to nothing: the group begins anew, empty.
+    /// Aborts the restore. The group discards the imported rows and is empty again.
     #[prost(message, tag = "17")]
     AbandonRestore(AbandonRestore),
-    /// The old owner took a moving shard back: what was copied dies.
+    /// Discards the partial copy at the target, after the source has rolled the move back.
     #[prost(message, tag = "20")]
     AbandonMove(MoveId),
 }
@@ -76,72 +76,73 @@ pub enum Kind {
 /// A client's write.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Write {
-    /// The shard of its keys.
+    /// The shard that all keys of the operation belong to.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Whose it is; always present.
+    /// The id that deduplicates retries. Required.
     #[prost(message, optional, tag = "2")]
     pub id: Option<WriteId>,
-    /// What to do.
+    /// The operation. Required.
     #[prost(message, optional, tag = "3")]
     pub op: Option<Op>,
-    /// The leader's clock when it proposed this, in milliseconds since 1970 UTC; 0: the leader does not stamp.
+    /// The leader's Unix time in milliseconds when it proposed the write, or 0 if it does not trust its
+    /// clock.
     #[prost(uint64, tag = "4")]
     pub now_ms: u64,
 }
 
-/// A shard at a configuration.
+/// Identifies a shard move.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct MoveId {
-    /// The shard.
+    /// The shard that moves.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The configuration of the move.
+    /// The config that assigned the shard to the target.
     #[prost(uint64, tag = "2")]
     pub config: u64,
 }
 
-/// The seal of a move.
+/// Stops the source of a move from serving the shard, so that the target can fetch the last changes.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Seal {
-    /// The shard.
+    /// The shard that moves.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The configuration of the move.
+    /// The config that assigned the shard to the target.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// Where the new owner stands: refused (`NotReady`) unless in the delta phase.
+    /// The target's cursor. The seal is refused with `NotReady` unless the cursor is in the delta phase.
     #[prost(message, optional, tag = "3")]
     pub cursor: Option<TransferCursor>,
-    /// The leader's clock.
+    /// The leader's Unix time in milliseconds, or 0 if it does not trust its clock.
     #[prost(uint64, tag = "4")]
     pub now_ms: u64,
 }
 
-/// A shard and the leader's clock.
+/// Advances a shard's replicated time to the leader's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Tick {
-    /// The shard.
+    /// The shard whose time advances.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The leader's clock.
+    /// The leader's Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
 }
 
-/// What the controller knows of this group.
+/// Records the last settled config that this group has reported to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct SettledReported {
-    /// Everything up to this configuration is settled here.
+    /// The reported config.
     #[prost(uint64, tag = "1")]
     pub settled: u64,
 }
 
-/// What applying a command answers: for a write, the client's reply; for a move command, `Ok` (done, or done before),
-/// `NotReady` or `OutDated`.
+/// The result of applying a [`Command`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Response {
-    /// The reply.
+    /// For a write, the reply to the client. For a step of a move, `Ok` (also if the step was already done),
+    /// `NotReady` or `OutDated`.
     #[prost(message, optional, tag = "1")]
     pub reply: Option<Reply>,
 }

@@ -1,88 +1,96 @@
-//! What a cloud migration tells a group that is to become read-only, and what the group says of it.
+//! The commands with which a cloud migration makes a group read-only, and the group's proof that it was.
 //!
-//! A group holds a *set* of freezes: it is read-only while there is any. Freeze ids are given out by the controller, grow, and
-//! are never used twice.
+//! A group holds a set of freezes and is read-only while the set is not empty. The controller issues freeze
+//! ids in increasing order and never reuses them. Each freeze has a lease, so a group becomes writable again
+//! on its own if the migration's owner dies.
 
-/// The group becomes read-only, on behalf of a migration. Repeats are answered again.
+/// Makes a group read-only for a cloud migration. Idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Freeze {
-    /// The freeze; above every one that this group has thawed.
+    /// The freeze id. It must be greater than every id that this group has thawed.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
-    /// The migration it is for.
+    /// The id of the cloud migration.
     #[prost(uint64, tag = "2")]
     pub migration: u64,
-    /// The configuration at which all groups freeze: refused unless this group has settled exactly that one.
+    /// The config at which all groups freeze. The group refuses the freeze unless this is its current config
+    /// and it has settled it.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// How long the freeze lasts if nobody renews it, on the clock of whoever leads the group.
+    /// How long the freeze lasts without a renewal, in milliseconds on the clock of the group's leader. Must
+    /// not be 0.
     #[prost(uint64, tag = "4")]
     pub lease_ms: u64,
-    /// The leader's clock: keys expire up to here, and then not until the thaw.
+    /// The Unix time in milliseconds, which the group's leader fills in. Keys expire up to this time, and
+    /// then not again until the thaw.
     #[prost(uint64, tag = "5")]
     pub now_ms: u64,
 }
 
-/// One freeze ends: its owner is done with it, or somebody thaws by hand. Afterwards no freeze up to this one can begin: a
-/// late message must not stop a group for which nobody is responsible any more.
+/// Ends a freeze. Idempotent. Afterwards the group refuses this and every lower freeze id, so that a delayed
+/// `Freeze` cannot make it read-only again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Thaw {
-    /// The freeze.
+    /// The freeze id.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
 }
 
-/// Its owner is alive: the lease begins anew. Refused when the freeze is not in force.
+/// Restarts the lease of a freeze. Refused with `OutDated` if the freeze is not active.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct RenewFreeze {
-    /// The freeze.
+    /// The freeze id.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
 }
 
-/// The lease ran out on the leader's clock. Acts only if nobody has renewed it since.
+/// Ends a freeze whose lease has expired on the leader's clock, unless it has been renewed in the meantime.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ExpireFreeze {
-    /// The freeze.
+    /// The freeze id.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
-    /// How often it had been renewed when the leader began to wait.
+    /// The freeze's renewal count when the leader started its timer. If the count has changed, the command
+    /// does nothing.
     #[prost(uint64, tag = "2")]
     pub renewals: u64,
 }
 
-/// A freeze in force, as the group itself says. Two proofs of one freeze with equal `thaws` and `writes` mean that nothing was
-/// written in between: the acknowledgement is the first, and one taken after the last group's acknowledgement the second.
+/// A group's evidence of an active freeze.
+///
+/// Two proofs of the same freeze with equal `thaws` and `writes` show that nothing was written between them.
+/// A cloud migration takes the first when the group acknowledges the freeze, and the second after all groups
+/// have. Together they show that all groups were read-only at the same instant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct FreezeProof {
-    /// The freeze.
+    /// The freeze id.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
-    /// The migration it is for.
+    /// The id of the cloud migration.
     #[prost(uint64, tag = "2")]
     pub migration: u64,
-    /// The configuration at which the group froze.
+    /// The config at which the group froze.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// How many freezes have ended here, ever.
+    /// The number of freezes that have ever ended in this group.
     #[prost(uint64, tag = "4")]
     pub thaws: u64,
-    /// The sum of the shards' write counters.
+    /// The sum of the write counters of the group's shards.
     #[prost(uint64, tag = "5")]
     pub writes: u64,
-    /// How often it has been renewed.
+    /// The number of times that the lease has been renewed.
     #[prost(uint64, tag = "6")]
     pub renewals: u64,
-    /// The leader's clock when it began.
+    /// The leader's Unix time in milliseconds when the freeze began.
     #[prost(uint64, tag = "7")]
     pub at_ms: u64,
-    /// How long it lasts without being renewed.
+    /// How long the freeze lasts without a renewal, in milliseconds.
     #[prost(uint64, tag = "8")]
     pub lease_ms: u64,
 }
 
 impl FreezeProof {
-    /// Whether nothing was written between the two.
+    /// Returns whether the group stayed frozen, with no writes, between `earlier` and this proof.
     pub fn is_continuation_of(&self, earlier: &Self) -> bool {
         (self.freeze, self.migration, self.config) == (earlier.freeze, earlier.migration, earlier.config)
             && (self.thaws, self.writes) == (earlier.thaws, earlier.writes)

@@ -2,111 +2,121 @@
 
 use bytes::Bytes;
 
-/// One operation.
+/// One operation on a key, or an atomic batch of operations.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Op {
-    /// Which; none is refused as invalid.
+    /// The operation. A missing kind is refused with `Invalid`.
     #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
     pub kind: Option<Kind>,
 }
 
-/// Which operation.
+/// The kinds of [`Op`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
     /// Reads a key.
     #[prost(message, tag = "1")]
     Get(Get),
-    /// Stores a value.
+    /// Sets a key.
     #[prost(message, tag = "2")]
     Put(Put),
-    /// Adds bytes at the end of a value; an absent key counts as empty.
+    /// Appends to a key's value.
     #[prost(message, tag = "3")]
     Append(Append),
-    /// Removes a key. An absent key answers `NO_KEY`.
+    /// Deletes a key.
     #[prost(message, tag = "4")]
     Delete(Delete),
-    /// Writes only if the key is as expected.
+    /// Sets or deletes a key if it has the expected value or version.
     #[prost(message, tag = "5")]
     CompareAndSet(CompareAndSet),
-    /// Several operations on keys of one shard, all or none.
+    /// Applies several operations on one shard atomically.
     #[prost(message, tag = "6")]
     Batch(Batch),
 }
 
-/// Reads a key.
+/// Reads a key. The reply is `Ok` with the value and its version, or `NoKey`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Get {
-    /// 1 to 4096 bytes, any.
+    /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
 }
 
-/// Stores a value.
+/// Sets a key, replacing its value and its TTL. The reply is `Ok` with the new version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Put {
-    /// 1 to 4096 bytes, any.
+    /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// Up to 8 MiB, any bytes, may be empty.
+    /// The value: 0 to 8 MiB of arbitrary bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
-    /// Expires this many milliseconds (of the shard's replicated time) after the write; 0 never.
+    /// The time to live in milliseconds of the shard's replicated time. 0 means that the key never expires.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
 }
 
-/// Adds bytes at the end of a value.
+/// Appends to a key's value and keeps its TTL. A missing key counts as empty. The reply is `Ok` with the new
+/// version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Append {
-    /// 1 to 4096 bytes, any.
+    /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// What is added; the value stays within 8 MiB or the append is refused. An expiry stays as it was.
+    /// The bytes to append. The append is refused with `TooLarge` if the value would exceed 8 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub suffix: Bytes,
 }
 
-/// Removes a key.
+/// Deletes a key. The reply is `Ok`, or `NoKey` if the key did not exist.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Delete {
-    /// 1 to 4096 bytes, any.
+    /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
 }
 
-/// Writes only if the key is as expected; otherwise `COMPARE_FAILED` with the key's present version.
+/// Sets or deletes a key if it is in the expected state. The reply is `Ok` with the new version, or
+/// `CompareFailed` with the current version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CompareAndSet {
-    /// 1 to 4096 bytes, any.
+    /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// What the key must be; none: it must be absent.
+    /// The expected state. If absent, the key must not exist.
     #[prost(oneof = "Expected", tags = "2, 3")]
     pub expected: Option<Expected>,
-    /// What it becomes; none: it is removed.
+    /// The new value, of up to 8 MiB. If absent, the key is deleted.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub new: Option<Bytes>,
-    /// As in [`Put`].
+    /// The time to live of the new value in milliseconds. 0 means that the key never expires.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
 }
 
-/// By value or by version.
+/// The condition of a [`CompareAndSet`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Expected {
-    /// The key holds exactly this value.
+    /// The key must exist and have this value.
     #[prost(bytes = "bytes", tag = "2")]
     Value(Bytes),
-    /// The key's version is exactly this.
+    /// The key must exist and have this version.
     #[prost(uint64, tag = "3")]
     Version(u64),
 }
 
-/// Several operations on keys of one shard, applied in order, all or none: if a compare fails or an operation is
-/// refused, nothing is written and the reply is `COMPARE_FAILED` or the refusal, with one reply each up to the failing one.
+/// Applies operations on keys of one shard atomically and in order. Each sees the effects of the earlier
+/// ones.
+///
+/// On success the reply is `Ok`, and `Reply.batch` has one reply per operation; `NoKey` does not fail the
+/// batch. If an operation fails its comparison or is refused, nothing is written, the reply has that
+/// operation's code, and `Reply.batch` ends with that operation's reply.
+///
+/// Keys and values may total 8 MiB + 64 KiB. The gets may return 16 KiB of values in a batch that writes, and
+/// 256 KiB in one that does not. A batch always goes through the Raft log and needs a `WriteId`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Batch {
-    /// 1 to 1024 operations, none itself a batch.
+    /// 1 to 1024 operations. Batches cannot be nested. Give the keys a common `{hashtag}` to put them in one
+    /// shard.
     #[prost(message, repeated, tag = "1")]
     pub ops: Vec<Op>,
 }

@@ -1,4 +1,4 @@
-//! What a shard group can be asked without touching its log.
+//! The reads of a shard group, which do not go through the Raft log.
 
 use bytes::Bytes;
 use flotilla_types::{ConfigNum, ShardId};
@@ -7,108 +7,110 @@ use super::command::Write;
 use super::restore::RestoreState;
 use super::{FreezeProof, GroupStatus, Reply, TransferCursor, TransferReply};
 
-/// A read.
+/// A read of a shard group's state machine.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Query {
-    /// One key.
+    /// Reads one key.
     Get {
         /// The key's shard.
         shard: ShardId,
-        /// The key.
+        /// The key to read.
         key: Bytes,
-        /// The leader's clock: if a key expires between the shard's time and this, the answer is [`QueryResult::NeedsTick`].
+        /// The leader's Unix time in milliseconds, or 0 for a stale read. If the key has expired by this time
+        /// but not by the shard's replicated time, the result is [`QueryResult::NeedsTick`].
         now_ms: u64,
     },
-    /// A page of keys of one shard, in order.
+    /// Reads a page of one shard's keys, in ascending order.
     Scan {
-        /// The shard.
+        /// The shard to scan.
         shard: ShardId,
-        /// The first key.
+        /// The inclusive lower bound.
         start: Bytes,
-        /// The first key that is out; empty: none.
+        /// The exclusive upper bound. Empty means unbounded.
         end: Bytes,
-        /// At most so many rows (bounded by the limits as well); 0: as many as the limits allow.
+        /// The maximum number of rows, capped at `SCAN_ROWS_MAX`. 0 means that cap.
         rows_max: usize,
-        /// Leave the values out.
+        /// Whether to omit the values.
         keys_only: bool,
-        /// The leader's clock.
+        /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
     },
-    /// The next piece of a shard that moves away (`GetShardsData`).
+    /// Reads the next chunk at the source of a move, for `GetShardsData`.
     Transfer {
-        /// The shard.
+        /// The shard that moves.
         shard: ShardId,
-        /// The configuration of the move.
+        /// The config that assigned the shard to the target.
         config: ConfigNum,
-        /// Where the new owner stands; none: at the beginning.
+        /// The target's cursor, or `None` for the first chunk.
         cursor: Option<TransferCursor>,
-        /// The new owner wants the last piece: the seal is needed.
+        /// Whether the target wants the final chunk, which requires the seal.
         seal: bool,
-        /// About how many bytes the piece may have.
+        /// The maximum size of the chunk. A single larger row still forms a chunk.
         bytes_max: usize,
     },
-    /// What a write would be refused with, as this replica knows it, before it goes to the log.
+    /// Checks whether a freeze would refuse this write, so that the leader need not propose it.
     PrecheckWrite(Write),
-    /// One freeze.
+    /// Reads the proof of the freeze with this id.
     Freeze(u64),
-    /// How far a restore is.
+    /// Reads how much of one dump file a shard has imported.
     Restore {
-        /// The restore.
+        /// The restore id.
         restore: u64,
-        /// A file of the dump.
+        /// The file's index in the dump's manifest.
         file: u32,
-        /// The shard here that takes rows of it.
+        /// The shard of this group that imports rows from the file.
         shard: ShardId,
     },
-    /// The state of every shard.
+    /// Reads the status of the group and its shards.
     Status,
-    /// A digest over every live row.
+    /// Computes a digest of all live rows.
     Digest,
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum QueryResult {
-    /// `Get`, and any refusal of `Scan`.
+    /// The result of `Get`, or the refusal of `Scan` or `PrecheckWrite`.
     Reply(Reply),
-    /// Commit a tick for this shard first, then ask again.
+    /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for this shard
+    /// and repeat the query, so that all later reads observe the expiry too.
     NeedsTick(ShardId),
-    /// `Scan`.
+    /// The result of `Scan`.
     Page(ScanPage),
-    /// `Transfer`.
+    /// The result of `Transfer`.
     Transfer(TransferReply),
-    /// `PrecheckWrite`: none, or [`QueryResult::Reply`].
+    /// The result of `PrecheckWrite` if the write should be proposed.
     NoRefusal,
-    /// `Freeze`: none, it is not in force.
+    /// The result of `Freeze`. `None` means that the freeze is not active.
     Freeze(Option<FreezeProof>),
-    /// `Restore`.
+    /// The result of `Restore`.
     Restore(RestoreState),
-    /// `Status`.
+    /// The result of `Status`.
     Status(GroupStatus),
-    /// `Digest`: equal at equal applied index on every replica.
+    /// The result of `Digest`. Replicas at the same applied index have the same digest.
     Digest(u64),
 }
 
 /// A page of a scan.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ScanPage {
-    /// The rows, ascending.
+    /// The rows, in ascending key order.
     pub rows: Vec<ScanRow>,
-    /// Where the next page starts; none: there is no more in this shard.
+    /// The first key of the next page, or `None` if the scan of this shard is complete.
     pub next: Option<Bytes>,
-    /// The last configuration at which this group owned the shard.
+    /// The latest config in which this group owned the shard.
     pub config: u64,
     /// The shard's write counter.
     pub version: u64,
 }
 
-/// A row of a scan.
+/// One key returned by a scan.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScanRow {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The value; empty if only keys were asked for.
+    /// The value. Empty if the request set `keys_only`.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
     /// The key's version.

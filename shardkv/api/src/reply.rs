@@ -1,94 +1,110 @@
-//! What an operation answers. A refusal is a value, deterministic and typed, never an error of the machine.
+//! The reply to an operation. A refusal is an ordinary reply with a code, never an error of the state
+//! machine.
 
 use bytes::Bytes;
 
-/// The result of an operation.
+/// The result of an operation, and what the client should do next.
 ///
-/// `Ok`, `NoKey` and `CompareFailed` are outcomes, which the session of a write records. After `Timeout` and
-/// `Unspecified` the outcome is unknown. The others are refusals: nothing was written.
+/// `Ok`, `NoKey` and `CompareFailed` are *outcomes*: they are final, and a retry of the write gets the same
+/// reply. After `Timeout`, `Unspecified` or a transport error the outcome is *unknown*: the write may have
+/// been applied, or may still be. All other codes are *refusals*: this attempt wrote nothing. A refusal does
+/// not show that an earlier attempt with an unknown outcome wrote nothing.
+///
+/// Always retry a write with the same `WriteId`, and with backoff.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum Code {
-    /// The code is missing, or this build does not know its number. The outcome is unknown.
+    /// Never sent. Treat it, and any unrecognized number, as an unknown outcome.
     Unspecified = 0,
-    /// Done.
+    /// The operation succeeded.
     Ok = 1,
-    /// The key is not there (get, delete).
+    /// The key of a get or a delete does not exist.
     NoKey = 2,
-    /// The key was not as expected; nothing was written.
+    /// The comparison of a compare-and-set failed, and nothing was written.
     CompareFailed = 3,
-    /// Another group has this shard: ask the one in the hint.
+    /// This group does not serve the shard. Retry at the group in the hint, which during a move may differ
+    /// from the owner in the latest config. Refresh the config if there is no hint or the reply's `config` is
+    /// newer than the client's.
     WrongGroup = 4,
-    /// Another replica leads: ask the one in the hint.
+    /// This node does not lead the group. Retry at the address in the hint, or at another replica if there is
+    /// none.
     WrongLeader = 5,
-    /// The shard is on its way, or the group is starting: ask again shortly.
+    /// The group cannot serve the request yet, for example during a cutover or a restore. If the hint names
+    /// another group, retry there. Otherwise retry after `retry_after_ms`.
     NotReady = 6,
-    /// The request belongs to a configuration that is over.
+    /// The request refers to a move, freeze or restore that has ended. Only calls between nodes get this
+    /// code; a client should treat it like `WrongGroup`.
     OutDated = 7,
-    /// The deadline passed; the outcome may be unknown.
+    /// The request timed out or was interrupted, and the outcome is unknown. Retry with the same `WriteId`.
     Timeout = 8,
-    /// The cluster is frozen by a cloud migration, named in the message.
+    /// A cloud migration has frozen the group. Reads still work. Report the error, or retry after the thaw.
     ReadOnly = 9,
-    /// A key, value or batch is over its limit, named in the message.
+    /// A key, value or batch exceeds the limit that the message names. Do not retry.
     TooLarge = 10,
-    /// Too much is waiting already: ask again after `retry_after_ms`.
+    /// The node has too many requests queued. Retry after `retry_after_ms`.
     Overloaded = 11,
-    /// This write id is older than the memory of retries: it is not applied (again).
+    /// The write is too old to be deduplicated, or a later write of its lane has been applied. Do not retry
+    /// with this id. If every earlier attempt was refused too, set the client's clock to `time_ms` and send
+    /// the operation as a new write. Otherwise the outcome stays unknown.
     SessionExpired = 12,
-    /// The request makes no sense; the message says why.
+    /// The request is malformed, and the message says how. Do not retry it unchanged. If `issued_at_ms` was
+    /// too far in the future, `time_ms` holds the shard's time.
     Invalid = 13,
 }
 
-/// Whom to ask instead.
+/// The group or node at which to retry a request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Hint {
-    /// The group to ask; 0: unknown.
+    /// The group to retry at, or 0 if unknown.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// The node whose replica leads; 0: unknown.
+    /// The node that leads that group, or 0 if unknown.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// That node's gRPC address, if known.
+    /// The gRPC address of that node, as `host:port`. Empty if unknown.
     #[prost(string, tag = "3")]
     pub address: String,
 }
 
-/// The answer to one operation.
+/// The reply to one operation.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Reply {
-    /// What became of it.
+    /// The result. Check it before using any other field.
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
-    /// The value that a get read.
+    /// The value that a get read. Absent for other operations and for a missing key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
-    /// The key's version: after the write, or as read. For an absent key: the shard's write counter.
+    /// The key's version after the operation. Each write to a shard increments the shard's write counter,
+    /// which becomes the key's version. For a missing key and for a batch, this is the counter itself.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The last configuration at which this group owned the shard; when it refuses as not serving it, the
-    /// configuration that the shard has processed here.
+    /// The latest config in which this group owned the shard. If the group does not serve the shard, the
+    /// latest config that it has processed for the shard. 0 if the request did not reach the shard.
     #[prost(uint64, tag = "4")]
     pub config: u64,
-    /// The group that answers.
+    /// The group that replied.
     #[prost(uint64, tag = "5")]
     pub gid: u64,
-    /// One reply for each operation of a batch.
+    /// For a batch, the replies to its operations, in order.
     #[prost(message, repeated, tag = "6")]
     pub batch: Vec<Reply>,
-    /// Whom to ask instead (`WrongGroup`, `WrongLeader`, sometimes `NotReady`).
+    /// Where to retry. May be set with `WrongGroup`, `WrongLeader` and `NotReady`.
     #[prost(message, optional, tag = "7")]
     pub hint: Option<Hint>,
-    /// For people: names the thing, the limit and the next step. Empty unless refused.
+    /// A human-readable explanation. Empty for an outcome.
     #[prost(string, tag = "8")]
     pub message: String,
-    /// When to ask again, for `NotReady` and `Overloaded`; 0: the client chooses.
+    /// The suggested delay before a retry in milliseconds, for `NotReady` and `Overloaded`. 0 leaves it to
+    /// the client.
     #[prost(uint64, tag = "9")]
     pub retry_after_ms: u64,
-    /// The shard's replicated time, in milliseconds since 1970 UTC: keeps the client's clock offset true.
-    /// With `SessionExpired` a time at which a new write may be issued.
+    /// The shard's replicated time as Unix milliseconds, or 0 if unknown. A client can correct its clock with
+    /// the time in the reply to a write; the time in the reply to a get may be old. With `SessionExpired`, it
+    /// is an `issued_at_ms` that the shard would accept.
     #[prost(uint64, tag = "10")]
     pub time_ms: u64,
-    /// The migration that has made the cluster read-only (`ReadOnly`); 0: none.
+    /// With `ReadOnly`, the id of the cloud migration that froze the group. Otherwise 0.
     #[prost(uint64, tag = "11")]
     pub migration: u64,
 }
@@ -99,12 +115,12 @@ impl Reply {
         Self { code: Code::Ok.into(), ..Self::default() }
     }
 
-    /// A refusal.
+    /// Returns a reply with only `code` and `message` set.
     pub fn refused(code: Code, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into(), ..Self::default() }
     }
 
-    /// Whether the operation was carried out or decided (as opposed to refused).
+    /// Returns whether the code is final: `Ok`, `NoKey` or `CompareFailed`.
     pub fn is_outcome(&self) -> bool {
         matches!(self.code(), Code::Ok | Code::NoKey | Code::CompareFailed)
     }

@@ -1,85 +1,90 @@
-//! How a dump comes back into a cluster that is empty.
+//! The commands that restore a dump into an empty group: open, import batches of rows, then publish or
+//! abandon.
 
 use super::{Row, SideloadedRows};
 
-/// The group takes rows of a dump from now on, and serves nothing until that is published. Repeats are answered again.
+/// Starts a restore. The group imports rows and serves no requests until the restore is published or
+/// abandoned. Idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct OpenRestore {
-    /// The restore: random, not 0.
+    /// The restore id. Must not be 0.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
-    /// The configuration at which all groups restore: refused unless this group has settled exactly that one.
+    /// The config at which all groups restore. The group refuses the command unless this is its current
+    /// config and it has settled it.
     #[prost(uint64, tag = "2")]
     pub config: u64,
 }
 
-/// Rows of one file of the dump that belong to one shard here.
+/// A batch of rows from one dump file, all of which belong to one shard of this group.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RestoreRows {
-    /// The restore.
+    /// The restore id.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
-    /// The shard here.
+    /// The shard that imports the rows. It may differ from the dumped shard if the shard counts differ.
     #[prost(uint32, tag = "2")]
     pub shard: u32,
-    /// The file's number in the dump.
+    /// The file's index in the dump's manifest.
     #[prost(uint32, tag = "3")]
     pub file: u32,
-    /// How many pieces of that file this shard has taken before: each is taken once.
+    /// The batch's number for this file and shard, from 0. Batches must arrive in order; duplicates are
+    /// ignored.
     #[prost(uint64, tag = "4")]
     pub batch: u64,
-    /// The file has no more for this shard.
+    /// Whether this is the file's last batch for this shard.
     #[prost(bool, tag = "5")]
     pub last: bool,
-    /// The rows, as stored; never tombstones.
+    /// The rows in their stored encoding. Tombstones are not allowed.
     #[prost(message, repeated, tag = "6")]
     pub rows: Vec<Row>,
-    /// The write counter of the shard that they were in.
+    /// The write counter of the dumped shard.
     #[prost(uint64, tag = "7")]
     pub counter: u64,
-    /// Its replicated time.
+    /// The replicated time of the dumped shard.
     #[prost(uint64, tag = "8")]
     pub time_ms: u64,
-    /// Its session floor.
+    /// The session floor of the dumped shard.
     #[prost(uint64, tag = "9")]
     pub floor_ms: u64,
     // Tag 10 was used by earlier development builds.
-    /// In the log: the rows travel beside the command, and there are none above.
+    /// Set in the Raft log if the rows were sideloaded as an SST. `rows` is then empty.
     #[prost(message, optional, tag = "11")]
     pub sideloaded: Option<SideloadedRows>,
 }
 
-/// Everything is there and verified: the group serves.
+/// Completes a restore whose rows are all imported and verified. The group starts serving them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct PublishRestore {
-    /// The restore.
+    /// The restore id.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
 }
 
-/// It comes to nothing: whatever came in is gone, and the group serves, empty.
+/// Aborts a restore. The group discards the imported rows and serves again, empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct AbandonRestore {
-    /// The restore.
+    /// The restore id.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
-    /// The shards' rows are under this configuration from now on: one that the controller made for nothing else.
+    /// A config that the controller created only for this purpose. It becomes the key prefix of the group's
+    /// shards, which turns the imported rows under the old prefix into garbage.
     #[prost(uint64, tag = "2")]
     pub fresh_config: u64,
 }
 
-/// How far a restore is, as the group says.
+/// The state of a restore in one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreState {
-    /// This one was never open here, or another one is.
+    /// The restore is neither open nor published in this group.
     Unknown,
-    /// It is open; the shard has taken so many pieces of the file, and maybe the last.
+    /// The restore is open. The fields describe the queried file and shard.
     Open {
-        /// How many.
+        /// The number of batches imported, or `u64::MAX` once the file is complete.
         batches: u64,
-        /// Whether there are no more.
+        /// Whether the last batch has been imported.
         complete: bool,
     },
-    /// It is published.
+    /// The restore is published.
     Published,
 }

@@ -1,90 +1,93 @@
-//! The truth about a group's shards, for `GetStatus`.
+//! The status of a group and its shards, for `GetStatus`.
 
 use super::FreezeProof;
 
-/// Where a shard stands in its life.
+/// The state of a shard in one group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum ShardPhase {
-    /// Not here.
+    /// The group does not hold the shard.
     Absent = 0,
-    /// On its way here; does not serve.
+    /// The group is the target of a move and is copying the shard. It does not serve the shard yet.
     Pulling = 1,
-    /// Complete here and serving; the old owner still has to delete.
+    /// The group has the whole shard and serves it. The source has not yet confirmed that it deleted its
+    /// copy.
     Gcing = 2,
-    /// Here and serving.
+    /// The group serves the shard, and no move is in progress.
     Serving = 3,
-    /// On its way to another group; serves until sealed.
+    /// The group is the source of a move. It serves the shard until the seal.
     BePulling = 4,
-    /// On its way to another group; sealed, does not serve.
+    /// The group is the source of a move and has sealed the shard. It no longer serves the shard.
     Sealed = 5,
 }
 
-/// One shard of one group.
+/// The status of one shard in one group.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ShardStatus {
-    /// The shard.
+    /// The shard number.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Where it stands.
+    /// The shard's state in this group.
     #[prost(enumeration = "ShardPhase", tag = "2")]
     pub phase: i32,
-    /// The configuration this shard has processed here.
+    /// The latest config that the group has processed for this shard.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// How many keys it holds here.
+    /// The number of keys that the group holds for this shard.
     #[prost(uint64, tag = "4")]
     pub keys: u64,
-    /// How many bytes of keys and values.
+    /// The total size of those keys and their values.
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
-    /// How many session rows.
+    /// The number of client sessions.
     #[prost(uint64, tag = "6")]
     pub sessions: u64,
-    /// The write counter.
+    /// The shard's write counter.
     #[prost(uint64, tag = "7")]
     pub version: u64,
-    /// If it moves: how far it is.
+    /// The progress of the shard's move. Absent if it is not moving.
     #[prost(message, optional, tag = "8")]
     pub moving: Option<MoveStatus>,
 }
 
-/// How far a move is, as this side knows it.
+/// The progress of a move, according to one group's replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct MoveStatus {
-    /// The group on the other side.
+    /// The gid of the other group in the move.
     #[prost(uint64, tag = "1")]
     pub peer: u64,
-    /// The configuration of the move.
+    /// The config that assigned the shard to the target.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// Bytes installed so far (new owner).
+    /// The bytes installed so far. Set only at the target.
     #[prost(uint64, tag = "3")]
     pub bytes_done: u64,
-    /// Bytes still to come, as the old owner last said; with `bytes_done`, the total.
+    /// The source's latest estimate of the bytes left to copy. Set only at the target.
     #[prost(uint64, tag = "4")]
     pub bytes_remaining: u64,
-    /// At the new owner rows, sessions, delta, deleting; at the old one copying, sealed.
+    /// The current step: `rows`, `sessions`, `delta` or `deleting` at the target; `copying` or `sealed` at
+    /// the source.
     #[prost(string, tag = "5")]
     pub step: String,
 }
 
-/// A group, as its state machine knows it.
+/// The status of a shard group's state machine.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct GroupStatus {
-    /// The newest configuration this group has adopted.
+    /// The latest config that the group has applied.
     #[prost(uint64, tag = "1")]
     pub config: u64,
-    /// Every shard has processed everything up to this configuration, and nothing is owed.
+    /// The latest settled config: all of the group's moves up to it have finished, including the deletions at
+    /// their sources.
     #[prost(uint64, tag = "2")]
     pub settled: u64,
-    /// The shards that are not simply absent.
+    /// The shards that the group holds, including those that are moving in or out.
     #[prost(message, repeated, tag = "3")]
     pub shards: Vec<ShardStatus>,
-    /// Old owners that still have to delete: shards whose deletion is owed.
+    /// The number of moves into this group whose source has not yet confirmed the deletion.
     #[prost(uint64, tag = "4")]
     pub pending_source_gcs: u64,
-    /// The freezes in force: while there is any, the group is read-only.
+    /// The active freezes. The group is read-only while there is one.
     #[prost(message, repeated, tag = "5")]
     pub freezes: Vec<FreezeProof>,
 }

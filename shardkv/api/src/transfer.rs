@@ -1,102 +1,112 @@
-//! What travels while a shard moves (`GetShardsData`, `InsertShards`).
+//! The messages of a shard move (`GetShardsData`, `InsertShards`).
+//!
+//! The target pulls the shard from the source in chunks. The base phase copies the data rows and then the
+//! session rows. The delta phase copies, in rounds, the rows that the source's change log names. When little
+//! remains, the source seals the shard, and the final chunk transfers ownership.
 
 use bytes::Bytes;
 
-/// Where in the copy the new owner stands. Replicated at the new owner; chosen by the old one.
+/// The position of a move's copy. The source computes it, and the target stores it with each chunk and sends
+/// it back unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct TransferCursor {
-    /// The part of the copy.
+    /// The phase of the copy.
     #[prost(enumeration = "TransferPhase", tag = "1")]
     pub phase: i32,
-    /// `Rows`, `Sessions`: the first key (inside the shard's rows of that kind) that is still to come.
+    /// In the base phase, the first key of the next chunk, without the shard's key prefix.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// `Delta`: the number of the last change included. Before: how many bytes have been sent, to know what remains.
+    /// In the delta phase, the number of the last change-log entry copied. In the base phase, the bytes
+    /// copied so far, from which the source estimates what remains.
     #[prost(uint64, tag = "3")]
     pub counter: u64,
-    /// `Delta`: how many rounds of changes were hardly smaller than the one before, and the first: caps them before the seal. The
-    /// greatest number there is means that the old owner has sealed.
+    /// In the delta phase, 1 plus the number of rounds that were not at least a quarter smaller than their
+    /// predecessor. When it reaches a limit, the target requests the seal although the copy has not caught
+    /// up. The maximum value, 2^32 - 1, means that the source has sealed the shard.
     #[prost(uint32, tag = "4")]
     pub rounds: u32,
-    /// `Delta`: the number of the latest change when this round began. Past it, the next one begins.
+    /// In the delta phase, the number of the last change-log entry when the current round began. The round
+    /// ends there.
     #[prost(uint64, tag = "5")]
     pub round_until: u64,
-    /// `Delta`: how many bytes this round has sent.
+    /// In the delta phase, the bytes copied in the current round.
     #[prost(uint64, tag = "6")]
     pub round_bytes: u64,
-    /// `Delta`: how many the one before has sent.
+    /// In the delta phase, the bytes copied in the previous round.
     #[prost(uint64, tag = "7")]
     pub previous_round_bytes: u64,
 }
 
-/// The parts of a copy, in order.
+/// The phases of a move's copy, in order. The first two form the base phase.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum TransferPhase {
-    /// Data rows in key order.
+    /// Copies the data rows in key order.
     Rows = 0,
-    /// Session rows in key order.
+    /// Copies the session rows in key order.
     Sessions = 1,
-    /// What changed since the copy began, in order of the changes.
+    /// Copies the rows that changed since the move began, in change-log order.
     Delta = 2,
 }
 
-/// What kind of row travels.
+/// The kind of a [`Row`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum RowKind {
-    /// A key and its value.
+    /// A client's key and its value.
     Data = 0,
-    /// A client's lane and its last answer.
+    /// The session of one client lane: its last write and the reply to it.
     Session = 1,
 }
 
-/// One row of a chunk.
+/// One row of a chunk or of a restore batch.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Row {
-    /// Its kind.
+    /// Whether the row holds data or a session.
     #[prost(enumeration = "RowKind", tag = "1")]
     pub kind: i32,
-    /// Its key, without the (shard, incarnation) prefix.
+    /// The key, without the shard's key prefix.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// Its stored bytes; none: a tombstone, the key is absent at the old owner.
+    /// The value in its stored encoding. `None` is a tombstone: the key no longer exists at the source.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: Option<Bytes>,
 }
 
-/// Rows that travel beside their command ([`flotilla_types::state_machine::Bulk`]): what the shard must know of them.
+/// A summary of the data rows that were sideloaded as an SST (see
+/// [`flotilla_types::state_machine::Sideloaded`]). `apply` cannot read the SST, so it updates the shard's
+/// statistics and expiry index from this summary.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SideloadedRows {
-    /// The incarnation of the shard that they are for: the configuration at which it was acquired.
+    /// The config at which the group acquired the shard. It is part of the prefix of the SST's keys.
     #[prost(uint64, tag = "1")]
     pub acquired_config: u64,
-    /// How many there are.
+    /// The number of rows.
     #[prost(uint64, tag = "2")]
     pub keys: u64,
-    /// Bytes of their keys and values.
+    /// The total size of their keys and values.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// What they count in a chunk.
+    /// Their size in a chunk, including encoding overhead. It counts towards the move's progress.
     #[prost(uint64, tag = "4")]
     pub chunk_bytes: u64,
-    /// Those that expire.
+    /// The keys that have a TTL.
     #[prost(message, repeated, tag = "5")]
     pub expiring: Vec<ExpiringKey>,
 }
 
-/// A key that expires.
+/// A key with a TTL.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ExpiringKey {
-    /// The key.
+    /// The client's key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// When, in the shard's time.
+    /// The expiry time, in milliseconds of the shard's replicated time.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
 }
 
-/// What closes a copy: carried by the last chunk only.
+/// The shard's metadata at the seal. Only the final chunk carries it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct FinalShardState {
     /// The shard's write counter.
@@ -105,7 +115,7 @@ pub struct FinalShardState {
     /// The shard's replicated time.
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
-    /// The shard's session floor.
+    /// The shard's session floor: sessions issued at or before this time have expired.
     #[prost(uint64, tag = "3")]
     pub floor_ms: u64,
 }
@@ -113,52 +123,54 @@ pub struct FinalShardState {
 /// One chunk of a moving shard. It has at least one row, unless the copy has caught up with the source.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Chunk {
-    /// The shard.
+    /// The shard that moves.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The configuration of the move.
+    /// The config that assigned the shard to the target.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// Where the chunk starts: must equal the new owner's cursor.
+    /// The start of this chunk. The target installs the chunk only if this equals its own cursor.
     #[prost(message, optional, tag = "3")]
     pub cursor: Option<TransferCursor>,
-    /// Where the next one starts.
+    /// The start of the next chunk.
     #[prost(message, optional, tag = "4")]
     pub next: Option<TransferCursor>,
-    /// The rows.
+    /// The rows to write or delete.
     #[prost(message, repeated, tag = "5")]
     pub rows: Vec<Row>,
-    /// Present on the last chunk of the move.
+    /// Set only in the final chunk of the move.
     #[prost(message, optional, tag = "6")]
     pub last: Option<FinalShardState>,
-    /// What the old owner believes is still to come after this chunk, in bytes; for progress and for deciding to seal.
+    /// The source's estimate of the bytes that remain after this chunk. The target uses it to report progress
+    /// and to decide when to request the seal.
     #[prost(uint64, tag = "7")]
     pub remaining_bytes: u64,
-    /// In the log: the rows travel beside the command, and there are none above.
+    /// Set in the Raft log if the rows were sideloaded as an SST. `rows` is then empty.
     #[prost(message, optional, tag = "8")]
     pub sideloaded: Option<SideloadedRows>,
 }
 
 impl Chunk {
-    /// Whether the old owner had stopped serving when it cut this piece.
+    /// Returns whether the source had sealed the shard when it built this chunk.
     pub fn is_sealed(&self) -> bool {
         self.last.is_some() || self.next.as_ref().is_some_and(|next| next.rounds == ROUNDS_SEALED)
     }
 }
 
-/// [`TransferCursor::rounds`] once the old owner has stopped serving: above every cap.
+/// The value of [`TransferCursor::rounds`] after the seal. It exceeds every limit on the number of rounds.
 pub const ROUNDS_SEALED: u32 = u32::MAX;
 
-/// What the old owner answers to `GetShardsData`.
+/// The source's result for a `GetShardsData` request.
 #[derive(Clone, PartialEq, Debug)]
-#[allow(clippy::large_enum_variant, reason = "there is one at a time, and mostly it is a piece")]
+#[allow(clippy::large_enum_variant, reason = "short-lived, and usually a chunk")]
 pub enum TransferReply {
-    /// The next piece.
+    /// The next chunk.
     Chunk(Chunk),
-    /// Not at that configuration yet, or still Serving: ask again.
+    /// This replica has not reached the move's config or the target's cursor yet. The target should retry.
     NotReady,
-    /// Past it: the move is over here. If the asker still pulls, it was taken back before the seal.
+    /// The move has ended at the source. If the target is still pulling, the move was rolled back before the
+    /// seal.
     OutDated,
-    /// (With `seal` asked) the seal must be committed first: propose it, then ask again.
+    /// The request asked for the seal. The source's leader must commit a `Seal` and repeat the query.
     NeedsSeal,
 }

@@ -10,19 +10,24 @@ pub const SHARDS: u32 = 2;
 pub const GROUPS: u64 = 3;
 pub const KEYS: [&[u8]; 5] = [b"a", b"b", b"{foo}1", b"{foo}2", b"d"];
 
-/// One step of a schedule. Numbers choose among what there is.
+/// One step of a schedule. A step that does not apply to the current state does nothing.
+///
+/// `index` and `message` select among the candidates modulo their number, so every value is valid.
 #[derive(Clone, Debug)]
 pub enum Step {
+    /// Sends the client's next write to group `gid`, or to the serving group if `gid` is 0.
     Write {
         client: u64,
         gid: u64,
         op: OpKind,
     },
+    /// Resends an earlier write of the client. `age` 0 is its latest write.
     Retry {
         client: u64,
         gid: u64,
         age: u64,
     },
+    /// Reads `KEYS[key]` at a group.
     Read {
         gid: u64,
         key: usize,
@@ -30,43 +35,54 @@ pub enum Step {
     AdvanceTime {
         ms: u64,
     },
+    /// Publishes the next config at the controller.
     Config {
         owners: Vec<u64>,
     },
+    /// Lets group `gid`, or every group if `gid` is 0, adopt its next config.
     Reconfigure {
         gid: u64,
     },
+    /// Fetches a chunk from the source's leader or its lagging replica, without delivering it.
     Pull {
         gid: u64,
         shard: u32,
         lagging: bool,
     },
+    /// Delivers any chunk fetched so far to its target, possibly not for the first time.
     Deliver {
         message: usize,
     },
+    /// Seals the shard at its source, if the target `gid` is asking for the seal.
     Seal {
         gid: u64,
         shard: u32,
     },
+    /// Sends the target's pending deletions to their sources. Unless `acknowledged`, the replies are lost.
     Delete {
         gid: u64,
         acknowledged: bool,
     },
+    /// Delivers an earlier `DeleteShards` again.
     LateDelete {
         index: usize,
     },
+    /// Delivers an earlier `Seal` again.
     LateSeal {
         index: usize,
     },
+    /// Delivers the `AckSourceGc` of an earlier deletion, late or again.
     LateAcknowledge {
         index: usize,
     },
+    /// Delivers the `AbandonMove` of an earlier `OutDated` reply, late or again.
     LateAbandon {
         index: usize,
     },
     Restart {
         gid: u64,
     },
+    /// Copies the leader's current state into the group's lagging replica.
     Lag {
         gid: u64,
     },
@@ -77,23 +93,23 @@ pub enum Step {
         gid: u64,
         shard: u32,
     },
-    /// A new freeze, or with `age` one of the latest ones again.
+    /// Starts a new freeze if `age` is 0. Otherwise repeats an earlier one, where 1 is the latest.
     Freeze {
         gid: u64,
         age: u64,
     },
-    /// One of the latest freezes ends, where it was and where it was not.
+    /// Thaws an earlier freeze (`age` 1 is the latest), whether or not it ever reached this group.
     Thaw {
         gid: u64,
         age: u64,
     },
-    /// The next right step of some move, without any loss.
+    /// Performs the next step of one move, without message loss.
     Progress {
         index: usize,
     },
 }
 
-// A batch of those operations that are on the first one's shard.
+/// Returns a batch of those `ops` that are on the same shard as the first.
 pub fn same_shard_batch(ops: Vec<OpKind>) -> OpKind {
     let shard = shard_of(&ops[0]);
     cluster::batch(ops.into_iter().filter(|op| shard_of(op) == shard).collect())

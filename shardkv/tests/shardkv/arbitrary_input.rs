@@ -1,5 +1,5 @@
-//! Whatever a command holds, applying it does not panic, and every invariant holds afterwards: nothing a peer or a client
-//! can send harms a replica.
+//! Applies arbitrary and corrupted commands. No input from a client or peer may panic a replica or violate an
+//! invariant.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ fn small_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![8 => 0u32..4, 1 => any::<u32>()]
 }
 
-// Boxed, here and below, or the value trees would fill the stack.
+// The strategies are boxed because their value trees would otherwise overflow the stack.
 fn single_op() -> BoxedStrategy<op::Kind> {
     prop_oneof![
         bytes().prop_map(|key| op::Kind::Get(op::Get { key })),
@@ -77,7 +77,7 @@ fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
     prop::option::weighted(0.7, cursor)
 }
 
-// Rows that are right, nearly right, or anything.
+// Generates valid, nearly valid and random rows.
 fn row() -> BoxedStrategy<Row> {
     let data = (number(), number(), bytes()).prop_map(|(version, expiry, value)| {
         let (version, expiry) = (version.to_be_bytes(), expiry.to_be_bytes());
@@ -155,7 +155,8 @@ fn kind() -> BoxedStrategy<Kind> {
     .boxed()
 }
 
-/// A dump has each key once; one that has not is found out when the keys are counted in the end.
+/// Removes repeated keys from `RestoreRows` commands. Apply assumes that a dump's keys are unique; a dump
+/// that violates this is rejected by the final verification, outside the state machine.
 fn without_duplicate_restore_keys(mut kinds: Vec<Kind>) -> Vec<Kind> {
     let mut seen = BTreeSet::new();
     for kind in &mut kinds {
@@ -188,7 +189,7 @@ proptest! {
         }
     }
 
-    // `Group::commit` compares what a dump would hold before and after each command while the group is frozen.
+    // While the group is frozen, `Group::commit` asserts that no command changes a shard's state or rows.
     #[test]
     fn frozen_group_changes_nothing(
         before in prop::collection::vec(kind(), 0..12),
@@ -204,11 +205,11 @@ proptest! {
         let freeze = Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5 };
         group.commit(Kind::Freeze(freeze));
         prop_assert!(group.leader.kv.is_frozen());
-        let first = group.leader.kv.freeze_proof(freeze.freeze).expect("in force");
+        let first = group.leader.kv.freeze_proof(freeze.freeze).expect("the freeze is active");
         for kind in frozen {
             group.commit(kind);
         }
-        let last = group.leader.kv.freeze_proof(freeze.freeze).expect("nobody thawed this one");
+        let last = group.leader.kv.freeze_proof(freeze.freeze).expect("no generated command thaws this id");
         prop_assert!(last.writes == first.writes);
     }
 

@@ -20,36 +20,36 @@ use flotilla_types::{
 };
 
 const NOW_MS: u64 = 1_000_000;
-/// About thirty rows.
+/// A chunk size that holds about thirty rows.
 const CHUNK_BYTES: usize = 4096;
 
-/// How a copy went until the seal was asked for.
+/// Statistics of a copy up to the target's seal request.
 struct CopyStats {
-    /// Chunks of changes.
+    /// The number of chunks in the delta phase.
     chunks: u32,
-    /// Rounds of them that were hardly smaller than the one before, and the first.
+    /// The number of non-shrinking delta rounds, including the first.
     rounds: u32,
     remaining_bytes: u64,
-    /// How many rows each chunk had, and whether it could travel as a table.
+    /// For each chunk, its number of rows and whether it could be sideloaded as an SST.
     chunk_shapes: Vec<(usize, bool)>,
 }
 
-// Applies commands together, as a busy group does.
+// Applies the commands as one apply batch.
 fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
     let view = replica.engine.view();
     let mut txn = Txn::new(&view);
     for kind in kinds {
         let response =
-            replica.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("memory does not fail");
+            replica.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
     replica.kv.finish_batch(&mut txn);
     let batch = txn.into_batch();
     drop(view);
-    replica.engine.write(batch).expect("memory does not fail");
+    replica.engine.write(batch).expect("MemEngine is infallible");
 }
 
-// Every key comes once before any comes again, and neighbours are far apart.
+// Returns writes that cycle through all `keys` keys in a scattered order.
 fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind> {
     numbers.map(move |number| {
         let key = format!("key-{:05}", number * 7919 % keys);
@@ -59,7 +59,7 @@ fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind
     })
 }
 
-/// A shard with so many keys has begun to move: its old owner and its new one.
+/// Starts moving a shard with `keys` keys. Returns the source and the target.
 fn start_move(keys: u64) -> (Replica, Replica) {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
     let (mut source, mut target) = (replica(1), replica(2));
@@ -71,25 +71,25 @@ fn start_move(keys: u64) -> (Replica, Replica) {
     (source, target)
 }
 
-/// The next chunk that the new owner asks for, and whether it asks for the seal with it.
+/// Returns the cursor of the target's next request, and whether it asks for the seal.
 fn next_pull(target: &Replica) -> (TransferCursor, bool) {
     let pull = target.kv.actions().into_iter().find_map(|action| match action {
         Action::Pull { cursor, seal, .. } => Some((cursor, seal)),
         _ => None,
     });
-    pull.expect("the shard is on its way")
+    pull.expect("the target is pulling the shard")
 }
 
 fn query_transfer(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -> TransferReply {
     let query =
         Query::Transfer { shard: ShardId(0), config: ConfigNum(2), cursor: Some(cursor), seal, bytes_max };
-    let QueryResult::Transfer(answer) = source.query(query) else { panic!("another answer") };
+    let QueryResult::Transfer(answer) = source.query(query) else { panic!("expected a transfer reply") };
     answer
 }
 
 fn read_chunk(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {
     let TransferReply::Chunk(chunk) = query_transfer(source, cursor, false, bytes_max) else {
-        panic!("no chunk")
+        panic!("expected a chunk")
     };
     chunk
 }
@@ -105,7 +105,7 @@ fn copy_under_writes(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Copy
             return CopyStats { chunks, rounds: cursor.rounds, remaining_bytes, chunk_shapes };
         }
         chunks += u32::from(cursor.phase() == TransferPhase::Delta);
-        assert!(chunks < 1000, "it does not end");
+        assert!(chunks < 1000, "the copy does not converge");
         let chunk = read_chunk(&source, cursor, bytes_max);
         remaining_bytes = chunk.remaining_bytes;
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
@@ -119,16 +119,16 @@ fn copy_under_writes(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Copy
 #[test]
 fn fast_copy_catches_up_without_throttling() {
     let CopyStats { chunks, rounds, remaining_bytes, .. } = copy_under_writes(4000, 15, CHUNK_BYTES);
-    assert!(chunks > 64, "only {chunks} chunks of changes: there was nothing to chase");
-    assert_eq!(rounds, 1, "only the first: nobody is slowed");
-    assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the pause");
+    assert!(chunks > 64, "only {chunks} delta chunks: the backlog is too small for this test");
+    assert_eq!(rounds, 1, "only the first round may count, or writers would be throttled");
+    assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the cutover");
 }
 
 #[test]
 fn slow_copy_seals_after_round_limit() {
     let CopyStats { chunks, rounds, remaining_bytes, .. } = copy_under_writes(2000, 60, CHUNK_BYTES);
     assert_eq!(rounds, 7, "after {chunks} chunks");
-    assert!(remaining_bytes > 64 * 1024, "{remaining_bytes} bytes: they were caught up with");
+    assert!(remaining_bytes > 64 * 1024, "the copy caught up: only {remaining_bytes} bytes remain");
 }
 
 #[test]
@@ -143,23 +143,23 @@ fn stalled_copy_catches_up_before_seal() {
     let mut copy = |source: &Replica| {
         let (cursor, seal) = next_pull(&target);
         let TransferReply::Chunk(chunk) = query_transfer(source, cursor, seal, CHUNK_BYTES) else {
-            panic!("no chunk")
+            panic!("expected a chunk")
         };
         apply(&mut target, [Kind::InsertShards(chunk)]);
         next_pull(&target)
     };
     let (cursor, seal) = copy(&source);
-    assert!(seal, "nothing remains");
+    assert!(seal, "nothing remains, so the target must ask for the seal");
     assert_eq!(query_transfer(&source, cursor.clone(), seal, CHUNK_BYTES), TransferReply::NeedsSeal);
     apply(&mut source, writes(10..KEYS, KEYS));
-    assert!(!copy(&source).1, "it has heard that much remains");
+    assert!(!copy(&source).1, "the target must withdraw its seal request after seeing the backlog");
     let out_of_rounds = TransferCursor { rounds: 7, ..cursor };
     assert_eq!(query_transfer(&source, out_of_rounds, seal, CHUNK_BYTES), TransferReply::NeedsSeal);
 }
 
 #[test]
 fn last_large_base_chunk_is_sideloaded() {
-    // The second has the last row, and the one session.
+    // The second chunk has the last data row and the only session.
     assert_eq!(copy_under_writes(2000, 0, 1 << 20).chunk_shapes, [(1999, true), (2, false)]);
 }
 
@@ -174,7 +174,8 @@ fn chunk_ending_base_phase_carries_few_changes() {
 
 #[test]
 fn seal_follows_a_small_chunk() {
-    // What was written while the rows were copied fits into one long chunk.
+    // The changes made during the base phase fit into one large chunk. A small one must follow before the
+    // seal.
     let CopyStats { chunk_shapes, .. } = copy_under_writes(16_000, 100, 256 << 10);
     assert!(matches!(chunk_shapes[..], [.., (600.., false), (..=101, false)]), "{chunk_shapes:?}");
 }
@@ -183,7 +184,7 @@ fn seal_follows_a_small_chunk() {
 fn small_delta_chunks_do_not_throttle_writers() {
     for writes_per_chunk in (50..=450).step_by(25) {
         let CopyStats { chunk_shapes, rounds, .. } = copy_under_writes(20_000, writes_per_chunk, 256 << 10);
-        assert_eq!(rounds, 1, "{writes_per_chunk} writes with each of {chunk_shapes:?}");
+        assert_eq!(rounds, 1, "{writes_per_chunk} writes per chunk, chunks: {chunk_shapes:?}");
     }
 }
 
@@ -195,7 +196,7 @@ fn copy_ends_when_all_keys_change_between_chunks() {
     }
 }
 
-/// Rows that are not to be read in order.
+/// A reader that panics on a scan.
 struct NoScanReader<'a>(&'a dyn Reader);
 
 impl Reader for NoScanReader<'_> {
@@ -204,13 +205,13 @@ impl Reader for NoScanReader<'_> {
     }
 
     fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
-        panic!("a scan, while writers wait")
+        panic!("the final chunk must not scan during the cutover")
     }
 }
 
 #[test]
 fn small_final_chunk_uses_point_reads() {
-    // A write is two changes.
+    // Each write makes two changes, and up to 1024 changes are fetched by point reads.
     for (count, is_point_read) in [(0, true), (1, true), (512, true), (513, false)] {
         let (mut source, mut target) = start_move(10);
         let rows = read_chunk(&source, next_pull(&target).0, CHUNK_BYTES);
@@ -227,9 +228,9 @@ fn small_final_chunk_uses_point_reads() {
         let view = source.engine.view();
         let rows: &dyn Reader = if is_point_read { &NoScanReader(&view) } else { &view };
         let Ok(QueryResult::Transfer(TransferReply::Chunk(last))) = source.kv.query(rows, query) else {
-            panic!("no chunk")
+            panic!("expected a chunk")
         };
-        // Each key once, and the lane.
+        // The chunk has each changed key once, plus the session.
         assert_eq!(last.rows.len() as u64, count.min(300) + count.min(1), "{count} writes");
         assert!(last.last.is_some());
     }
@@ -245,14 +246,14 @@ fn unfinished_delta_round_is_not_a_point_read() {
             (ShardId(0), ConfigNum(2), CHUNK_BYTES, next_pull(&target).0);
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
         point_reads.push(source.kv.is_point_read(&query));
-        assert!(point_reads.len() < 100, "none is brief");
+        assert!(point_reads.len() < 100, "no request became a point read");
         let chunk = read_chunk(&source, cursor, bytes_max);
         assert_eq!(chunk.rows.is_empty(), point_reads.contains(&true), "chunk {}", point_reads.len());
         apply(&mut target, [Kind::InsertShards(chunk)]);
     }
 }
 
-/// Rows that remember which of them were asked for.
+/// A reader that records the keys of all point reads.
 struct RecordingReader<'a>(&'a dyn Reader, RefCell<BTreeSet<Vec<u8>>>);
 
 impl Reader for RecordingReader<'_> {
@@ -275,13 +276,13 @@ fn chunk_that_reads_many_keys_is_marked_as_blocking() {
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
         let reader = RecordingReader(&view, RefCell::default());
-        target.kv.clone().apply(&mut Txn::new(&reader), insert.clone()).expect("memory does not fail");
+        target.kv.clone().apply(&mut Txn::new(&reader), insert.clone()).expect("MemEngine is infallible");
         let (may_block, read) = (ShardKv::may_block(&insert), reader.1.into_inner());
-        assert!(may_block || read.len() < 32, "{} rows are read", read.len());
+        assert!(may_block || read.len() < 32, "a non-blocking chunk read {} rows", read.len());
         blocking.push(may_block);
         drop(view);
         apply(&mut target, insert.kind);
-        // Half of the rows have come.
+        // Overwrite every key when half of the rows have been copied.
         if blocking.len() == 11 {
             apply(&mut source, writes(2000..4000, 2000));
         }

@@ -1,5 +1,7 @@
-//! What a write costs does not grow with what is there: neither with keys nor with sessions coming and going. Counted in
-//! rows read, not in time, so that it holds on any machine. What an engine pays to pass over deleted rows shows only in where a scan begins.
+//! The cost of a write does not grow with the number of keys or with session turnover.
+//!
+//! Cost is measured in rows read, not in time, so that the tests are deterministic. The in-memory engine has
+//! no tombstones, so the cost of skipping them is checked through the start key of a scan.
 
 use std::cell::{Cell, RefCell};
 
@@ -13,11 +15,11 @@ use flotilla_types::{
     Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, StateMachine, Txn,
 };
 
-/// A view that counts the rows it gives.
+/// A reader that counts point reads and scanned rows.
 struct CountingReader {
     view: MemReader,
     rows: Cell<u64>,
-    /// Where the last scan began.
+    /// The start key of the last scan.
     start: RefCell<Vec<u8>>,
 }
 
@@ -34,12 +36,12 @@ impl Reader for CountingReader {
     }
 }
 
-// Applies commands as one round; gives how many rows were read.
+// Applies the commands as one apply batch, and returns the number of rows read.
 fn apply_batch(kv: &mut ShardKv, engine: &MemEngine, kinds: impl Iterator<Item = Kind>) -> u64 {
     apply_batch_traced(kv, engine, kinds).0
 }
 
-// The same, and where the last scan began.
+// Like `apply_batch`, but also returns the start key of the last scan.
 fn apply_batch_traced(
     kv: &mut ShardKv,
     engine: &MemEngine,
@@ -48,18 +50,18 @@ fn apply_batch_traced(
     let view = CountingReader { view: engine.view(), rows: Cell::new(0), start: RefCell::default() };
     let mut txn = Txn::new(&view);
     for kind in kinds {
-        let response = kv.apply(&mut txn, Command { kind: Some(kind) }).expect("memory does not fail");
+        let response = kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
     kv.finish_batch(&mut txn);
     let batch = txn.into_batch();
     let seen = (view.rows.get(), view.start.take());
     drop(view);
-    engine.write(batch).expect("memory does not fail");
+    engine.write(batch).expect("MemEngine is infallible");
     seen
 }
 
-// A hundred clients that write once.
+// Returns one write from each of a hundred new clients.
 fn writes(batch: u64) -> impl Iterator<Item = Kind> {
     (batch * 100..batch * 100 + 100).map(move |client| {
         let now_ms = 1_000_000 + batch;
@@ -81,8 +83,8 @@ fn rows_read_per_write_stay_bounded() {
     let early: u64 = (0..10).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
     let _between: u64 = (10..190).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
     let late: u64 = (190..200).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
-    assert_eq!(early, 2 * 1000, "the key and the session");
-    assert!(late <= 6 * 1000, "and now and then the oldest sessions: {late} rows for 1000 writes");
+    assert_eq!(early, 2 * 1000, "a write reads only its key and its session");
+    assert!(late <= 6 * 1000, "session eviction is too costly: {late} rows read for 1000 writes");
 }
 
 #[test]

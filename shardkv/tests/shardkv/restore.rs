@@ -1,5 +1,5 @@
-//! What was read out of one cluster and restored into another with other shards is the same to clients: keys, versions,
-//! expiries, and the answers to retries.
+//! Exporting a cluster and restoring it into one with another number of shards preserves keys, versions,
+//! expiry times and the replies to retries.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use proptest::prelude::*;
 
 const RESTORE_ID: u64 = 77;
 
-/// A cluster whose shards are spread over its groups.
+/// Returns a cluster whose shards are assigned to its groups round-robin.
 fn new_cluster(shards: u32, groups: u64) -> TestCluster {
     let mut cluster = TestCluster::new(shards);
     let owners = (0..u64::from(shards)).map(|shard| shard % groups + 1).collect();
@@ -39,7 +39,8 @@ fn owner(cluster: &TestCluster, key: &[u8]) -> GroupId {
 fn export(group: &Group) -> Vec<(ShardId, Vec<ExportRow>)> {
     let (kv, view) = (&group.leader.kv, group.leader.engine.view());
     let shards = kv.exportable_shards().into_iter().map(|info| info.shard);
-    let rows = |shard| kv.export(&view, shard, b"", b"").map(|row| row.expect("memory")).collect();
+    let rows =
+        |shard| kv.export(&view, shard, b"", b"").map(|row| row.expect("MemEngine is infallible")).collect();
     shards.map(|shard| (shard, rows(shard))).collect()
 }
 
@@ -50,26 +51,27 @@ fn restore_state(group: &Group, file: u32, shard: ShardId) -> RestoreState {
     }
 }
 
-/// The commands that carry one shard of the old cluster, two rows to a piece: for each heir its own.
+/// Splits one exported shard into batches of two rows for each overlapping new shard. `shards` is the old and
+/// the new number of shards.
 fn restore_batches(
     from: &Group,
     shard: ShardId,
     rows: Vec<ExportRow>,
     shards: (u32, u32),
 ) -> Vec<RestoreRows> {
-    let info = from.leader.kv.export_info(shard).expect("it serves");
+    let info = from.leader.kv.export_info(shard).expect("the group serves the shard");
     let mut all = Vec::new();
     for target in overlapping_shards(shard, shards.0, shards.1) {
         let belongs =
             |row: &&ExportRow| row.kind == RowKind::Session || shard_of_key(&row.key, shards.1) == target;
         let rows: Vec<Row> = rows.iter().filter(belongs).cloned().map(ExportRow::into_stored).collect();
         let count = rows.chunks(2).count();
-        let mut push_batch = |push_batch: usize, last: bool, rows: &[Row]| {
+        let mut push_batch = |number: usize, last: bool, rows: &[Row]| {
             all.push(RestoreRows {
                 restore: RESTORE_ID,
                 shard: target.get(),
                 file: shard.get(),
-                batch: push_batch as u64,
+                batch: number as u64,
                 last,
                 rows: rows.to_vec(),
                 counter: info.counter,
@@ -84,7 +86,7 @@ fn restore_batches(
     all
 }
 
-/// Restores `old` into `new`; every piece comes twice, and the pieces of the files mingle.
+/// Restores `old` into `new`, without publishing. Every batch is sent twice, and the files are interleaved.
 fn restore(old: &TestCluster, new: &mut TestCluster) {
     for group in &mut new.groups {
         let open = Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 1 });
@@ -129,7 +131,7 @@ fn overlapping_shards_cover_every_slot() {
         }
         assert_eq!(slots, SLOTS, "{old} shards to {new}");
         let targets = (0..old).flat_map(|shard| overlapping_shards(ShardId(shard), old, new)).count() as u32;
-        assert!(targets <= old + new, "{old} shards to {new}: no more heirs than needed");
+        assert!(targets <= old + new, "{old} shards to {new}: too many overlapping shards");
     }
 }
 
@@ -174,7 +176,11 @@ fn abandoned_restore_leaves_no_rows() {
     let abandon = |restore, fresh_config| Kind::AbandonRestore(AbandonRestore { restore, fresh_config });
     let group = &mut new.groups[0];
     assert_eq!(group.commit(abandon(78, 2)).code(), Code::OutDated);
-    assert_eq!(group.commit(abandon(RESTORE_ID, 1)).code(), Code::Invalid, "rows of it would stay");
+    assert_eq!(
+        group.commit(abandon(RESTORE_ID, 1)).code(),
+        Code::Invalid,
+        "reusing the prefix would keep the restored rows"
+    );
     assert_eq!(group.commit(abandon(RESTORE_ID, 2)).code(), Code::Ok);
     assert_eq!(group.commit(abandon(RESTORE_ID, 2)).code(), Code::OutDated);
     assert_eq!(restore_state(group, 0, ShardId(0)), RestoreState::Unknown);
@@ -183,7 +189,7 @@ fn abandoned_restore_leaves_no_rows() {
     let group = &mut new.groups[0];
     assert_eq!(group.commit(Kind::Reconfigure(config)).code(), Code::Ok);
     let open = Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 2 });
-    assert_eq!(group.commit(open).code(), Code::Ok, "the same again");
+    assert_eq!(group.commit(open).code(), Code::Ok, "an abandoned restore id can be opened again");
     assert!(matches!(
         restore_state(group, 0, ShardId(0)),
         RestoreState::Open { batches: 0, complete: false }
@@ -192,7 +198,7 @@ fn abandoned_restore_leaves_no_rows() {
     assert_eq!(new.write(GroupId(1), b"a", Some(id), put(b"a", b"1", 0)).code(), Code::Ok);
 }
 
-/// Rows in bulk reach the disk by themselves. A crash may leave them where even the beginning of the restore is forgotten.
+/// Sideloaded SSTs become durable on their own, so a crash can keep them and lose even `OpenRestore`.
 #[test]
 fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
     let (mut old, mut new) = (new_cluster(1, 1), new_cluster(1, 1));
@@ -201,13 +207,13 @@ fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
     let mut crashed = new.groups[0].leader.clone_from_rows();
     let digest = crashed.digest();
     restore(&old, &mut new);
-    assert!(new.groups[0].leader.sideloaded_count > 0, "all came one by one");
+    assert!(new.groups[0].leader.sideloaded_count > 0, "no batch was sideloaded");
     let mut early = WriteBatch::default();
     let is_data = |key: &Bytes| matches!(RowKey::decode(key), Some(RowKey::Data { .. }));
     let rows = cluster::invariants::rows(&new.groups[0].leader, &RowKey::SHARD_ROWS, b"");
     rows.into_iter().filter(|(key, _)| is_data(key)).for_each(|(key, row)| early.put(key, row));
     assert_eq!(early.ops.len(), keys.len());
-    crashed.engine.write(early).expect("memory does not fail");
+    crashed.engine.write(early).expect("MemEngine is infallible");
     crashed.restart();
     assert_eq!((crashed.digest(), crashed.collect_garbage()), (digest, 0));
     let get = Query::Get { shard: ShardId(0), key: Bytes::from_static(b"a"), now_ms: 5 };
@@ -253,12 +259,12 @@ proptest! {
         for (key, id, op, reply) in last.into_values() {
             let gid = owner(&new, &key);
             let retry = new.write(gid, &key, Some(id), op);
-            prop_assert_eq!((retry.code(), retry.version), (reply.code(), reply.version), "a retry hears the first answer");
+            prop_assert_eq!((retry.code(), retry.version), (reply.code(), reply.version), "a retry must get the original reply");
         }
         for row in keys(&old).into_values() {
             let gid = owner(&new, &row.key);
             let reply = new.write(gid, &row.key, None, put(&row.key, b"new", 0));
-            prop_assert!(reply.version > row.version, "versions only grow: {} after {}", reply.version, row.version);
+            prop_assert!(reply.version > row.version, "versions must grow: {} after {}", reply.version, row.version);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! B27: a move that is taken back after the seal, while its new owner is dead. Only the new owner knows whether it has served the shard:
-//! until it is back nobody does, and then the shard returns with everything that was written. And the notes that a move leaves behind.
+//! Moves that a later config reverses.
+//!
+//! If the shard is already sealed and the target is down, only the target knows whether it has accepted
+//! writes. The shard must stay unavailable until the target recovers, and then return with all writes. If the
+//! shard is not sealed, the move is rolled back, and its change log must not accumulate.
 
 use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
@@ -12,7 +15,7 @@ const TARGET: GroupId = GroupId(2);
 const SHARD: ShardId = ShardId(0);
 const KEY: &[u8] = b"key";
 
-/// The shard goes from the old owner to the new one, and back.
+/// Returns a cluster whose configs 1 to 3 assign the shard to the source, the target and the source again.
 fn round_trip_cluster() -> TestCluster {
     let mut cluster = TestCluster::new(1);
     for (num, gid) in (1..).zip([SOURCE, TARGET, SOURCE]) {
@@ -32,7 +35,7 @@ fn reconfigure(cluster: &mut TestCluster, num: usize) {
 }
 
 fn group(cluster: &mut TestCluster, gid: GroupId) -> &mut Group {
-    cluster.group(gid).expect("it was made")
+    cluster.group(gid).expect("the group exists")
 }
 
 fn read(cluster: &mut TestCluster, gid: GroupId) -> Reply {
@@ -44,23 +47,24 @@ fn write(cluster: &mut TestCluster, gid: GroupId, value: &[u8]) {
     assert_eq!(cluster.write(gid, KEY, None, put(KEY, value, 0)).code(), Code::Ok);
 }
 
-/// The new owner dies with the last piece in its hands, or after it has committed that and served a write.
+/// Crashes the target after the seal: before it commits the final chunk or, if `has_served`, after it has
+/// committed that chunk and served a write.
 fn assert_shard_returns(has_served: bool) {
     let mut cluster = round_trip_cluster();
     reconfigure(&mut cluster, 1);
     write(&mut cluster, SOURCE, b"before");
     reconfigure(&mut cluster, 2);
-    let rows = cluster.pull_action(TARGET, SHARD).expect("the shard is on its way");
-    assert!(cluster.step(TARGET, &rows), "the rows arrive");
-    let rest = cluster.pull_action(TARGET, SHARD).expect("the rest is wanted");
+    let rows = cluster.pull_action(TARGET, SHARD).expect("the target is pulling the shard");
+    assert!(cluster.step(TARGET, &rows), "the first chunk must be installed");
+    let rest = cluster.pull_action(TARGET, SHARD).expect("the target asks for the final chunk");
     if has_served {
-        assert!(cluster.step(TARGET, &rest), "the last piece arrives");
+        assert!(cluster.step(TARGET, &rest), "the final chunk must be installed");
         write(&mut cluster, TARGET, b"after");
     } else {
         drop(cluster.execute(TARGET, &rest));
     }
 
-    // The old owner hears that the move is taken back, and does what it can.
+    // While the target is down, the source adopts config 3. It must not roll back the sealed move.
     for _ in 0..3 {
         let actions = group(&mut cluster, SOURCE).leader.kv.actions();
         for action in &actions {
@@ -91,10 +95,12 @@ fn shard_returns_with_writes_after_target_crash_while_serving() {
     assert_shard_returns(true);
 }
 
-/// After each command the world checks that the key has at most one change-log entry, and that it is indexed.
+/// After each command, `Group::commit` checks that the key has at most one change-log entry and that the
+/// entry is indexed.
 #[test]
 fn change_log_entries_of_rolled_back_moves_do_not_pile_up() {
-    // Whether the key is deleted or written: in a move, after that is taken back, and in the next move.
+    // The three bits select a delete or a put: during the first move, after its rollback, and during the next
+    // move.
     for deletes in 0..8 {
         let mut cluster = round_trip_cluster();
         cluster.configs.push(ShardConfig { num: 4, shards: vec![TARGET.get()] });

@@ -1,4 +1,5 @@
-//! Every key and every fixed layout survives its own encoding; keys sort as their parts do; nothing else decodes.
+//! Keys and values survive a round trip through their encodings, encoded keys sort like their fields, and
+//! malformed bytes are rejected without a panic.
 
 use bytes::Bytes;
 use flotilla_shardkv::api::{Code, RowKind};
@@ -83,7 +84,7 @@ proptest! {
         last in op_result(),
         batch in prop::collection::vec(op_result(), 0..5),
     ) {
-        // Only the operations of a batch read.
+        // Only the results inside a batch store a value.
         let row = SessionRow { seq, issued_at_ms, result: OpResult { value: None, ..last }, batch };
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }

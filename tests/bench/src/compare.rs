@@ -1,4 +1,7 @@
-//! Several targets in turn under the same plan, and what one reached by the other.
+//! Runs one plan against several targets and computes the ratios between their results.
+//!
+//! Each round runs every target once, and ratios are computed within a round. A slow period of the host
+//! therefore affects both sides of a ratio.
 
 use std::time::Duration;
 
@@ -14,10 +17,10 @@ use crate::store::AnyStore;
 use crate::target::Target;
 use crate::target_state::TargetState;
 
-/// Connecting and one operation may take so long, if nobody says otherwise.
+/// The default timeout for connecting and for each operation.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A target with everything that is needed to measure it again and again.
+/// A system under test, with its endpoints, its server processes and the state that is kept between runs.
 #[derive(Clone, Debug)]
 pub struct BenchTarget {
     endpoints: Vec<String>,
@@ -27,8 +30,11 @@ pub struct BenchTarget {
 }
 
 impl BenchTarget {
-    /// The target at these endpoints. `run` is any number that no earlier process has used; `servers` are its processes, or
-    /// none: then those that listen at the endpoints.
+    /// Creates a target without connecting to it.
+    ///
+    /// `run_id` must differ from that of any earlier benchmark process that wrote to the target. `servers`
+    /// are the processes whose resource usage is reported. If it is empty, they are looked up by the ports of
+    /// `endpoints`.
     pub fn new(
         target: Target,
         endpoints: Vec<String>,
@@ -45,17 +51,24 @@ impl BenchTarget {
         }
     }
 
-    /// The same with another limit for how long connecting, and one operation, may take.
+    /// Sets the timeout for connecting and for each operation. Operations never get more than 10 s.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Who it is.
+    /// Returns the kind of system under test.
     pub fn target(&self) -> Target {
         self.target_state.target
     }
 
-    /// One run of a plan. Plans may differ in all but keys, prefix, value length and what is watched.
+    /// Opens new connections and runs `plan` once.
+    ///
+    /// The `keys`, `prefix`, `value_bytes` and `watched_keys` of `plan` must be those that were passed to
+    /// [`Self::new`], because verification spans runs.
+    ///
+    /// # Errors
+    /// Fails if the plan is invalid, the target is unreachable, or the keys for a read workload cannot be
+    /// written.
     pub async fn run(
         &mut self,
         plan: &BenchPlan,
@@ -74,39 +87,42 @@ impl BenchTarget {
     }
 }
 
-/// The same plan for several targets.
+/// The results of one plan on several targets.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct ComparisonRow {
-    /// What clients did.
+    /// The workload.
     pub op: Op,
-    /// How many.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// How many connections they shared.
+    /// The number of connections that the clients shared.
     pub connections: usize,
-    /// For each target the run in the middle by throughput.
+    /// Each target's run with the median throughput.
     pub results: Vec<BenchReport>,
-    /// The first target by each other one.
+    /// The ratio of the first target to each of the others.
     pub ratios: Vec<Ratio>,
-    /// Every run, in the order in which they were made.
+    /// All runs, in chronological order.
     pub runs: Vec<BenchReport>,
 }
 
-/// One target by another: the middle of what each round gave.
+/// The results of `target` divided by those of `peer`. Each value is the median of the per-round ratios.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Ratio {
-    /// Who.
+    /// The numerator.
     pub target: Target,
-    /// By whom.
+    /// The denominator.
     pub peer: Target,
-    /// Operations a second.
+    /// The throughput ratio. Above 1, `target` is faster.
     pub ops_per_s: f64,
-    /// The latency that half of the operations did not exceed: below 1 is faster.
+    /// The ratio of median latencies. Below 1, `target` is faster.
     pub p50: f64,
-    /// The latency that 99 of a hundred did not exceed.
+    /// The ratio of p99 latencies. Below 1, `target` is faster.
     pub p99: f64,
 }
 
-/// Measures every contender that can do the plan's operation, in turn, so often.
+/// Runs `plan` on each target that supports its operation, and repeats that `rounds` times (at least once).
+///
+/// # Errors
+/// Returns the first error of [`BenchTarget::run`].
 pub async fn compare_targets(
     targets: &mut [BenchTarget],
     plan: &BenchPlan,
@@ -134,7 +150,7 @@ fn summarize(plan: &BenchPlan, rounds: Vec<Vec<BenchReport>>) -> ComparisonRow {
     ComparisonRow { op: plan.op, clients: plan.clients, connections: plan.connections, results, ratios, runs }
 }
 
-/// The run in the middle; of an even number the slower one.
+/// Returns the run of target `index` with the median throughput, rounding toward the slower run.
 fn median_report(rounds: &[Vec<BenchReport>], index: usize) -> BenchReport {
     let mut runs: Vec<&BenchReport> = rounds.iter().map(|round| &round[index]).collect();
     runs.sort_by(|a, b| a.ops_per_s.total_cmp(&b.ops_per_s));
@@ -156,7 +172,7 @@ fn ratio(rounds: &[Vec<BenchReport>], index: usize) -> Ratio {
     }
 }
 
-/// The middle of some numbers, at least one.
+/// Returns the median of `numbers`, which must not be empty.
 pub fn median(mut numbers: Vec<f64>) -> f64 {
     numbers.sort_by(f64::total_cmp);
     let half = numbers.len() / 2;
@@ -170,7 +186,7 @@ mod tests {
 
     #[test]
     fn ratios_compare_runs_of_the_same_round() {
-        // The machine was slow in the second round, for both.
+        // The host was slow for both targets in the second round.
         let rounds = [(200.0, 100.0), (100.0, 50.0), (220.0, 100.0)];
         let rounds =
             rounds.map(|(ours, theirs)| vec![report(Target::Flotilla, ours), report(Target::Etcd, theirs)]);

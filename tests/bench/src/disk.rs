@@ -1,4 +1,4 @@
-//! How long the disk takes to make a small write durable: what one durable write costs at least.
+//! Measures the disk's fsync latency, which is a lower bound for the latency of a durable write.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -10,25 +10,28 @@ use serde::Serialize;
 use crate::error::BenchError;
 use crate::stats::histogram;
 
-/// As much as an entry of a log.
+/// The size of each append, which is about that of a small Raft log entry.
 const WRITE_BYTES: usize = 512;
-/// Enough for a 99th percentile.
+/// The fewest samples that give a meaningful p99.
 const SYNCS_MIN: u64 = 200;
 
-/// How long `fdatasync` took after a small append.
+/// The latency of a small append followed by `fdatasync`.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct FsyncLatency {
-    /// How often it was tried.
+    /// The number of samples.
     pub syncs: u64,
-    /// Half of them took no longer.
+    /// The median latency in microseconds.
     pub fsync_p50_us: u64,
-    /// 99 of a hundred took no longer.
+    /// The p99 latency in microseconds.
     pub fsync_p99_us: u64,
-    /// The file system's kind, e.g. `ext4`.
+    /// The file system type, such as `ext4`.
     pub file_system: String,
 }
 
-/// Appends and syncs in a file of its own in this folder for about so long, and removes the file.
+/// Appends to a temporary file in `dir` and fsyncs it, for at least `duration` and at least 200 times.
+///
+/// # Errors
+/// Returns [`BenchError::File`] if the file cannot be created, written or removed.
 pub fn measure(dir: &Path, duration: Duration) -> Result<FsyncLatency, BenchError> {
     let path = dir.join(format!(".flotilla-bench-{}", std::process::id()));
     let file_error = |source| BenchError::File { path: path.clone(), source };
@@ -55,7 +58,7 @@ fn time_syncs(mut file: File, duration: Duration) -> std::io::Result<hdrhistogra
     Ok(latencies)
 }
 
-/// The kind of the mount that holds the folder: the longest mount point that the folder's path begins with.
+/// Returns the file system type of the longest mount point that is a prefix of `dir`.
 fn file_system_type(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
@@ -77,6 +80,6 @@ mod tests {
         let disk = measure(dir.path(), Duration::from_millis(1)).unwrap();
         assert!(disk.syncs >= SYNCS_MIN && disk.fsync_p50_us <= disk.fsync_p99_us, "{disk:?}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        assert!(measure(Path::new("/no/such/folder"), Duration::ZERO).is_err());
+        assert!(measure(Path::new("/no/such/directory"), Duration::ZERO).is_err());
     }
 }

@@ -1,53 +1,53 @@
-//! What keeps a benchmark from being run.
+//! The error type of this crate.
 
 use std::io;
 use std::path::PathBuf;
 
-/// What keeps a benchmark from being run. What goes wrong while it runs is counted instead.
+/// An error that aborts a benchmark. Operations that fail during a run are counted in its report instead.
 #[derive(thiserror::Error, Debug)]
 pub enum BenchError {
-    /// What was asked for makes no sense.
+    /// A parameter is out of range, or the target does not support the operation.
     #[error("{0}")]
     InvalidPlan(String),
-    /// Nobody is there to be measured.
+    /// The target is unreachable.
     #[error("cannot connect to {target} at {endpoints}: {reason}")]
     Connect {
-        /// What should be there.
+        /// The name of the target.
         target: &'static str,
-        /// Where.
+        /// Its endpoints, separated by commas.
         endpoints: String,
-        /// What came of it.
+        /// The client library's error message.
         reason: String,
     },
-    /// The keys that reads need could not be written.
-    #[error("cannot write the keys that the run reads: {failed} of {keys} failed, first: {first_error}")]
+    /// The initial data could not be written.
+    #[error("cannot prefill the keys: {failed} of {keys} writes failed; first error: {first_error}")]
     Fill {
-        /// How many failed.
+        /// The number of keys that could not be written.
         failed: u64,
-        /// Of how many.
+        /// The total number of keys.
         keys: u32,
-        /// What the first one said.
+        /// The message of the first failure.
         first_error: String,
     },
-    /// A file could not be written or read.
+    /// A file operation failed.
     #[error("cannot use {path}: {source}")]
     File {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A shard could not be moved.
+    /// A shard move could not be started, or it stalled.
     #[error("{0}")]
     Move(String),
-    /// What was put there before measuring cannot be read as it was.
+    /// A prefilled key is missing, has the wrong value or cannot be read.
     #[error(
-        "{key} does not read as it was filled: {reason}; with --filled, an earlier run must have written as much"
+        "cannot verify prefilled key {key}: {reason}; --prefilled requires an earlier run with the same size"
     )]
     ReadBack {
-        /// The first such key.
+        /// The first key that failed verification.
         key: String,
-        /// What is wrong with it.
+        /// A description of the mismatch or the read error.
         reason: String,
     },
 }

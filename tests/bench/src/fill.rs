@@ -1,4 +1,4 @@
-//! Puts as much into a cluster, or into one of its shards, as it is to hold.
+//! Prefills a Flotilla cluster, or one of its shards, with deterministic data.
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::Client;
@@ -7,36 +7,40 @@ use futures::stream::{self, StreamExt};
 
 use crate::error::BenchError;
 
-/// So many at a time.
+/// The maximum number of concurrent puts.
 const IN_FLIGHT_MAX: usize = 32;
-/// After so many bytes it is said how far it is.
+/// The number of bytes written between two progress messages.
 const LOG_INTERVAL_BYTES: u64 = 32 << 20;
-/// About so many keys are read back.
+/// The maximum number of keys that [`read_back`] samples.
 const READ_BACK_KEYS_MAX: u64 = 1000;
 
-/// What is put.
+/// The data to write.
 #[derive(Clone, Copy, Debug)]
 pub struct FillSpec {
-    /// How much, together.
+    /// The total size of the values.
     pub bytes: u64,
-    /// How long each value is.
+    /// The size of each value.
     pub value_bytes: usize,
-    /// What they are made of.
+    /// The content of the values.
     pub content: ValueContent,
 }
 
-/// What values are made of: that decides what a compressor gains, and what it costs.
+/// The content of generated values, which determines the compression ratio and the CPU cost of compression.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueContent {
-    /// Random bytes: they do not shrink.
+    /// Random bytes, which are incompressible.
     Random,
-    /// Random hexadecimal digits: they shrink to half, and the compressor works on every byte.
+    /// Random hexadecimal digits. They compress to half their size, and every byte must be entropy-coded.
     HexDigits,
-    /// Random bytes, twice, as in RocksDB's `db_bench`: they shrink to half at little cost.
+    /// Random bytes written twice, as in RocksDB's `db_bench`. They compress to half their size cheaply.
     Repeated,
 }
 
-/// Writes keys that begin with `tag`; of keys that are there from before, it makes no more.
+/// Writes the data of `spec` under keys that start with `tag`. Keys and values are deterministic, so a second
+/// call overwrites the same keys. If `tag` is a hashtag, all keys go to one shard.
+///
+/// # Errors
+/// Returns [`BenchError::Fill`] as soon as a put fails.
 pub async fn fill(client: &Client, tag: &str, spec: FillSpec, log: &dyn Fn(&str)) -> Result<(), BenchError> {
     let count = spec.count();
     let log_interval = (LOG_INTERVAL_BYTES / spec.value_bytes.max(1) as u64).max(1);
@@ -58,15 +62,16 @@ pub async fn fill(client: &Client, tag: &str, spec: FillSpec, log: &dyn Fn(&str)
     Ok(())
 }
 
-/// Reads some of what [`fill`] wrote, evenly spread, and gives how many. One that is missing or differs is an error.
+/// Verifies an evenly spaced sample of the keys that [`fill`] wrote, and returns the size of the sample.
+/// Fails at the first key that is missing, different or unreadable.
 pub(crate) async fn read_back(client: &Client, tag: &str, spec: FillSpec) -> Result<u64, BenchError> {
     let checks = spec.count().min(READ_BACK_KEYS_MAX);
     for number in (0..checks).map(|check| check * spec.count() / checks) {
         let key = key(tag, number);
         let reason = match client.get(key.clone()).await {
             Ok(Some(found)) if found.value == spec.value(number) => continue,
-            Ok(Some(_)) => "it has another value".to_owned(),
-            Ok(None) => "it is not there".to_owned(),
+            Ok(Some(_)) => "the value differs from the one written".to_owned(),
+            Ok(None) => "the key is missing".to_owned(),
             Err(error) => error.to_string(),
         };
         return Err(BenchError::ReadBack { key, reason });

@@ -1,26 +1,27 @@
-//! What a figure was measured on.
+//! Describes the host on which a benchmark runs.
 
 use std::fs;
 
 use serde::Serialize;
 
-/// The machine that this runs on.
+/// The hardware, kernel and load of a host.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct HostInfo {
-    /// The processor's name.
+    /// The CPU model name.
     pub cpu_model: String,
-    /// How many threads it runs at once, for us.
+    /// The number of logical CPUs available to this process.
     pub cores: usize,
-    /// Its memory, in MiB.
+    /// The total memory in MiB.
     pub memory_mib: u64,
-    /// The kernel.
+    /// The Linux kernel release.
     pub kernel: String,
-    /// How many tasks wanted to run when it began, averaged over a minute: above nothing, something else was going on.
+    /// The one-minute load average before the benchmark. A value well above 0 means that the host was not
+    /// idle.
     pub load_average: String,
 }
 
 impl HostInfo {
-    /// This one. What cannot be found out is said to be unknown.
+    /// Describes the local host from `/proc`. Unavailable values are `"unknown"` or 0.
     pub fn detect() -> Self {
         let cpus = read_or_empty("/proc/cpuinfo");
         let memory = read_or_empty("/proc/meminfo");
@@ -37,11 +38,13 @@ impl HostInfo {
         }
     }
 
-    /// In one sentence.
+    /// Returns a one-line description.
     pub fn describe(&self) -> String {
         let Self { cpu_model, cores, memory_mib, kernel, load_average } = self;
         let gib = *memory_mib as f64 / 1024.0;
-        format!("{cores} cores ({cpu_model}), {gib:.0} GiB, Linux {kernel}, load {load_average} at the start")
+        format!(
+            "{cores} cores ({cpu_model}), {gib:.0} GiB RAM, Linux {kernel}, initial load average {load_average}"
+        )
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which key comes next.
+//! Key names and key distributions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,12 +6,13 @@ use std::str::FromStr;
 use bytes::Bytes;
 use flotilla_env::Rng;
 
-/// How often which key is chosen.
+/// The probability distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Distribution {
-    /// All alike.
+    /// Every key is equally likely.
     Uniform,
-    /// A few often, most hardly ever: rank r as often as 1 / r^0.99, as in YCSB. Which keys are hot is drawn by a hash.
+    /// The key of rank r has a probability proportional to 1 / r^0.99. Ranks are hashed to keys, as in YCSB's
+    /// scrambled Zipfian distribution.
     Zipfian,
 }
 
@@ -22,7 +23,7 @@ impl FromStr for Distribution {
         match text {
             "uniform" => Ok(Self::Uniform),
             "zipfian" => Ok(Self::Zipfian),
-            _ => Err(format!("{text:?} is no distribution of keys: choose uniform or zipfian")),
+            _ => Err(format!("unknown key distribution {text:?}: choose uniform or zipfian")),
         }
     }
 }
@@ -36,7 +37,7 @@ impl fmt::Display for Distribution {
     }
 }
 
-/// The keys of a run: a prefix and a number of ten digits, so that their order is that of the numbers.
+/// The keys of a run. A key is a prefix and a zero-padded ten-digit number, so keys sort numerically.
 #[derive(Clone, Debug)]
 pub struct KeySpace {
     prefix: String,
@@ -45,31 +46,32 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    /// `count` keys, at least one.
+    /// Creates a key space of `count` keys, or of one key if `count` is 0.
     pub fn new(prefix: &str, count: u32, distribution: Distribution) -> Self {
         let zipf = (distribution == Distribution::Zipfian).then(|| Zipf::new(count.max(1)));
         Self { prefix: prefix.to_owned(), count: count.max(1), zipf }
     }
 
-    /// How many.
+    /// Returns the number of keys.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// The number of a key, drawn.
+    /// Draws a key number from the distribution.
     pub fn sample(&self, rng: &Rng) -> u32 {
         let count = u64::from(self.count);
         let number = match &self.zipf {
             None => rng.below(count),
-            // Without the hash, the hot keys would be neighbours, and in one shard if shards were ranges.
+            // Hashing scatters the hot keys. Adjacent hot keys would favor or penalize range-partitioned
+            // stores.
             Some(zipf) => Rng::new(u64::from(zipf.rank(random_unit(rng)))).next_u64() % count,
         };
-        u32::try_from(number).expect("below a count that fits")
+        u32::try_from(number).expect("the number is below a u32 count")
     }
 
-    /// The name of a key.
+    /// Returns the key with the given number.
     pub fn name(&self, number: u32) -> Bytes {
-        // By hand: with `format!`, a client would spend more on a key's name than on its value.
+        // Formatted by hand, because `format!` would cost more CPU than generating the value.
         let (mut digits, mut rest) = ([b'0'; 10], number);
         for digit in digits.iter_mut().rev() {
             *digit += (rest % 10) as u8;
@@ -78,25 +80,27 @@ impl KeySpace {
         Bytes::from([self.prefix.as_bytes(), &digits[..]].concat())
     }
 
-    /// The number in a name.
+    /// Returns the number of the key `name`, or `None` if it is not the prefix followed by a number.
     pub fn number(&self, name: &[u8]) -> Option<u32> {
         let digits = name.strip_prefix(self.prefix.as_bytes())?;
         std::str::from_utf8(digits).ok()?.parse().ok()
     }
 
-    /// The first name behind all of these. An earlier run with more keys may have left some there.
+    /// Returns the exclusive upper bound for scans. An earlier run with more keys may have left keys beyond
+    /// it.
     pub fn end(&self) -> Bytes {
         self.name(self.count)
     }
 }
 
-/// A number from 0 up to but without 1.
+/// Returns a uniform random number in `[0, 1)`.
 fn random_unit(rng: &Rng) -> f64 {
-    // 53 bits: what a double holds exactly.
+    // An f64 has 53 bits of precision.
     (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
-/// Ranks by Zipf's law, drawn in constant time (Gray et al., "Quickly generating billion-record synthetic databases", 1994).
+/// Draws Zipf-distributed ranks in constant time (Gray et al., "Quickly generating billion-record synthetic
+/// databases", 1994).
 #[derive(Clone, Debug)]
 struct Zipf {
     count: f64,
@@ -106,9 +110,10 @@ struct Zipf {
     second_rank_threshold: f64,
 }
 
-/// How steep; YCSB's constant.
+/// The skew of the distribution, as in YCSB.
 const THETA: f64 = 0.99;
-/// So many terms of the sum are added up, the rest is the integral: the difference is far below one in a million.
+/// The number of terms that [`zeta`] sums exactly. It approximates the rest by an integral, with an error far
+/// below 1e-6.
 const TERMS_MAX: u32 = 1_000_000;
 
 impl Zipf {
@@ -125,7 +130,7 @@ impl Zipf {
         }
     }
 
-    /// The rank at this point of the cumulated distribution: 0 is the most frequent.
+    /// Evaluates the inverse CDF at `unit`. Rank 0 is the most frequent.
     fn rank(&self, unit: f64) -> u32 {
         let scaled = unit * self.zeta;
         if scaled < 1.0 || self.count < 2.0 {
@@ -135,7 +140,7 @@ impl Zipf {
             return 1;
         }
         let rank = self.count * (self.eta * unit - self.eta + 1.0).powf(self.alpha);
-        // Truncation is meant: ranks are whole numbers.
+        // Truncation is intended, because ranks are integers.
         (rank as u32).min(self.count as u32 - 1)
     }
 }
@@ -149,7 +154,7 @@ fn zeta(count: u32) -> f64 {
     if count <= TERMS_MAX {
         return exact_sum;
     }
-    // The integral from the middle between two terms to the middle after the last one.
+    // Midpoint rule: integrate from `TERMS_MAX + 0.5` to `count + 0.5`.
     let power = |x: f64| (x + 0.5).powf(1.0 - THETA) / (1.0 - THETA);
     exact_sum + power(f64::from(count)) - power(f64::from(TERMS_MAX))
 }
@@ -180,7 +185,7 @@ mod tests {
         let draws = 1_000_000;
         (0..draws).for_each(|_| counts[zipf.rank(random_unit(&rng)) as usize] += 1);
         let zeta = zeta_exact(1000);
-        // The first two are exact in this method; later ones approximate, better from some ranks on.
+        // The method is exact for the first two ranks and approximates the others.
         for (rank, tolerance) in [(0, 0.02), (1, 0.03), (9, 0.25), (99, 0.25)] {
             let expected = f64::from(draws) * f64::from(rank + 1_u32).powf(-THETA) / zeta;
             let actual = f64::from(counts[rank as usize]);

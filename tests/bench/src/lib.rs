@@ -1,32 +1,42 @@
-//! Measures Flotilla and its peers alike, and checks that what they acknowledged is there.
+//! A load generator that benchmarks Flotilla, etcd and Redis with the same code and verifies their results.
+//! `flotilla-lab bench` is its command line.
+//!
+//! A run executes a [`BenchPlan`] against one target, through the target's own client library, and produces a
+//! [`BenchReport`]:
 //!
 //! ```text
-//!   Plan --check--> Subject + connections ---- run ---> Report
-//!                      |         |
-//!                      |         `-- Store: Flotilla, etcd, Redis, each through its own client library   (store)
-//!                      `-- what was written there, from one run to the next                              (subject)
+//!   prefill (read workloads only) --> warm up --> measure --> read back the watched keys
 //!
-//!   run:  fill --> warm up --> measure --> read back
-//!          clients: Worker, each takes the moment of its next operation from the Pacer   (worker, pacer)
-//!          latencies: histograms, from that moment on                                    (tally)
-//!          promises: every write to a watched key, every read of one                     (witness)
-//!
-//!   several targets in turn, and the ratio of each round     (contest)
-//!   what clients see while shards move                       (moving)
-//!   what clients see while leaders change, or of a freeze    (restart)
-//!   what servers need meanwhile: memory at its peak, cores   (sampler)
-//!   a table of shapes of load, its page and its picture      (matrix, page, plot)
+//!   Pacer --due time--> Worker, one per client --operation--> Store: Flotilla, etcd or Redis
+//!                         |--> LatencyRecorder: latency histogram, errors, gaps
+//!                         `--> verifiers: every write and read of a watched key
 //! ```
 //!
-//! * A latency counts from when the operation should have been sent. Operations that were due and never sent count as well.
-//! * Failed operations are counted, never hidden in the latencies; a run tells what the first of them said.
-//! * A run whose acknowledged writes are not there is worth nothing: it says so, and the command fails.
-//! * What a figure was measured on stands beside it: the disk's sync time, the machine, processor time for each operation.
+//! The other entry points are:
 //!
-//! Absent: starting servers (`scripts/bench.sh` does), and batches, deletes and expiry.
+//! * [`compare_targets`] and [`Matrix`], which alternate between targets and compute their ratios.
+//!   [`ResultsPage`] and [`plot()`] render the results as Markdown and SVG.
+//! * [`measure_moves`] and [`measure_idle_moves`], which measure shard moves.
+//! * [`GapMonitor`], which measures write unavailability during leader changes and freezes.
+//! * [`ResourceSampler`], which tracks the servers' CPU time and peak memory.
+//!
+//! # Method
+//!
+//! * Latency is measured from the time an operation was due, which avoids coordinated omission in open-loop
+//!   runs. Operations that were due but never sent are included.
+//! * A *gap* is an interval in which no operation is acknowledged. It measures unavailability as clients see
+//!   it.
+//! * Failed operations are counted separately and are not part of the latencies.
+//! * A sample of the keys is *watched*: their writes are recorded, and their reads are checked against that
+//!   record. A lost write or stale read is a *violation*, which invalidates the run and fails the command.
+//! * Results are reported with the disk's fsync latency, the host and the CPU time per operation.
+//!
+//! # Limits
+//!
+//! This crate does not start servers; `scripts/bench.sh` does. It has no workloads for batches, deletes or
+//! expiry. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
 
 mod compare;
-mod date;
 mod disk;
 mod error;
 mod fill;
@@ -54,13 +64,12 @@ mod worker;
 mod write_gaps;
 
 pub use compare::{BenchTarget, ComparisonRow, Ratio, compare_targets, median};
-pub use date::today;
 pub use disk::{FsyncLatency, measure as measure_disk};
 pub use error::BenchError;
 pub use fill::{FillSpec, ValueContent, fill};
 pub use host::HostInfo;
 pub use keys::Distribution;
-pub use markdown::{ResultsPage, replace_results_section};
+pub use markdown::{ResultsPage, replace_results_section, today};
 pub use matrix::{Matrix, MatrixCell};
 pub use op::Op;
 pub use plan::{BenchPlan, LoadMode};

@@ -1,6 +1,7 @@
-//! What was measured, as a part of a page of the book.
+//! Renders benchmark results as the generated section of `wiki/Performance.md`.
 
 use std::fmt::Write;
+use std::time::SystemTime;
 
 use crate::compare::ComparisonRow;
 use crate::disk::FsyncLatency;
@@ -8,36 +9,37 @@ use crate::host::HostInfo;
 use crate::report::BenchReport;
 use crate::target::Target;
 
-/// Between these lines of a page stands what was measured; the rest is people's.
+/// The first line of the generated section. Text outside the markers is handwritten and is preserved.
 const BEGIN_MARKER: &str = "<!-- measured: begin (flotilla-lab bench matrix writes from here on) -->";
 const END_MARKER: &str = "<!-- measured: end -->";
+/// The width at which paragraphs and list items are wrapped. Table rows are not wrapped.
+const LINE_COLUMNS_MAX: usize = 120;
 
-/// Everything that a page tells.
+/// The content of the generated section.
 #[derive(Clone, Debug)]
 pub struct ResultsPage {
-    /// The day, as `2026-11-20`.
+    /// The date of the measurement, from [`today`].
     pub date: String,
-    /// What it was measured on.
+    /// The host on which the benchmark ran.
     pub host: HostInfo,
-    /// The disk before and after.
+    /// The fsync latency before and after the runs.
     pub disks: [FsyncLatency; 2],
-    /// For how long each run was measured, and how often.
+    /// Sentences that describe the number, length and workload of the runs.
     pub runs_description: String,
-    /// What each target is, in words.
+    /// A description of each target's version and configuration.
     pub targets: Vec<(Target, String)>,
-    /// What was measured.
+    /// The results.
     pub rows: Vec<ComparisonRow>,
 }
 
 impl ResultsPage {
-    /// As Markdown; `plot_path` is the path of the plot, from the page.
+    /// Renders the section. `plot_path` is the path of the SVG plot, relative to the page.
     pub fn to_markdown(&self, plot_path: &str) -> String {
-        let mut text = format!("Measured on {}: {}.\n\n", self.date, self.host.describe());
+        let mut text = wrap(&format!("Measured on {}. Host: {}.", self.date, self.host.describe()), "");
         let [before, after] = &self.disks;
-        let _ = writeln!(
-            text,
-            "The disk ({}) made a small append durable in {} us (p50) and {} us (p99) before the runs, in {} us and {} us \
-             after them. {}",
+        let setup = format!(
+            "The fsync latency of the disk ({}) was {} us (p50) and {} us (p99) before the runs, and {} us and \
+             {} us after them. {}",
             before.file_system,
             before.fsync_p50_us,
             before.fsync_p99_us,
@@ -45,27 +47,48 @@ impl ResultsPage {
             after.fsync_p99_us,
             self.runs_description
         );
-        text.push('\n');
+        let _ = writeln!(text, "\n{}", wrap(&setup, ""));
         for (target, description) in &self.targets {
-            let _ = writeln!(text, "* {target}: {description}");
+            text.push_str(&wrap(&format!("* {target}: {description}"), "  "));
         }
-        text.push('\n');
-        text.push_str(&table(&self.rows));
-        let _ = write!(
-            text,
-            "\nLatencies are in milliseconds. A ratio is Flotilla's throughput by the peer's, the middle one of the rounds. CPU is \
-             processor time of all servers for one operation, in microseconds, and then of the client. Errors: {}. Checks of \
-             acknowledged writes and of reads: {}, of which {} failed.\n\n![throughput and latency]({plot_path})\n",
+        let legend = format!(
+            "Latencies (p50, p99, max) are in milliseconds. CPU is the CPU time per operation in microseconds: \
+             all servers + the load generator. The ratio is Flotilla's throughput divided by that of the row's \
+             target (the median over the rounds), so above 1 Flotilla is faster. Across all runs, {} operations \
+             failed, and {} of {} consistency checks found a violation.",
             self.sum(|report| report.errors),
-            self.sum(|report| report.checks),
             self.sum(|report| report.violations),
+            self.sum(|report| report.checks),
         );
+        let _ = writeln!(text, "\n{}\n{}", table(&self.rows), wrap(&legend, ""));
+        let _ = writeln!(text, "![Throughput and p99 latency by number of clients]({plot_path})");
         text
     }
 
     fn sum(&self, metric: fn(&BenchReport) -> u64) -> u64 {
         self.rows.iter().flat_map(|row| &row.runs).map(metric).sum()
     }
+}
+
+/// Returns the current UTC date in the format `2026-11-20`.
+pub fn today() -> String {
+    let mut now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    now.truncate("2026-11-20".len());
+    now
+}
+
+/// Wraps `paragraph` at [`LINE_COLUMNS_MAX`], starting each continuation line with `indent`. The result ends
+/// with a newline.
+fn wrap(paragraph: &str, indent: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in paragraph.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < LINE_COLUMNS_MAX => line.extend([" ", word]),
+            Some(_) => lines.push(format!("{indent}{word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 fn table(rows: &[ComparisonRow]) -> String {
@@ -93,7 +116,7 @@ fn table_row(report: &BenchReport, ratio: &str) -> String {
     )
 }
 
-/// The page with this part in the place of what was measured before; none: the page has no such place.
+/// Returns `page` with the text between its markers replaced by `section`, or `None` if a marker is missing.
 pub fn replace_results_section(page: &str, section: &str) -> Option<String> {
     let (head, rest) = page.split_once(BEGIN_MARKER)?;
     let (_, tail) = rest.split_once(END_MARKER)?;
@@ -103,6 +126,14 @@ pub fn replace_results_section(page: &str, section: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_list_items_wrap_without_losing_words() {
+        let item = format!("* etcd:{}", " word".repeat(60));
+        let wrapped = wrap(&item, "  ");
+        assert!(wrapped.lines().all(|line| line.len() <= LINE_COLUMNS_MAX), "{wrapped}");
+        assert_eq!(wrapped.replace("\n  ", " "), format!("{item}\n"));
+    }
 
     #[test]
     fn only_the_results_section_is_replaced() {

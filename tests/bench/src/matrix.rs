@@ -1,4 +1,4 @@
-//! The shapes of load that Flotilla and its peers are compared under.
+//! The matrix of workloads and client counts on which targets are compared.
 
 use crate::compare::{BenchTarget, ComparisonRow, compare_targets};
 use crate::error::BenchError;
@@ -6,30 +6,31 @@ use crate::op::Op;
 use crate::plan::BenchPlan;
 use crate::run::ProgressCallback;
 
-/// So many clients share a connection, unless each has its own: one HTTP/2 connection for hundreds of clients would be the
-/// bottleneck of some peers.
+/// The default number of clients per connection. A single HTTP/2 connection for hundreds of clients would be
+/// the bottleneck of some targets.
 const CLIENTS_PER_CONNECTION: usize = 16;
 
-/// One shape of load.
+/// One combination of workload and concurrency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatrixCell {
-    /// What clients do.
+    /// The workload.
     pub op: Op,
-    /// How many.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// How many connections they share.
+    /// The number of connections that the clients share.
     pub connections: usize,
 }
 
-/// Several shapes.
+/// A list of load configurations to measure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matrix {
-    /// In the order in which they are measured.
+    /// The configurations, in the order in which they run.
     pub cells: Vec<MatrixCell>,
 }
 
 impl Matrix {
-    /// Every operation with every number of clients, and the largest number below 100 once more with a connection for each.
+    /// Combines every operation with every client count, using shared connections. The largest client count
+    /// from 2 to 99 gets a second cell with one connection per client.
     pub fn new(ops: &[Op], clients: &[usize]) -> Self {
         let mut cells = Vec::new();
         for &op in ops {
@@ -42,12 +43,15 @@ impl Matrix {
         Self { cells }
     }
 
-    /// How many connections so many clients share.
+    /// Returns the default number of connections for `clients` clients.
     pub fn connections(clients: usize) -> usize {
         clients.div_ceil(CLIENTS_PER_CONNECTION).max(1)
     }
 
-    /// Measures all cells.
+    /// Compares the targets on every cell, calling `on_row` as each cell finishes.
+    ///
+    /// # Errors
+    /// Returns the first error of [`compare_targets`].
     pub async fn run(
         &self,
         targets: &mut [BenchTarget],

@@ -1,30 +1,30 @@
-//! What clients do.
+//! The workloads that clients can run.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-/// What every client of a run does, over and over.
+/// The operation that every client of a run repeats.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Op {
-    /// Stores a whole value.
+    /// Sets a key's value.
     Put,
-    /// Reads a key, linearizably.
+    /// Reads a key linearizably.
     Get,
-    /// Adds one value's length to the end of a key.
+    /// Appends `value_bytes` bytes to a key's value.
     Append,
-    /// Gets and puts.
+    /// Reads or writes a key, chosen at random according to `reads_percent`.
     Mixed,
-    /// Reads some keys that follow each other.
+    /// Reads `scan_rows` consecutive keys.
     Scan,
 }
 
 impl Op {
-    /// All of them.
+    /// All workloads.
     pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Append, Self::Mixed, Self::Scan];
 
-    /// Its name, as it is typed.
+    /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -35,7 +35,7 @@ impl Op {
         }
     }
 
-    /// Whether the keys must be there before it begins.
+    /// Returns whether the keys must be prefilled before the run.
     pub fn needs_existing_keys(self) -> bool {
         matches!(self, Self::Get | Self::Mixed | Self::Scan)
     }
@@ -52,7 +52,7 @@ impl FromStr for Op {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|op| op.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no operation: choose put, get, append, mixed or scan"))
+        found.ok_or_else(|| format!("unknown operation {text:?}: choose put, get, append, mixed or scan"))
     }
 }
 

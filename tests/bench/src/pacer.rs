@@ -1,9 +1,12 @@
-//! When each operation should be sent.
+//! Schedules the operations of a run.
 //!
-//! With a fixed rate, operation k of a run belongs at `start + k / rate`, whatever happened before. A client that is free takes
-//! the next one that is due; if all are busy, it waits, and its latency counts from when it should have been sent. So a
-//! pause of the server is seen by everyone who would have come meanwhile, not only by those who were just being served
-//! (Tene's "coordinated omission").
+//! In an open-loop run, operation k is due at `start + k / rate`, regardless of how long earlier operations
+//! take. An idle client takes the next due operation. If all clients are busy, the operation waits, and its
+//! latency still counts from its due time. A server stall thus affects every request that would have arrived
+//! during the stall, not only those in flight. Ignoring those requests is the error that Gil Tene calls
+//! coordinated omission ("How NOT to Measure Latency").
+//!
+//! In a closed-loop run, an operation is due as soon as a client is idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,14 +17,14 @@ use tokio::sync::Semaphore;
 
 use crate::plan::LoadMode;
 
-/// The kernel wakes a thread no more exactly than that.
+/// The shortest sleep of the scheduling thread. Kernel wakeups are no more precise than this.
 const SLEEP_MIN: Duration = Duration::from_micros(100);
-/// A schedule that was stopped is noticed so soon.
+/// The longest sleep of the scheduling thread, which bounds the time it takes to notice [`Pacer::stop`].
 const SLEEP_MAX: Duration = Duration::from_millis(20);
-/// So many operations may become due at once: the rest follows when the thread looks again.
+/// The maximum number of operations that become due in one iteration of the scheduling thread.
 const ISSUE_BATCH_MAX: u64 = 100_000;
 
-/// Hands out the moments at which operations should be sent.
+/// Hands out the due times of operations to clients.
 #[derive(Clone, Debug)]
 pub struct Pacer {
     end: Instant,
@@ -32,7 +35,7 @@ pub struct Pacer {
 struct Schedule {
     start: Instant,
     rate: f64,
-    /// How many are due and not taken.
+    /// One permit for each operation that is due and that no client has taken yet.
     due: Semaphore,
     issued: AtomicU64,
     taken: AtomicU64,
@@ -40,19 +43,20 @@ struct Schedule {
 }
 
 impl Pacer {
-    /// From `start` to `end`.
+    /// Creates a pacer for the period from `start` to `end`.
     pub fn new(load_mode: LoadMode, start: Instant, end: Instant) -> Self {
         let LoadMode::OpenLoop(rate) = load_mode else { return Self { end, schedule: None } };
         let (issued, taken) = (AtomicU64::new(0), AtomicU64::new(0));
         let (due, stopped) = (Semaphore::new(0), AtomicBool::new(false));
         let schedule = Arc::new(Schedule { start, rate, due, issued, taken, stopped });
         let issuer = schedule.clone();
-        // A thread, since the runtime's timers are exact to a millisecond only. It ends with the run.
+        // Tokio's timers have only millisecond resolution, so use a thread. It exits when the run ends.
         thread::spawn(move || issuer.issue(end));
         Self { end, schedule: Some(schedule) }
     }
 
-    /// When the next operation should be sent: now, or some time ago. None: the run is over.
+    /// Waits for the next operation and returns its due time, which may be in the past. Returns `None` when
+    /// the run is over.
     pub async fn next(&self) -> Option<Instant> {
         let Some(schedule) = &self.schedule else {
             let now = Instant::now();
@@ -63,18 +67,19 @@ impl Pacer {
         Some(schedule.due_time(number))
     }
 
-    /// Leaves out what was due before this moment and not sent yet: a backlog of the warm-up is not to be measured.
+    /// Drops the unsent operations that were due before `before`, so that a backlog from the warm-up does not
+    /// distort the measurement.
     pub fn skip_backlog(&self, before: Instant) {
         let Some(schedule) = &self.schedule else { return };
         let due =
             (before.saturating_duration_since(schedule.start).as_secs_f64() * schedule.rate).ceil() as u64;
         let backlog = due.saturating_sub(schedule.taken.load(Ordering::Relaxed));
-        // What a client has taken meanwhile is not there to be forgotten.
+        // Clients may take permits concurrently, so fewer than `backlog` may be skipped.
         let skipped = schedule.due.forget_permits(usize::try_from(backlog).unwrap_or(usize::MAX));
         schedule.taken.fetch_add(skipped as u64, Ordering::Relaxed);
     }
 
-    /// Ends a schedule before its time.
+    /// Ends an open-loop schedule early.
     pub fn stop(&self) {
         if let Some(schedule) = &self.schedule {
             schedule.stopped.store(true, Ordering::Relaxed);
@@ -82,7 +87,7 @@ impl Pacer {
         }
     }
 
-    /// When the operations should have been sent that were due in the run, and for which no client was free.
+    /// Returns the due times of the operations that were never sent because all clients were busy.
     pub fn unstarted(&self) -> Vec<Instant> {
         let Some(schedule) = &self.schedule else { return Vec::new() };
         let numbers = schedule.taken.load(Ordering::Relaxed)..schedule.issued.load(Ordering::Relaxed);
@@ -95,7 +100,7 @@ impl Schedule {
         self.start + Duration::from_secs_f64(number as f64 / self.rate)
     }
 
-    /// Makes operations due at their time, until the end.
+    /// Releases a permit for each operation at its due time, until `end`.
     fn issue(&self, end: Instant) {
         while !self.stopped.load(Ordering::Relaxed) {
             let now = Instant::now();
@@ -119,7 +124,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Waits until the schedule's thread has done something.
+    /// Blocks until the scheduling thread has made `is_done` true.
     fn wait(pacer: &Pacer, is_done: impl Fn(&Schedule) -> bool) {
         let schedule = pacer.schedule.as_ref().unwrap();
         while !is_done(schedule) {
@@ -134,7 +139,7 @@ mod tests {
         let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, end);
         let first = pacer.next().await.unwrap();
         assert_eq!(first, start);
-        // Nobody is free for a while: what was due meanwhile keeps its time.
+        // Operations that become due while no client is idle keep their original due times.
         wait(&pacer, |schedule| schedule.issued.load(Ordering::Relaxed) >= 50);
         let second = pacer.next().await.unwrap();
         assert_eq!(second, start + Duration::from_millis(1));
@@ -150,7 +155,7 @@ mod tests {
         wait(&pacer, |schedule| schedule.issued.load(Ordering::Relaxed) >= 50);
         pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(40)));
-        // Nothing is late any more.
+        // The backlog is gone, so a second call skips nothing.
         pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(41)));
     }

@@ -1,4 +1,4 @@
-//! What to measure, checked before anything is done.
+//! The parameters of a run and their validation.
 
 use std::time::Duration;
 
@@ -8,58 +8,59 @@ use crate::op::Op;
 use crate::target::Target;
 use crate::value::VALUE_BYTES_MIN;
 
-/// More clients than that are no load but a storm of this machine's own.
+/// The maximum number of clients. More would only overload the load generator's host.
 pub const CLIENTS_MAX: usize = 10_000;
-/// The longest value that every target takes: etcd refuses requests above 1.5 MiB.
+/// The largest value size. It must suit every target, and etcd rejects requests above 1.5 MiB.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Longer scans measure bandwidth.
+/// The maximum number of rows per scan. Longer scans would only measure bandwidth.
 pub const SCAN_ROWS_MAX: usize = 10_000;
-/// Faster than this, a schedule cannot be kept by one thread.
+/// The highest open-loop rate per second that the single scheduling thread can sustain.
 const RATE_MAX: f64 = 1_000_000.0;
-/// One run's length.
+/// The longest measurement or warm-up.
 const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// When clients send.
+/// The policy that determines when clients send operations.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum LoadMode {
-    /// Each client sends its next operation when the one before has ended: how much can be done.
+    /// Each client sends its next operation when the previous one completes. This measures peak throughput.
     ClosedLoop,
-    /// So many operations a second, on a schedule made beforehand, whatever the answers take: how long users wait at this load.
+    /// Operations are due at this fixed rate per second, regardless of response times. This measures latency
+    /// at a given load.
     OpenLoop(f64),
 }
 
-/// What to measure.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct BenchPlan {
-    /// What clients do.
+    /// The workload.
     pub op: Op,
-    /// How many do it at the same time.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// How many connections they share.
+    /// The number of connections that the clients share, at most `clients`.
     pub connections: usize,
-    /// On how many keys.
+    /// The number of distinct keys.
     pub keys: u32,
-    /// How keys are chosen.
+    /// The distribution from which keys are drawn.
     pub distribution: Distribution,
-    /// How long values are.
+    /// The size of each value, from 16 bytes to 1 MiB.
     pub value_bytes: usize,
-    /// How many of a hundred operations of [`Op::Mixed`] read.
+    /// The percentage of reads in [`Op::Mixed`].
     pub reads_percent: u32,
-    /// How many rows one [`Op::Scan`] reads.
+    /// The number of rows that one [`Op::Scan`] reads.
     pub scan_rows: usize,
-    /// When clients send.
+    /// Closed-loop or open-loop load.
     pub load_mode: LoadMode,
-    /// For how long it is measured.
+    /// The length of the measurement.
     pub duration: Duration,
-    /// For how long it runs before it is measured.
+    /// The length of the unmeasured load that precedes the measurement.
     pub warm_up: Duration,
-    /// What keys begin with.
+    /// The prefix of all keys.
     pub prefix: String,
-    /// On how many keys every write is checked to be there; 0: on none.
+    /// The approximate number of keys whose writes and reads are verified. 0 watches no keys.
     pub watched_keys: u32,
-    /// Whether an earlier run left the keys that reads need.
+    /// Whether an earlier run has written all keys, so that prefilling can be skipped.
     pub filled: bool,
-    /// What is drawn is drawn from this.
+    /// The seed for the choice of keys and operations.
     pub seed: u64,
 }
 
@@ -86,13 +87,15 @@ impl Default for BenchPlan {
 }
 
 impl BenchPlan {
-    /// Says what makes no sense: the thing, its limit, the next step.
+    /// Checks that the plan can run on `target`.
+    ///
+    /// # Errors
+    /// Returns [`BenchError::InvalidPlan`], naming the flag at fault, if a parameter is out of range or
+    /// `target` does not support the operation.
     pub fn validate(&self, target: Target) -> Result<(), BenchError> {
         check_range("--clients", self.clients, 1, CLIENTS_MAX)?;
         check_range("--connections", self.connections, 1, self.clients).map_err(|error| {
-            BenchError::InvalidPlan(format!(
-                "{error}: a connection needs a client that uses it, so ask for as many clients"
-            ))
+            BenchError::InvalidPlan(format!("{error}, because each connection needs at least one client"))
         })?;
         check_range("--keys", self.keys as usize, 1, u32::MAX as usize)?;
         check_range("--value-size", self.value_bytes, VALUE_BYTES_MIN, VALUE_BYTES_MAX)?;
@@ -108,15 +111,19 @@ impl BenchPlan {
     fn validate_timing(&self) -> Result<(), BenchError> {
         let invalid = |message: String| Err(BenchError::InvalidPlan(message));
         if self.duration.is_zero() || self.duration > DURATION_MAX {
-            return invalid(format!("--duration is {:?}: from 1 ms to 7 days, e.g. 10s", self.duration));
+            return invalid(format!(
+                "--duration {:?} is out of range: must be from 1ms to 7d",
+                self.duration
+            ));
         }
         if self.warm_up > DURATION_MAX {
-            return invalid(format!("--warm-up is {:?}: up to 7 days, e.g. 2s", self.warm_up));
+            return invalid(format!("--warm-up {:?} is out of range: must be from 0 to 7d", self.warm_up));
         }
         match self.load_mode {
             LoadMode::OpenLoop(rate) if !(rate.is_finite() && rate > 0.0 && rate <= RATE_MAX) => {
                 invalid(format!(
-                    "--rate is {rate}: above 0 and up to {RATE_MAX} operations a second; leave it out for as many as can be done"
+                    "--rate {rate} is out of range: must be above 0 and at most {RATE_MAX} operations per second; \
+                     omit it to measure peak throughput"
                 ))
             }
             _ => Ok(()),
@@ -128,7 +135,7 @@ fn check_range(flag: &str, value: usize, min: usize, max: usize) -> Result<(), B
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(BenchError::InvalidPlan(format!("{flag} {value} is out of range: from {min} to {max}")))
+    Err(BenchError::InvalidPlan(format!("{flag} {value} is out of range: must be from {min} to {max}")))
 }
 
 #[cfg(test)]

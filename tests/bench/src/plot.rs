@@ -1,4 +1,4 @@
-//! Throughput and latency over the number of clients, as a picture (SVG).
+//! Plots throughput and latency against the number of clients, as SVG.
 
 use std::fmt::Write;
 
@@ -7,18 +7,18 @@ use crate::op::Op;
 use crate::report::BenchReport;
 use crate::target::Target;
 
-/// The size of one panel with its labels, and of the plotted part in it.
+/// The width and height of a panel, including its labels. `PLOT_SIZE` is the plot area inside it.
 const PANEL_SIZE: (f64, f64) = (430.0, 300.0);
 const PLOT_SIZE: (f64, f64) = (330.0, 210.0);
 const MARGIN: (f64, f64) = (70.0, 40.0);
 
-/// A figure of a report, and its title.
+/// The title of a metric and a function that extracts it from a report.
 type Metric = (&'static str, fn(&BenchReport) -> f64);
 
 const METRICS: [Metric; 2] =
     [("operations/s", |report| report.ops_per_s), ("p99, ms", |report| report.p99_us as f64 / 1e3)];
 
-/// One panel for each operation and figure, one line for each target. Both axes are logarithmic.
+/// Returns an SVG image with one log-log panel per operation and metric, and one line per target.
 pub fn plot(rows: &[ComparisonRow]) -> String {
     let ops: Vec<Op> = Op::ALL.into_iter().filter(|op| rows.iter().any(|row| row.op == *op)).collect();
     let (width, height) = (PANEL_SIZE.0 * ops.len() as f64, PANEL_SIZE.1 * METRICS.len() as f64 + 30.0);
@@ -37,10 +37,11 @@ pub fn plot(rows: &[ComparisonRow]) -> String {
     svg
 }
 
-/// One target's line: clients and figure.
+/// A target and its points, as (client count, metric value).
 type Series = (Target, Vec<(f64, f64)>);
 
-/// Shapes with a connection for each client are another question, and left out.
+/// Returns one series per target. Cells with one connection per client are omitted because they are not
+/// comparable with the others.
 fn series(rows: &[ComparisonRow], op: Op, metric: fn(&BenchReport) -> f64) -> Vec<Series> {
     let has_dedicated_connections =
         |report: &BenchReport| report.connections == report.clients && report.clients > 1;
@@ -79,7 +80,7 @@ struct LogAxis {
 }
 
 impl LogAxis {
-    /// From the power of `base` below the least of these values to that above the greatest.
+    /// Returns the smallest axis that covers the positive `values` and starts and ends at powers of `base`.
     fn covering(values: impl Iterator<Item = f64>, base: f64, length: f64) -> Self {
         let positive = values.filter(|value| *value > 0.0);
         let (low, high) =
@@ -155,7 +156,7 @@ fn legend(rows: &[ComparisonRow], y: f64) -> String {
     svg
 }
 
-/// Told apart by people who do not see all colours, too.
+/// Returns the target's line colour, from a palette that is safe for colour-blind readers.
 fn colour(target: Target) -> &'static str {
     match target {
         Target::Flotilla => "#0072b2",

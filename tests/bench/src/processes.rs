@@ -1,41 +1,42 @@
-//! What servers on this machine cost: processor time, memory, bytes written.
+//! Finds local server processes and reads their CPU time, memory and disk writes from `/proc`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-/// The socket table's code for a listening one.
+/// The `TCP_LISTEN` state in `/proc/net/tcp`.
 const TCP_LISTEN_STATE: &str = "0A";
 
-/// Processes of this machine.
+/// A set of processes on this host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Processes {
     pids: BTreeSet<u32>,
 }
 
-/// What they had used at some moment.
+/// The resource usage of a set of processes at one point in time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct ResourceUsage {
-    /// Processor time, in user and system mode.
+    /// The cumulative user and system CPU time.
     pub cpu: Duration,
-    /// Memory that is resident now.
+    /// The current resident set size.
     pub resident_bytes: u64,
-    /// Bytes handed to the disk.
+    /// The cumulative bytes written to storage (`write_bytes` in `/proc/PID/io`).
     pub written_bytes: u64,
 }
 
 impl Processes {
-    /// These processes.
+    /// Creates a set from process ids.
     pub fn new(pids: impl IntoIterator<Item = u32>) -> Self {
         Self { pids: pids.into_iter().collect() }
     }
 
-    /// The process that runs this.
+    /// Returns the set that contains only this process.
     pub fn current() -> Self {
         Self::new([std::process::id()])
     }
 
-    /// Those that listen on the ports of these endpoints, as far as the endpoints are of this machine and we may look.
+    /// Finds the processes that listen on the ports of `endpoints`. Skips endpoints that are not loopback
+    /// addresses and processes that this user may not inspect.
     pub fn listening_on(endpoints: &[String]) -> Self {
         let ports: BTreeSet<u16> = endpoints.iter().filter_map(|endpoint| local_port(endpoint)).collect();
         let inodes: BTreeSet<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
@@ -45,12 +46,12 @@ impl Processes {
         Self::new(all_pids().filter(|pid| has_socket(*pid, &inodes)))
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.pids.is_empty()
     }
 
-    /// What they have used until now; a process that is gone counts as nothing.
+    /// Returns the total usage of the processes. A process that has exited contributes nothing.
     pub fn usage(&self) -> ResourceUsage {
         let mut sum = ResourceUsage::default();
         for usage in self.pids.iter().filter_map(|pid| read_usage(*pid)) {
@@ -68,13 +69,13 @@ fn local_port(endpoint: &str) -> Option<u16> {
     local.then(|| port.parse().ok()).flatten()
 }
 
-/// The inodes of listening sockets on these ports, from a table of the kernel.
+/// Returns the inodes of the sockets that listen on `ports`. `table` is the path of a kernel socket table.
 fn listener_inodes(table: &str, ports: &BTreeSet<u16>) -> Vec<String> {
     let text = fs::read_to_string(table).unwrap_or_default();
     text.lines().skip(1).filter_map(|line| parse_listener(line, ports)).collect()
 }
 
-/// `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode`
+/// Parses a line of the form `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode`.
 fn parse_listener(line: &str, ports: &BTreeSet<u16>) -> Option<String> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, port) = fields.get(1)?.rsplit_once(':')?;
@@ -97,7 +98,7 @@ fn has_socket(pid: u32, inodes: &BTreeSet<String>) -> bool {
 fn read_usage(pid: u32) -> Option<ResourceUsage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let memory = fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
-    // Only the owner of a process may see what it wrote.
+    // Only the owner of a process may read its I/O counters.
     let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     let pages: u64 = memory.split_whitespace().nth(1)?.parse().ok()?;
     Some(ResourceUsage {
@@ -107,7 +108,8 @@ fn read_usage(pid: u32) -> Option<ResourceUsage> {
     })
 }
 
-/// Fields 14 and 15 are ticks in user and system mode; the name in field 2 may hold blanks and parentheses.
+/// Sums fields 14 (`utime`) and 15 (`stime`) of `/proc/PID/stat`. The process name in field 2 may contain
+/// spaces and parentheses.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = after_name.split_whitespace().collect();

@@ -1,38 +1,38 @@
-//! How far a run is.
+//! Progress updates of a run.
 
 use std::fmt;
 
-/// How far a run is, told once a second.
+/// The current phase of a run, reported once per second.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RunProgress {
-    /// The keys that reads need are being written.
+    /// The keys for a read workload are being prefilled.
     Filling {
-        /// So many are there.
+        /// The number of keys written or in flight.
         done: u64,
-        /// Of so many.
+        /// The total number of keys.
         total: u32,
     },
-    /// It runs, and does not count yet.
+    /// The load is running but is not measured yet.
     WarmingUp {
-        /// Acknowledged in the last second.
+        /// The operations acknowledged in the last second.
         ops_per_s: u64,
     },
-    /// It counts.
+    /// The load is being measured.
     Measuring {
-        /// Seconds since it counts.
+        /// The seconds since the measurement began.
         second: u64,
-        /// Of so many.
+        /// The length of the measurement in seconds.
         total: u64,
-        /// Acknowledged in the last second.
+        /// The operations acknowledged in the last second.
         ops_per_s: u64,
-        /// Half of those took no longer.
+        /// The median latency in the last second, in microseconds.
         p50_us: u64,
-        /// 99 of a hundred took no longer.
+        /// The p99 latency in the last second, in microseconds.
         p99_us: u64,
-        /// Failed so far.
+        /// The operations that have failed since the measurement began.
         errors: u64,
     },
-    /// What was acknowledged is being read again.
+    /// The watched keys are being read back.
     Verifying,
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for RunProgress {
                 )?;
                 if *errors > 0 { write!(f, ", {errors} errors") } else { Ok(()) }
             }
-            Self::Verifying => f.write_str("reading back what was acknowledged"),
+            Self::Verifying => f.write_str("verifying acknowledged writes"),
         }
     }
 }

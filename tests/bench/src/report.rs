@@ -1,4 +1,4 @@
-//! What a run found.
+//! The results of a run.
 
 use std::time::Duration;
 
@@ -10,94 +10,96 @@ use crate::plan::{BenchPlan, LoadMode};
 use crate::processes::ResourceUsage;
 use crate::target::Target;
 
-/// What a run found. The first ten fields are what scripts lean on.
+/// The results of one run. Scripts rely on the JSON names of the first ten fields.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct BenchReport {
-    /// Who was measured.
+    /// The system under test.
     pub target: Target,
-    /// What clients did.
+    /// The workload.
     pub op: Op,
-    /// How many.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Operations acknowledged, of those that should have been sent while it was measured.
+    /// The number of acknowledged operations, among those that were due during the measurement.
     pub ops: u64,
-    /// Operations that failed.
+    /// The number of failed operations.
     pub errors: u64,
-    /// From the begin of measuring to the last of these acknowledgements.
+    /// The time from the start of the measurement until the last client finished.
     pub seconds: f64,
-    /// Operations acknowledged in a second.
+    /// The throughput: `ops` divided by `seconds`.
     pub ops_per_s: f64,
-    /// Half of the operations took no longer.
+    /// The median latency in microseconds.
     pub p50_us: u64,
-    /// 99 of a hundred took no longer.
+    /// The p99 latency in microseconds.
     pub p99_us: u64,
-    /// The longest.
+    /// The maximum latency in microseconds.
     pub max_us: u64,
-    /// 999 of a thousand took no longer.
+    /// The p99.9 latency in microseconds.
     pub p999_us: u64,
-    /// On average.
+    /// The mean latency in microseconds.
     pub mean_us: f64,
-    /// How many connections the clients shared.
+    /// The number of connections that the clients shared.
     pub connections: usize,
-    /// How many keys there were.
+    /// The number of distinct keys.
     pub keys: u32,
-    /// How they were chosen.
+    /// The name of the key distribution.
     pub distribution: String,
-    /// How long values were.
+    /// The size of each value.
     pub value_bytes: usize,
-    /// How many operations should have been sent in a second; none: as many as could be done.
+    /// The open-loop rate in operations per second, or `None` for a closed-loop run.
     pub rate: Option<f64>,
-    /// Operations that should have been sent, and for which no client was free until the end. They count as latencies so far.
+    /// The number of operations that were due but never sent because all clients were busy. The time from
+    /// their due time to the end of the run counts as their latency.
     pub unstarted: u64,
-    /// The longest time without an acknowledgement.
+    /// The longest interval without an acknowledgement, in milliseconds.
     pub longest_gap_ms: f64,
-    /// Throughput in the last third of the run, by that of the first third.
+    /// The throughput in the last third of the run divided by that in the first third.
     pub steadiness: f64,
-    /// How many things were checked.
+    /// The number of reads and scans that were verified.
     pub checks: u64,
-    /// How many of them were wrong.
+    /// The number of violations that verification found.
     pub violations: u64,
-    /// The first of these, in words.
+    /// Descriptions of the first few violations.
     pub first_violations: Vec<String>,
-    /// What the first failed operation said.
+    /// The error message of the first failed operation.
     pub first_error: Option<String>,
-    /// Processor time of this process for one operation.
+    /// The load generator's CPU time per operation, in microseconds.
     pub client_cpu_us_per_op: f64,
-    /// Processor time of all servers for one operation; none: they were not found on this machine.
+    /// The total CPU time of the servers per operation, in microseconds. This and the following fields are
+    /// `None` if the servers were not found on this host.
     pub server_cpu_us_per_op: Option<f64>,
-    /// Memory of all servers at the end.
+    /// The total resident memory of the servers at the end of the run.
     pub server_resident_bytes: Option<u64>,
-    /// What all servers handed to the disk for one operation.
+    /// The total bytes that the servers wrote to disk, per operation.
     pub server_written_bytes_per_op: Option<f64>,
 }
 
-/// What was collected while a run was measured.
+/// The raw data from which a [`BenchReport`] is computed.
 #[derive(Clone, Debug)]
 pub struct RawResults {
-    /// Every latency, in microseconds, those of unstarted operations included.
+    /// The latencies in microseconds, including those of operations that were never sent.
     pub latencies: Histogram<u64>,
-    /// Acknowledgements in each second.
+    /// The number of acknowledgements in each second of the measurement.
     pub ops_by_second: Vec<u64>,
-    /// How many operations were never started.
+    /// The number of operations that were due but never sent.
     pub unstarted: u64,
-    /// How many failed.
+    /// The number of failed operations.
     pub errors: u64,
-    /// What the first of them said.
+    /// The error message of the first failed operation.
     pub first_error: Option<String>,
-    /// The longest time without an acknowledgement.
+    /// The longest interval without an acknowledgement.
     pub longest_gap: Duration,
-    /// From the begin of measuring to the last acknowledgement.
+    /// The time from the start of the measurement until the last client finished.
     pub elapsed: Duration,
-    /// What this process used meanwhile.
+    /// The resource usage of this process before and after the measurement.
     pub client_usage: (ResourceUsage, ResourceUsage),
-    /// What the servers used meanwhile, if they are known.
+    /// The resource usage of the servers before and after the measurement, if they were found.
     pub server_usage: Option<(ResourceUsage, ResourceUsage)>,
-    /// How many things were checked, how many were wrong, and the first of those.
+    /// The number of checks, the number of violations, and descriptions of the first violations.
     pub checks: (u64, u64, Vec<String>),
 }
 
 impl BenchReport {
-    /// Counts together what was collected.
+    /// Computes the report from the raw data of a run.
     pub fn new(target: Target, plan: &BenchPlan, raw: RawResults) -> Self {
         let RawResults { latencies, unstarted, elapsed, .. } = &raw;
         let ops = latencies.len().saturating_sub(*unstarted);
@@ -144,7 +146,8 @@ impl BenchReport {
     }
 }
 
-/// The last third by the first third; 1 for a run too short to tell.
+/// Returns the throughput of the last third of a run divided by that of the first third, or 1 if the first
+/// third is empty.
 fn steadiness(ops_by_second: &[u64]) -> f64 {
     let third = ops_by_second.len() / 3;
     let first: u64 = ops_by_second[..third].iter().sum();
@@ -157,7 +160,7 @@ pub mod tests {
     use super::*;
     use crate::stats::histogram;
 
-    /// A report with this throughput, and latencies that go with it.
+    /// Returns a report with the given throughput and the matching single-client latency.
     pub fn report(target: Target, ops_per_s: f64) -> BenchReport {
         let mut latencies = histogram();
         latencies.record_n((1e6 / ops_per_s) as u64, ops_per_s as u64).unwrap();

@@ -1,4 +1,4 @@
-//! One run against one target.
+//! Executes one run against one target: prefill, warm-up, measurement and verification.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,18 +21,21 @@ use crate::target_state::TargetState;
 use crate::verify::{AppendVerifier, Findings};
 use crate::worker::{RunState, Worker};
 
-/// How often it is told how far a run is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// So many clients fill keys and read back.
+/// The number of concurrent operations while prefilling and reading back.
 const FILL_CONCURRENCY: usize = 64;
-/// A key that could not be filled is tried again so often, after a pause.
+/// The maximum number of attempts to prefill one key.
 const FILL_ATTEMPTS_MAX: usize = 10;
 const FILL_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Told how far a run is.
+/// A callback that receives progress updates.
 pub type ProgressCallback<'a> = &'a dyn Fn(&RunProgress);
 
-/// Runs a plan that was checked. The clients share these connections, at least one.
+/// Runs `plan`, which must have been validated. The clients share the connections in `stores`, which must not
+/// be empty.
+///
+/// # Errors
+/// Returns [`BenchError::Fill`] if the keys for a read workload cannot be written.
 pub async fn run<S: Store>(
     target_state: &mut TargetState,
     stores: &[S],
@@ -86,7 +89,7 @@ fn spawn_workers<S: Store>(
     clients
 }
 
-/// What was seen from outside while the clients worked.
+/// The data that [`measure`] samples while the clients run.
 struct Measurement {
     latencies: Histogram<u64>,
     ops_by_second: Vec<u64>,
@@ -116,10 +119,10 @@ async fn measure(
         shared.recorder.drain_into(&mut latest);
         on_progress(&measuring_progress(shared, &latest));
         ops_by_second.push(latest.len());
-        latencies.add(&latest).expect("the bounds are the same");
+        latencies.add(&latest).expect("the histograms have the same bounds");
     }
     let after = (this_process.usage(), servers.usage());
-    // A client that panicked is a mistake of this program: go on panicking.
+    // A panic in a client is a bug in the benchmark, so propagate it.
     while clients.join_next().await.transpose().expect("clients do not panic").is_some() {}
     shared.recorder.drain_into(&mut latencies);
     Measurement {
@@ -152,7 +155,7 @@ fn measuring_progress(shared: &RunState, latest: &Histogram<u64>) -> RunProgress
     }
 }
 
-/// What the run's witness has checked until now, and found wrong: it may have served other runs before.
+/// Returns the verifier's counts of checks and violations. They may include earlier runs on the same target.
 fn check_counts(shared: &RunState) -> (u64, u64) {
     let findings = findings(shared);
     (findings.checks(), findings.violations())
@@ -167,7 +170,7 @@ fn findings(shared: &RunState) -> &Findings {
 
 fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u64)) -> RawResults {
     let end = shared.measured_from + shared.plan.duration;
-    // Silence at the end counts too.
+    // Count the gap between the last acknowledgement and the end of the run.
     shared.recorder.record_gap_until(shared.nanos_since_epoch(end));
     let unstarted: Vec<_> =
         shared.pacer.unstarted().into_iter().filter(|due| *due >= shared.measured_from).collect();
@@ -214,7 +217,7 @@ async fn fill<S: Store>(
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
-            joined = tasks.join_next() => match joined.transpose().expect("helpers do not panic") {
+            joined = tasks.join_next() => match joined.transpose().expect("fill workers do not panic") {
                 None => break,
                 Some(()) => continue,
             },
@@ -252,7 +255,7 @@ async fn fill_worker<S: Store>(
     }
 }
 
-/// Reads every watched key once more, now that all is over.
+/// Reads and verifies every watched key after the clients have stopped.
 async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], shared: &Arc<RunState>) {
     let is_append = shared.plan.op == Op::Append;
     let watched = if is_append { shared.lists.watched_keys() } else { shared.registers.watched_keys() };

@@ -1,4 +1,5 @@
-//! The memory of servers of this machine while something goes on: looked at often, as peaks are short.
+//! Tracks the CPU time and peak memory of local servers. Memory is sampled frequently because peaks are
+//! short.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +9,9 @@ use tokio::task::JoinHandle;
 
 use crate::processes::Processes;
 
-/// How often to look.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Looks at servers until it is dropped.
+/// Samples the servers' memory in a background task until it is dropped.
 pub struct ResourceSampler {
     shared: Arc<SamplerState>,
     task: JoinHandle<()>,
@@ -19,35 +19,36 @@ pub struct ResourceSampler {
 
 struct SamplerState {
     servers: Vec<Processes>,
-    /// Of each, the most memory since the last begin.
+    /// The peak resident bytes of each server since the last reset.
     peaks: Mutex<Vec<u64>>,
 }
 
-/// What servers had and used at a moment.
+/// The servers' memory and CPU time at the start of an interval.
 #[derive(Clone, Debug)]
 pub struct UsageBaseline {
     resident: Vec<u64>,
     cpu: Duration,
 }
 
-/// What servers needed since then.
+/// The servers' resource usage since a [`UsageBaseline`].
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct UsageDelta {
-    /// Processor time of all of them.
+    /// The total CPU time of all servers.
     pub cpu: Duration,
-    /// By how much the memory of that one grew, at its peak, that grew most.
+    /// The largest increase of any one server's peak resident memory over its baseline.
     pub memory_bytes: u64,
 }
 
 impl UsageDelta {
-    /// The memory in MiB.
+    /// Returns `memory_bytes` in MiB.
     pub fn memory_mib(&self) -> f64 {
         self.memory_bytes as f64 / f64::from(1 << 20)
     }
 }
 
 impl ResourceSampler {
-    /// Looks at the servers that listen at these endpoints. None: one of them is not on this machine, or not ours to look at.
+    /// Starts sampling the servers that listen on `endpoints`. Returns `None` if any of them is remote or may
+    /// not be inspected by this user.
     pub fn start(endpoints: &[String]) -> Option<Self> {
         let find_server = |endpoint: &String| Processes::listening_on(std::slice::from_ref(endpoint));
         let servers: Vec<Processes> = endpoints.iter().map(find_server).collect();
@@ -59,7 +60,7 @@ impl ResourceSampler {
         Some(Self { shared, task })
     }
 
-    /// A stretch of time begins.
+    /// Resets the memory peaks and returns the current usage as a baseline.
     pub fn reset(&self) -> UsageBaseline {
         let usages: Vec<_> = self.shared.servers.iter().map(Processes::usage).collect();
         let resident: Vec<u64> = usages.iter().map(|usage| usage.resident_bytes).collect();
@@ -67,7 +68,7 @@ impl ResourceSampler {
         UsageBaseline { resident, cpu: usages.iter().map(|usage| usage.cpu).sum() }
     }
 
-    /// What was needed since then.
+    /// Returns the usage relative to `baseline`. The memory peak is that since the last [`Self::reset`].
     pub fn usage_since(&self, baseline: &UsageBaseline) -> UsageDelta {
         self.shared.sample();
         let cpu: Duration = self.shared.servers.iter().map(|server| server.usage().cpu).sum();

@@ -1,4 +1,4 @@
-//! How long operations took, how many failed, and the longest time in which nothing was acknowledged.
+//! Records latencies, errors and the gaps between acknowledgements.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,36 +6,37 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
-/// Latencies are kept from a microsecond to two minutes, to three digits.
+/// The upper bound of the histograms. Longer latencies are clamped to it.
 const LATENCY_MICROS_MAX: u64 = 120_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// Several parts, so that clients on different cores do not wait for each other.
+/// The number of histograms over which clients are spread to reduce lock contention.
 const STRIPES: usize = 8;
-/// The first error tells the most.
+/// The length to which the first error message is truncated.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// A gap of more nanoseconds is counted. How many there are says more than the longest, which is a matter of luck.
+/// The threshold above which a gap is counted as long. That count is less noisy than the longest gap.
 const LONG_GAP_NS: u64 = 15_000_000;
 
-/// An empty histogram of microseconds.
+/// Returns an empty histogram for latencies in microseconds.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, SIGNIFICANT_DIGITS).expect("these bounds are valid")
 }
 
-/// Collects what clients report. Times are nanoseconds since the run began.
+/// Collects the results of concurrent clients. Timestamps are nanoseconds since an epoch that the caller
+/// chooses.
 #[derive(Debug)]
 pub struct LatencyRecorder {
     stripes: Vec<Mutex<Histogram<u64>>>,
     errors: AtomicU64,
     first_error: Mutex<Option<String>>,
-    /// When an operation was last acknowledged.
+    /// The time of the latest acknowledgement.
     last_ack_ns: AtomicU64,
     longest_gap: AtomicU64,
     long_gaps: AtomicU64,
 }
 
 impl LatencyRecorder {
-    /// Nothing yet; gaps are counted from `start`.
+    /// Creates an empty recorder. The first gap is measured from `start`.
     pub fn new(start: u64) -> Self {
         Self {
             stripes: (0..STRIPES).map(|_| Mutex::new(histogram())).collect(),
@@ -47,18 +48,18 @@ impl LatencyRecorder {
         }
     }
 
-    /// An operation of this client was acknowledged at `now`, so long after it should have been sent.
+    /// Records an operation that was acknowledged at `now`, `latency` after it was due.
     pub fn record_success(&self, client: usize, latency: Duration, now: u64) {
         self.stripes[client % STRIPES].lock().saturating_record(micros(latency));
         self.record_gap_until(now);
     }
 
-    /// It has lasted so long and is not done yet.
+    /// Records the time that an unfinished operation has waited so far as its latency.
     pub fn record_incomplete(&self, latency: Duration) {
         self.stripes[0].lock().saturating_record(micros(latency));
     }
 
-    /// An operation failed.
+    /// Counts a failed operation, and keeps `message` if it is the first.
     pub fn record_failure(&self, message: &str) {
         self.errors.fetch_add(1, Ordering::Relaxed);
         let mut first = self.first_error.lock();
@@ -67,7 +68,7 @@ impl LatencyRecorder {
         }
     }
 
-    /// Nothing was acknowledged between the last time and `now`.
+    /// Records the gap from the latest acknowledgement to `now`, and starts the next gap at `now`.
     pub fn record_gap_until(&self, now: u64) {
         let last = self.last_ack_ns.fetch_max(now, Ordering::Relaxed);
         let gap = now.saturating_sub(last);
@@ -79,43 +80,43 @@ impl LatencyRecorder {
         }
     }
 
-    /// Takes what was collected since the last time.
+    /// Moves the latencies recorded since the previous call to `into`.
     pub fn drain_into(&self, into: &mut Histogram<u64>) {
         for stripe in &self.stripes {
             let mut stripe = stripe.lock();
-            into.add(&*stripe).expect("the bounds are the same");
+            into.add(&*stripe).expect("the histograms have the same bounds");
             stripe.reset();
         }
     }
 
-    /// How many times were collected and not taken yet.
+    /// Returns the number of latencies that have not been drained.
     pub fn count(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.lock().len()).sum()
     }
 
-    /// How many operations failed.
+    /// Returns the number of failed operations.
     pub fn errors(&self) -> u64 {
         self.errors.load(Ordering::Relaxed)
     }
 
-    /// What the first of them said.
+    /// Returns the error message of the first failed operation.
     pub fn first_error(&self) -> Option<String> {
         self.first_error.lock().clone()
     }
 
-    /// How often nothing was acknowledged for more than 15 ms.
+    /// Returns the number of gaps longer than [`LONG_GAP_NS`].
     pub fn long_gaps(&self) -> u64 {
         self.long_gaps.load(Ordering::Relaxed)
     }
 
-    /// The longest time without an acknowledgement.
+    /// Returns the longest interval without an acknowledgement.
     pub fn longest_gap(&self) -> Duration {
         Duration::from_nanos(self.longest_gap.load(Ordering::Relaxed))
     }
 }
 
 fn micros(latency: Duration) -> u64 {
-    // Rounded up: nothing takes no time.
+    // Round up, because the lowest value that the histogram tracks is 1.
     u64::try_from(latency.as_nanos().div_ceil(1000)).unwrap_or(LATENCY_MICROS_MAX)
 }
 

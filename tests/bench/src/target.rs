@@ -1,4 +1,4 @@
-//! Whom to measure.
+//! The systems that can be benchmarked.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 use crate::op::Op;
 
-/// Whom to measure.
+/// A kind of system under test.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Target {
     /// A Flotilla cluster.
@@ -19,10 +19,10 @@ pub enum Target {
 }
 
 impl Target {
-    /// All of them.
+    /// All targets.
     pub const ALL: [Self; 3] = [Self::Flotilla, Self::Etcd, Self::Redis];
 
-    /// Its name, as it is typed.
+    /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Flotilla => "flotilla",
@@ -31,12 +31,14 @@ impl Target {
         }
     }
 
-    /// Why this operation cannot be measured there, and what to do instead; none: it can.
+    /// Returns an error message if this target does not support `op`.
     pub fn unsupported_reason(self, op: Op) -> Option<&'static str> {
         match (self, op) {
-            (Self::Etcd, Op::Append) => Some("etcd has no append: choose --op put, get, mixed or scan"),
+            (Self::Etcd, Op::Append) => {
+                Some("etcd does not support append: choose --op put, get, mixed or scan")
+            }
             (Self::Redis, Op::Scan) => {
-                Some("redis has no scan in key order: choose --op put, get, append or mixed")
+                Some("redis does not support ordered scans: choose --op put, get, append or mixed")
             }
             _ => None,
         }
@@ -54,7 +56,7 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|target| target.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no target: choose flotilla, etcd or redis"))
+        found.ok_or_else(|| format!("unknown target {text:?}: choose flotilla, etcd or redis"))
     }
 }
 

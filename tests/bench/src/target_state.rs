@@ -1,4 +1,4 @@
-//! What must be remembered of a target from one run to the next: what was written there.
+//! The state that is kept between runs, so that a run can verify values written by an earlier one.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,26 +9,27 @@ use crate::target::Target;
 use crate::value::ValueCodec;
 use crate::verify::RegisterVerifier;
 
-/// A target over several runs on the same keys.
+/// The state of one target across several runs on the same keys.
 #[derive(Clone, Debug)]
 pub struct TargetState {
-    /// Who is measured.
+    /// The system under test.
     pub target: Target,
-    /// Tells what this process wrote from what others did.
+    /// The id that distinguishes this process's values from those of other processes.
     pub run_id: u32,
-    /// When time began for the witness.
+    /// The origin of the verifiers' timestamps.
     pub epoch: Instant,
-    /// Makes and reads values.
+    /// The codec for the values of all runs.
     pub values: Arc<ValueCodec>,
-    /// What was promised.
+    /// The record of puts to watched keys.
     pub registers: Arc<RegisterVerifier>,
-    /// Whether every key was written.
+    /// Whether every key has been written at least once.
     pub filled: bool,
     last_client_id: u32,
 }
 
 impl TargetState {
-    /// A target of which nothing is known. `run_id` is any number that no earlier process has used.
+    /// Creates the initial state. `run_id` must differ from that of any earlier process that wrote to the
+    /// target.
     pub fn new(target: Target, run_id: u32, plan: &BenchPlan) -> Self {
         Self {
             target,
@@ -41,18 +42,18 @@ impl TargetState {
         }
     }
 
-    /// A number that no client has had before.
+    /// Returns a client id that is unique across the runs on this target.
     pub fn allocate_client_id(&mut self) -> u32 {
         self.last_client_id += 1;
         self.last_client_id
     }
 
-    /// The keys that are put and read.
+    /// Returns the key space for puts, gets and scans.
     pub fn keys(plan: &BenchPlan) -> KeySpace {
         KeySpace::new(&plan.prefix, plan.keys, plan.distribution)
     }
 
-    /// The keys that one run appends to: nobody else does.
+    /// Returns a fresh key space for an append run, so that its keys start empty and have no other writers.
     pub fn append_keys(&mut self, plan: &BenchPlan) -> KeySpace {
         let id = self.allocate_client_id();
         let prefix = format!("{}a{:08x}-{id}:", plan.prefix, self.run_id);

@@ -1,18 +1,21 @@
-//! What a value holds: who wrote it, where, and filling that does not compress.
+//! Self-describing values, which let a reader identify the write that produced them and detect corruption.
+//!
+//! A value is four big-endian `u32`s (run id, key number, client id, sequence number) followed by random
+//! padding. The padding is a slice of a pregenerated buffer, at an offset derived from the header.
 
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_env::Rng;
 
-/// Names one write, once and for all runs that share a [`ValueCodec`].
+/// Identifies one write, uniquely across all runs that share a [`ValueCodec`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WriteTag {
-    /// The number of the key that it belongs to.
+    /// The number of the written key.
     pub key: u32,
-    /// Who wrote.
+    /// The id of the writing client.
     pub client: u32,
-    /// Which of its writes.
+    /// The sequence number of the write within its client.
     pub seq: u32,
 }
 
@@ -22,36 +25,36 @@ impl fmt::Display for WriteTag {
     }
 }
 
-/// The head of every value; shorter values cannot be told apart.
+/// The size of the header, and therefore of the smallest value.
 pub const VALUE_BYTES_MIN: usize = 16;
 
-/// Where the filling may begin.
+/// The number of possible offsets into the padding buffer.
 const PADDING_OFFSETS: usize = 4096;
 
-/// Makes values of one length and reads them.
+/// Encodes and decodes values of a fixed length.
 #[derive(Clone, Debug)]
 pub struct ValueCodec {
-    /// Tells this process's values from those that earlier ones left.
+    /// Distinguishes this process's values from those that earlier processes wrote.
     run_id: u32,
     length: usize,
     padding: Bytes,
 }
 
-/// What was read.
+/// The result of decoding a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DecodedValue {
-    /// A value that this process wrote.
+    /// An intact value that this process wrote.
     Valid(WriteTag),
-    /// A value of an earlier process, or of somebody else.
+    /// A value without this process's run id, for example one from an earlier benchmark.
     Foreign,
-    /// A value of ours that is not as it was written.
+    /// A value with this process's run id but the wrong length or padding.
     Corrupt(WriteTag),
 }
 
 impl ValueCodec {
-    /// Values of `length` bytes, at least [`VALUE_BYTES_MIN`], of the run with this number.
+    /// Creates a codec for values of `length` bytes. Panics if `length` is below [`VALUE_BYTES_MIN`].
     pub fn new(run_id: u32, length: usize) -> Self {
-        assert!(length >= VALUE_BYTES_MIN, "the plan was checked");
+        assert!(length >= VALUE_BYTES_MIN, "the value size must be at least the header size");
         let rng = Rng::new(u64::from(run_id));
         let mut padding = BytesMut::with_capacity(length + PADDING_OFFSETS + 8);
         while padding.len() < length + PADDING_OFFSETS {
@@ -60,18 +63,18 @@ impl ValueCodec {
         Self { run_id, length, padding: padding.freeze() }
     }
 
-    /// How long each is.
+    /// Returns the length of each value.
     pub fn length(&self) -> usize {
         self.length
     }
 
-    /// The value of a write.
+    /// Returns the value for the write `tag`.
     pub fn encode(&self, tag: WriteTag) -> Bytes {
         let header = [self.run_id, tag.key, tag.client, tag.seq].map(u32::to_be_bytes);
         Bytes::from([header.as_flattened(), self.padding(tag)].concat())
     }
 
-    /// Who wrote this. `verify_padding` compares the filling too.
+    /// Identifies the write that produced `value`. The padding is compared only if `verify_padding` is set.
     pub fn decode(&self, value: &[u8], verify_padding: bool) -> DecodedValue {
         let read_u32 = |offset: usize| {
             let bytes: [u8; 4] = value.get(offset..offset + 4)?.try_into().ok()?;
@@ -111,7 +114,7 @@ mod tests {
         corrupt[40] ^= 1;
         assert_eq!(values.decode(&corrupt, true), DecodedValue::Corrupt(tag));
         assert_eq!(values.decode(&value[..63], false), DecodedValue::Corrupt(tag));
-        assert_eq!(values.decode(b"somebody else's", true), DecodedValue::Foreign);
+        assert_eq!(values.decode(b"unrelated value", true), DecodedValue::Foreign);
         assert_eq!(ValueCodec::new(8, 64).decode(&value, true), DecodedValue::Foreign);
     }
 

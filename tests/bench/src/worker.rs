@@ -1,4 +1,4 @@
-//! One client of a run.
+//! The benchmark client, which sends one operation at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,69 +16,69 @@ use crate::store::{Store, StoreError};
 use crate::value::{DecodedValue, ValueCodec, WriteTag};
 use crate::verify::{AppendVerifier, RegisterVerifier, WriteOutcome};
 
-/// After a failure, so that a dead server is not hammered.
+/// The delay after a failed operation, which prevents a busy loop against a server that is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// What all clients of a run share.
+/// The state that all clients of a run share.
 #[derive(Debug)]
 pub struct RunState {
-    /// What is measured.
+    /// The parameters of the run.
     pub plan: BenchPlan,
-    /// The keys.
+    /// The keys that the clients use.
     pub keys: KeySpace,
-    /// Makes and reads values.
+    /// The codec for written values.
     pub values: Arc<ValueCodec>,
-    /// What was promised of whole values.
+    /// The verifier for puts and gets. It also counts the checks of scans.
     pub registers: Arc<RegisterVerifier>,
-    /// What was promised of appends.
+    /// The verifier for appends.
     pub lists: AppendVerifier,
-    /// What was found.
+    /// The latencies, errors and gaps of the measured operations.
     pub recorder: LatencyRecorder,
-    /// When to send.
+    /// The schedule of operations.
     pub pacer: Pacer,
-    /// When time began.
+    /// The origin of all timestamps.
     pub epoch: Instant,
-    /// From when on it counts.
+    /// The end of the warm-up. Operations that are due earlier are not measured.
     pub measured_from: Instant,
-    /// Everything acknowledged so far, also what does not count.
+    /// The number of acknowledged operations, including those of the warm-up.
     pub acknowledged: AtomicU64,
 }
 
 impl RunState {
-    /// Nanoseconds since time began, never 0.
+    /// Returns the current time in nanoseconds since `epoch`, at least 1.
     pub fn now(&self) -> u64 {
         self.nanos_since_epoch(Instant::now())
     }
 
-    /// The same for a moment.
+    /// Converts `instant` to nanoseconds since `epoch`, at least 1.
     pub fn nanos_since_epoch(&self, instant: Instant) -> u64 {
         let nanos = instant.saturating_duration_since(self.epoch).as_nanos();
         u64::try_from(nanos).unwrap_or(u64::MAX).max(1)
     }
 }
 
-/// One client.
+/// A benchmark client.
 #[derive(Debug)]
 pub struct Worker<S> {
     store: S,
     shared: Arc<RunState>,
-    /// Which client of this run.
+    /// The client's index within this run.
     index: usize,
-    /// Which client of all runs.
+    /// The client's id, which is unique across runs.
     id: u32,
-    /// How many writes it has made.
+    /// The number of writes sent, which is also the latest sequence number.
     writes: u32,
     rng: Rng,
 }
 
 impl<S: Store> Worker<S> {
-    /// A client with a connection; `id` is its alone.
+    /// Creates a client on the connection `store`. `id` must be unique across the runs on this target.
     pub fn new(store: S, shared: Arc<RunState>, index: usize, id: u32) -> Self {
         let rng = Rng::new(shared.plan.seed).fork("worker", u64::from(id));
         Self { store, shared, index, id, writes: 0, rng }
     }
 
-    /// Works until the run is over.
+    /// Sends operations until the run ends.
     pub async fn run(mut self) {
         while let Some(intended) = self.shared.pacer.next().await {
             let result = self.run_operation().await;
@@ -121,7 +121,7 @@ impl<S: Store> Worker<S> {
         }
     }
 
-    /// Writes a key; the fill uses it too.
+    /// Writes a new value to `key` and records the write for verification.
     pub async fn put(&mut self, key: u32) -> Result<(), StoreError> {
         let tag = self.next_tag(key);
         let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
@@ -133,7 +133,7 @@ impl<S: Store> Worker<S> {
         result
     }
 
-    /// Reads a key and judges what it sees.
+    /// Reads `key` and verifies the result.
     pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
         let pending_read = self.shared.registers.begin_read(key);
         let found = self.store.get(self.shared.keys.name(key)).await?;
@@ -162,14 +162,15 @@ impl<S: Store> Worker<S> {
         self.shared.registers.findings().record_check();
         if !are_consecutive(keys, from, expected, &found) {
             let got = found.len();
-            let violation =
-                format!("a scan from key {from} gave {got} rows that are not the {expected} keys from there");
+            let violation = format!(
+                "a scan from key {from} returned {got} rows that differ from the {expected} expected keys"
+            );
             self.shared.registers.findings().record_violation(violation);
         }
         Ok(())
     }
 
-    /// What can be said of a key that is not watched.
+    /// Checks that the value of an unwatched key is not corrupt and belongs to that key.
     fn check_unwatched(&self, key: u32, decoded: Option<DecodedValue>) {
         let is_violation = match decoded {
             Some(DecodedValue::Corrupt(_)) => true,
@@ -180,7 +181,7 @@ impl<S: Store> Worker<S> {
             self.shared
                 .registers
                 .findings()
-                .record_violation(format_args!("a read of key {key} gave {decoded:?}"));
+                .record_violation(format_args!("a read of key {key} returned {decoded:?}"));
         }
     }
 
@@ -190,7 +191,7 @@ impl<S: Store> Worker<S> {
     }
 }
 
-/// Whether these rows are `expected` keys that follow each other.
+/// Returns whether `found` consists of exactly `expected` consecutive keys, starting at `from`.
 fn are_consecutive(keys: &KeySpace, from: u32, expected: usize, found: &[(Bytes, Bytes)]) -> bool {
     let numbers = found.iter().map(|(key, _)| keys.number(key));
     found.len() == expected && numbers.eq((from..).take(expected).map(Some))

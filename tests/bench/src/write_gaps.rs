@@ -1,5 +1,8 @@
-//! What clients see while leaders change or a freeze is on: writers in a loop, a few for each group, each noting the longest time between two of its
-//! acknowledgements. In the end every key is read back: what was acknowledged must be there.
+//! Measures write unavailability during leader changes and freezes.
+//!
+//! A few closed-loop writers per group each write increasing numbers to their own key. A gap is the time
+//! between two acknowledgements of the same writer. At the end, every key is read back to verify that no
+//! acknowledged write was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +17,14 @@ use tokio::task::JoinSet;
 
 use crate::error::BenchError;
 
-/// One write may take so long.
+/// The timeout of each write.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After a write that was refused or failed. Short against any gap that is worth counting, and long enough that writers do not
-/// take all of the machine while they are refused.
+/// The delay after a refused or failed write. It is short compared with the gaps of interest, but keeps
+/// refused writers from using all of the CPU.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Writers in a loop.
+/// Runs closed-loop writers and tracks the longest gap between the acknowledgements of any one of them.
 pub struct GapMonitor {
     client: Client,
     shared: Arc<MonitorState>,
@@ -30,23 +33,24 @@ pub struct GapMonitor {
 
 struct MonitorState {
     epoch: Instant,
-    /// When each writer was last acknowledged, in nanoseconds since the epoch.
+    /// The time of each writer's latest acknowledgement, in nanoseconds since `epoch`.
     last_ack_ns: Vec<AtomicU64>,
-    /// The longest gap of the present window.
+    /// The longest completed gap in the current window.
     longest_gap_ns: AtomicU64,
     writes: AtomicU64,
     errors: AtomicU64,
     stop: AtomicBool,
 }
 
-/// What was seen in a stretch of time.
+/// The statistics of a [`GapMonitor`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct WriteGapStats {
-    /// The longest time that any writer went without an acknowledgement, in milliseconds.
+    /// The longest time that any writer went without an acknowledgement in the current window, in
+    /// milliseconds.
     pub gap_ms: f64,
-    /// Writes acknowledged since the beginning.
+    /// The number of acknowledged writes since the monitor started.
     pub writes: u64,
-    /// Writes that failed since the beginning.
+    /// The number of failed writes since the monitor started.
     pub errors: u64,
 }
 
@@ -55,13 +59,18 @@ struct Writer {
     client: Client,
     shared: Arc<MonitorState>,
     key: String,
-    /// The last number that was acknowledged, and the last that was sent.
+    /// The last number that was acknowledged.
     acked: u64,
+    /// The last number that was sent.
     sent: u64,
 }
 
 impl GapMonitor {
-    /// Starts `writers_per_group` writers for every group of the cluster. `run`: any number no earlier run has used.
+    /// Starts `writers_per_group` writers for each group that owns shards. `run_id` must differ from that of
+    /// any earlier run, so that the keys are new.
+    ///
+    /// # Errors
+    /// Returns [`BenchError::Connect`] if the cluster is unreachable.
     pub async fn start(
         endpoints: &[String],
         writers_per_group: u32,
@@ -94,12 +103,12 @@ impl GapMonitor {
         Ok(Self { client, shared, writers })
     }
 
-    /// The cluster, as the writers' client knows it.
+    /// Returns the client that the writers use.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// A stretch of time begins: gaps count from here.
+    /// Starts a new window. Gaps are measured from now on.
     pub fn reset_window(&self) {
         let now = self.shared.now();
         for last in &self.shared.last_ack_ns {
@@ -108,7 +117,7 @@ impl GapMonitor {
         self.shared.longest_gap_ns.store(0, Ordering::Relaxed);
     }
 
-    /// The longest gap since then; one that has not ended counts as far as it has come.
+    /// Returns the current statistics. A gap that is still open counts with its length so far.
     pub fn stats(&self) -> WriteGapStats {
         let now = self.shared.now();
         let open =
@@ -121,8 +130,8 @@ impl GapMonitor {
         }
     }
 
-    /// Waits until every writer was acknowledged once more; false: not within this time. How it is asked for makes it exact to a
-    /// millisecond.
+    /// Waits until every writer has received a new acknowledgement, polling every millisecond. Returns false
+    /// after `timeout`.
     pub async fn wait_all_acknowledged(&self, timeout: Duration) -> bool {
         let from = self.shared.now();
         let deadline = Instant::now() + timeout;
@@ -135,7 +144,7 @@ impl GapMonitor {
         true
     }
 
-    /// Stops writing and reads every key: what is wrong, in words.
+    /// Stops the writers, reads back their keys, and returns a description of each violation.
     pub async fn finish(mut self) -> Vec<String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut violations = Vec::new();
@@ -150,7 +159,7 @@ impl GapMonitor {
     }
 }
 
-/// So many keys for each group that owns shards now.
+/// Returns `writers_per_group` keys for each group that currently owns shards.
 fn keys_for_groups(client: &Client, writers_per_group: u32, run_id: u32) -> Vec<String> {
     let (config, registry): (_, Arc<Registry>) = (client.config(), client.registry());
     let mut found: BTreeMap<u64, Vec<String>> = config.shards.iter().map(|gid| (*gid, Vec::new())).collect();
@@ -196,7 +205,8 @@ impl Writer {
         self
     }
 
-    /// A write of unknown outcome may be there or not; what was acknowledged must not be behind it.
+    /// Checks that the key's number is between the last one acknowledged and the last one sent. Numbers above
+    /// `acked` are allowed because failed writes may have been applied.
     async fn verify(self) -> Option<String> {
         let Self { client, key, acked, sent, .. } = self;
         let found = match client.get(key.clone()).await {
@@ -206,6 +216,8 @@ impl Writer {
         let number = found.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse::<u64>().ok());
         let is_valid =
             (acked == 0 && number.is_none()) || number.is_some_and(|number| (acked..=sent).contains(&number));
-        (!is_valid).then(|| format!("{key} holds {number:?}; {acked} was acknowledged, {sent} sent last"))
+        (!is_valid).then(|| {
+            format!("{key} has the value {number:?}, but {acked} was acknowledged and {sent} was sent last")
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! A benchmark that lies is worse than none: stores that forget, double, mix up or stall are found out.
+//! Runs the benchmark against an in-memory store with injected bugs, to show that it detects lost writes,
+//! wrong reads, duplicate appends and stalls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,27 +12,28 @@ use flotilla_bench::{
 };
 use parking_lot::Mutex;
 
-/// What a store does wrong, every how manyth time.
+/// A bug of [`MemoryStore`]. A parameter n triggers the bug on every n-th call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum StoreBug {
     NoBug,
-    /// Acknowledges a write and forgets it.
+    /// Acknowledges a write without applying it.
     LosesWrites(u64),
-    /// Forgets every tenth put too, but always of the same keys, which keep their first value. Where nobody reads meanwhile, a loss that
-    /// the next put covers leaves no trace.
+    /// Ignores all puts but the first to every tenth key. A put-only run needs this permanent loss, because
+    /// an occasional lost put is overwritten before the final read can notice it.
     IgnoresOverwrites,
-    /// Answers a read with the value before the present one.
+    /// Returns the key's previous value.
     StaleReads(u64),
-    /// Answers a read with another key's value.
+    /// Returns another key's value.
     ReadsWrongKey(u64),
-    /// Damages what it stores.
+    /// Flips a bit in the stored value.
     CorruptsValues(u64),
-    /// Does an append twice.
+    /// Applies an append twice.
     DuplicatesAppends(u64),
-    /// Leaves rows out of scans.
+    /// Omits the first row of a scan.
     SkipsScanRows(u64),
-    /// Fails, having said so, or having done it nevertheless.
+    /// Fails a put without applying it.
     Fails(u64),
+    /// Applies a put but returns an indeterminate error.
     FailsButApplies(u64),
 }
 
@@ -40,7 +42,7 @@ struct MemoryStore {
     rows: Arc<Mutex<BTreeMap<Bytes, (Bytes, Bytes)>>>,
     calls: Arc<AtomicU64>,
     bug: StoreBug,
-    /// During one call, so long, nobody gets an answer.
+    /// The time for which the 100th call blocks all other calls.
     stall: Option<Duration>,
 }
 
@@ -49,7 +51,7 @@ impl MemoryStore {
         Self { rows: Arc::default(), calls: Arc::default(), bug, stall: None }
     }
 
-    /// Whether this call is one that goes wrong.
+    /// Simulates the latency of one call, and returns whether the bug triggers on it.
     async fn should_inject(&self) -> bool {
         let call = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         if let Some(stall) = self.stall.filter(|_| call == 100) {
@@ -95,7 +97,7 @@ impl Store for MemoryStore {
             }
             (true, StoreBug::CorruptsValues(_)) => {
                 let mut corrupt = value.to_vec();
-                *corrupt.last_mut().expect("values have a head") ^= 1;
+                *corrupt.last_mut().expect("values are not empty") ^= 1;
                 self.insert(key, corrupt.into());
             }
             _ => self.insert(key, value),
@@ -156,10 +158,10 @@ fn plan(op: Op) -> BenchPlan {
 }
 
 async fn measure(store: &MemoryStore, plan: &BenchPlan) -> BenchReport {
-    plan.validate(Target::Flotilla).expect("a plan that makes sense");
+    plan.validate(Target::Flotilla).expect("the plan is valid");
     let mut target_state = TargetState::new(Target::Flotilla, 77, plan);
     let stores = [store.clone(), store.clone()];
-    run(&mut target_state, &stores, plan, &Processes::default(), &|_| ()).await.expect("a run")
+    run(&mut target_state, &stores, plan, &Processes::default(), &|_| ()).await.expect("the run succeeds")
 }
 
 async fn count_violations(op: Op, bug: StoreBug) -> u64 {
@@ -216,7 +218,7 @@ async fn open_loop_latency_avoids_coordinated_omission() {
     let report = measure(&stalling(), &closed).await;
     assert!(
         report.p99_us < 100_000 && report.max_us >= 300_000,
-        "clients that wait send nothing: {report:?}"
+        "in a closed loop, a stall delays only the operations in flight: {report:?}"
     );
     assert!(report.longest_gap_ms >= 250.0, "{report:?}");
     let open = BenchPlan { load_mode: LoadMode::OpenLoop(400.0), ..closed };
@@ -228,9 +230,9 @@ async fn open_loop_latency_avoids_coordinated_omission() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_counts_unstarted_operations_in_latency() {
-    // Eight clients and a millisecond each: 8000 a second at the very most.
+    // Eight clients at 1 ms per operation achieve at most 8000 operations per second.
     let open = BenchPlan { load_mode: LoadMode::OpenLoop(50_000.0), ..plan(Op::Put) };
     let report = measure(&MemoryStore::new(StoreBug::NoBug), &open).await;
     assert!(report.unstarted > 5_000 && (100.0..9_000.0).contains(&report.ops_per_s), "{report:?}");
-    assert!(report.p50_us > 50_000, "what was never sent counts as well: {report:?}");
+    assert!(report.p50_us > 50_000, "unsent operations must count toward the latency: {report:?}");
 }

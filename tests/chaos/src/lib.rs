@@ -1,18 +1,40 @@
-//! Faults for clusters of real processes: partitions, kills, power cuts, rot.
+//! Jepsen-style fault injection for clusters of real `flotilla node` processes.
+//!
+//! This crate is the engine of `flotilla-lab chaos`. It starts a cluster on one host, runs clients and admin
+//! operations against it, injects faults, and checks the recorded history with `flotilla-checker`. It covers
+//! what the deterministic simulation replaces with models: RocksDB, the file system, TCP and the OS
+//! scheduler.
 //!
 //! ```text
-//!   clients, administrators --> proxies, packet filters --> flotilla node (processes) --> ext4 in a file
-//!            |                        ^                         ^                            ^
-//!            v                        '------- nemesis: draws faults from the seed ----------'
-//!         record --> checkers, invariants --> verdict, report
+//!   clients, admins --> proxies, iptables --> flotilla node processes --> ext4 on loop devices
+//!         |                    ^                        ^                          ^
+//!         v                    '------------ nemesis injects faults ---------------'
+//!      history --> checkers, invariants --> ChaosReport
 //! ```
 //!
-//! * [`HostCapabilities::find`] says what the machine lets us do; classes of faults that need more are left out, and named.
-//! * A fault proves that it fired, or the run fails. So does a run without traffic.
-//! * Whatever happens, nothing stays behind on the machine (`host::sweep`): the tag of the run is in all its names.
-//! * A seed draws the cluster, the load and the order of faults. Real processes make what follows different each time.
+//! # Phases of a run
 //!
-//! Absent: faults inside the node's code. The simulation has those.
+//! 1. Start the cluster and the workload, and measure the throughput without faults.
+//! 2. Inject episodes of one to three concurrent faults ([`FaultClass`]) until the time is up. After each
+//!    episode the cluster must serve requests again.
+//! 3. Wait for all replicas to recover and converge, then read back every key.
+//! 4. Check the history for linearizability, the nodes' status reports against the invariants, and the node
+//!    logs for panics.
+//!
+//! # Guarantees
+//!
+//! * A run cannot pass vacuously. It fails if a fault leaves no evidence that it took effect, or if the
+//!   throughput is too low.
+//! * Some faults require root or extra tools. [`HostCapabilities::detect`] finds out what is available, and
+//!   unsupported faults are skipped.
+//! * All processes, mounts, namespaces and cgroups are removed when a run ends. [`clean_up_stale_runs`]
+//!   removes those of a run that was killed.
+//!
+//! # Limits
+//!
+//! * The seed determines the cluster's settings, the workload and the random choices of the nemesis, but not
+//!   the timing of real processes. Repeating a seed may not reproduce a failure.
+//! * Faults are injected from outside the node. Failpoints inside its code are exercised by the simulation.
 
 mod faults;
 mod host;
@@ -35,82 +57,85 @@ pub use host::cleanup::{RunTag, clean_up_stale_runs};
 pub use run::availability::AvailabilityStats;
 pub use run::migrations::ObjectStoreOptions;
 
-/// Who is told how the run goes.
+/// Receives progress messages during a run.
 pub type ProgressCallback = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// The usual most operations a second. Two cores do more, but every one is written down and judged. More than can be done at a time
-/// is the fault `overload`.
+/// The default rate limit, in operations per second.
+///
+/// Two CPUs can serve more, but every operation has to be recorded and checked. The `overload` fault tests
+/// load beyond the cluster's capacity.
 pub const DEFAULT_RATE: u32 = 2000;
 
-/// What to run.
+/// The options of a chaos run.
 #[derive(Clone)]
 pub struct ChaosOptions {
-    /// The program that is a node when it is called with `node`.
+    /// The path of the `flotilla` binary that runs the nodes.
     pub binary: PathBuf,
-    /// How long faults strike.
+    /// How long to inject faults.
     pub duration: Duration,
-    /// How many nodes: at least 3.
+    /// The number of nodes, from 3 to 99.
     pub nodes: u64,
-    /// How many groups at the start.
+    /// The number of groups that join at the start.
     pub groups: u64,
-    /// How many clients.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// The most operations a second, all clients together.
+    /// The rate limit across all clients, in operations per second.
     pub rate: u32,
-    /// Which faults.
+    /// The faults to inject. Those that the host does not support are skipped.
     pub classes: Vec<FaultClass>,
-    /// Go on until each of them has struck.
+    /// Whether to continue past `duration` until every supported fault in `classes` has been injected.
     pub require_all_faults: bool,
-    /// What everything is drawn from.
+    /// The seed for the cluster's settings, the workload and the nemesis.
     pub seed: u64,
-    /// Where the run's folder is made.
+    /// The directory in which the run directory is created.
     pub dir: PathBuf,
-    /// Where the record goes; none: into the run's folder.
+    /// The path of the history file. `None` means `record.jsonl` in the run directory.
     pub history_path: Option<PathBuf>,
-    /// Whether groups come and go and shards move all the time.
+    /// Whether to run the admin workload, which joins and removes groups and moves shards and replicas.
     pub moves: bool,
-    /// Where cloud migrations go, all the time; none: there are none.
+    /// The object store for continuous cloud migrations. `None` disables migrations.
     pub store: Option<ObjectStoreOptions>,
-    /// Fewer acknowledged operations per second before the first fault fail the run, and so do fewer than a quarter of that over
-    /// all of it.
+    /// The minimum number of acknowledged operations per second before the first fault. The run must also
+    /// reach half of this rate while a single node is down, and a quarter of it overall.
     pub throughput_min: f64,
-    /// All on 127.0.0.1, also where namespaces could be had.
+    /// Whether to run all nodes on 127.0.0.1 even if network namespaces are available.
     pub loopback: bool,
-    /// How long the healed cluster may take for each step of its recovery.
+    /// The timeout for each recovery step after the faults are healed.
     pub recovery_timeout: Duration,
-    /// Every node's disk lies: syncs do nothing.
+    /// Whether to turn fsync into a no-op on all nodes. The self-check uses this to verify that lost writes
+    /// are detected.
     pub disable_fsync: bool,
-    /// Who is told how it goes.
+    /// Receives progress messages.
     pub progress: ProgressCallback,
 }
 
-/// What came of a run.
+/// The results of a chaos run.
 #[derive(Clone, Debug)]
 pub struct ChaosReport {
-    /// Where logs and data are.
+    /// The directory with the logs and data of the nodes.
     pub run_dir: PathBuf,
-    /// Everything wrong; empty: the cluster held.
+    /// All violations found. The run passed if this is empty.
     pub violations: Vec<Violation>,
-    /// Each checker's verdict in a line.
+    /// One summary line per checker.
     pub verdicts: Vec<String>,
-    /// What service was like.
+    /// Throughput and outage statistics.
     pub service: AvailabilityStats,
-    /// What became of the operations.
+    /// Counts of the client operations by outcome.
     pub load_stats: WorkloadStats,
-    /// How many changes of the administrators were committed.
+    /// The number of committed admin operations.
     pub admin_changes: u64,
-    /// How many cloud migrations ended in which state.
+    /// The number of cloud migrations by final state.
     pub migrations: BTreeMap<String, u64>,
-    /// How often each class of faults has struck.
+    /// The number of injections of each fault class.
     pub injected: BTreeMap<FaultClass, u64>,
-    /// For how long they struck, with all that was waited for in between.
+    /// The duration of the fault phase, including the waits between episodes.
     pub fault_duration: Duration,
-    /// The record: lines of JSON.
+    /// The path of the history file, in JSON Lines format.
     pub history_path: PathBuf,
 }
 
 impl ChaosReport {
-    /// How often the power of one node or of all was cut, and how often that is in an hour of faults.
+    /// Returns the number of power loss faults, and their rate per hour of the fault phase.
     pub fn power_cuts(&self) -> (u64, f64) {
         let classes = [FaultClass::PowerLoss, FaultClass::PowerLossAll];
         let cuts = classes.iter().filter_map(|class| self.injected.get(class)).sum::<u64>();
@@ -119,13 +144,13 @@ impl ChaosReport {
 }
 
 impl ChaosOptions {
-    /// The command that runs the same again.
+    /// Returns the command line that repeats this run.
     pub fn reproduce_command(&self) -> String {
         let faults = self.classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
         let all = parse_fault_classes("all").is_ok_and(|all| all == self.classes);
         let faults = if all { "all" } else { &faults };
         let flags = [
-            (self.require_all_faults, " --each"),
+            (self.require_all_faults, " --require-all-faults"),
             (!self.moves, " --no-moves"),
             (self.loopback, " --loopback"),
             (self.disable_fsync, " --self-check"),
@@ -152,13 +177,19 @@ impl std::fmt::Debug for ChaosOptions {
     }
 }
 
-/// Runs. Everything that it made on the machine but its folder is gone afterwards, also if it is dropped half-way.
+/// Runs a chaos test. Violations are returned in the report, not as an error.
+///
+/// All host resources except the run directory are removed when the future completes or is dropped.
+///
+/// # Errors
+/// Fails if the node count is out of range, the object store is unreachable, the cluster does not start
+/// serving, or the history file cannot be written or read back.
 pub async fn run(options: &ChaosOptions, capabilities: &HostCapabilities) -> Result<ChaosReport> {
     if !(3..=99).contains(&options.nodes) {
-        bail!("{} nodes: a run needs 3 to 99", options.nodes);
+        bail!("a run needs 3 to 99 nodes, got {}", options.nodes);
     }
     let tag = RunTag::current();
-    // Dropped after everything in the run.
+    // Declared first, so that cleanup runs after everything else has been dropped.
     let _cleanup = host::cleanup::CleanupGuard(tag.clone());
     Box::pin(run::run(options, capabilities, &tag)).await
 }

@@ -1,15 +1,19 @@
-//! Checker D. Was every append applied exactly once? By the tokens in the value, in linear time: for hot keys.
+//! The `append` checker: verifies that every append was applied exactly once.
 //!
-//! It judges keys that only appends change. For each:
+//! Each append adds a unique token to the value, so a read lists the appends in the order they were applied.
+//! No search is needed, which makes this checker suitable for hot keys. For each key that is modified only by
+//! appends, it checks that:
 //!
-//! * every value read is the beginning of every longer one;
-//! * the longest is made of tokens of this key, none of them twice, and none of an append that failed;
-//! * a token acknowledged or read before a read was called is in what was read, and one called after it returned is not;
-//! * of two tokens, the one acknowledged before the other was called stands first (so a client's stand in its order).
+//! * every value read is a prefix of every longer value read;
+//! * the longest value consists of tokens appended to this key, with no duplicate and none from a failed
+//!   append;
+//! * a read contains every token that was acknowledged or read before the read was called, and no token whose
+//!   append was called after the read returned;
+//! * if one append was acknowledged before another was called, its token comes first.
 //!
-//! What it does not check: keys that a put, a delete or a swap changed, or may have changed (they are left out, without
-//! a word: other checkers judge them); acknowledged appends that no later read covers (they are counted as open);
-//! versions. It needs tokens of which none begins another (an end mark does that); a key without this stays open.
+//! Limits: keys that a put, delete or swap may have modified are skipped silently and left to the other
+//! checkers. Versions are ignored. A key is undecided if no read follows one of its acknowledged appends, or
+//! if its tokens are not prefix-free (a terminator such as `;` ensures that they are).
 
 use std::collections::BTreeMap;
 
@@ -20,15 +24,18 @@ use crate::keys::OpsByKey;
 use crate::model::{is_relevant, reply_of};
 use crate::verdict::Verdict;
 
-/// Judges every key that only appends change.
+/// The name of this checker in verdicts and violations.
+pub(crate) const NAME: &str = "append";
+
+/// Checks every key that is modified only by appends.
 pub fn check(keys: &OpsByKey<'_>) -> Verdict {
-    let mut verdict = Verdict::new("D");
+    let mut verdict = Verdict::new(NAME);
     for (key, operations) in keys {
         if !operations.iter().any(|op| is_append(op)) || operations.iter().any(|op| may_reset(op)) {
             continue;
         }
         let Some(tokens) = Tokens::new(operations) else {
-            verdict.add_undecided(key, "its tokens cannot be told apart: one begins another");
+            verdict.add_undecided(key, "append tokens are ambiguous: one is a prefix of another");
             continue;
         };
         verdict.keys += 1;
@@ -48,7 +55,7 @@ fn is_append(op: &Operation) -> bool {
     matches!(op.action, Action::Append { .. })
 }
 
-/// Whether an operation changed the value other than by an append, or may have.
+/// Returns whether an operation other than an append may have modified the value.
 fn may_reset(op: &Operation) -> bool {
     let acted = is_relevant(op) && reply_of(op).is_none_or(|reply| reply.done);
     match &op.action {
@@ -58,14 +65,14 @@ fn may_reset(op: &Operation) -> bool {
     }
 }
 
-/// What is wrong, with the operation that shows it.
+/// A violation: the offending operation and a message.
 type OpViolation<'a> = (&'a Operation, String);
 
-/// The tokens of a key, in the order of their bytes.
+/// The tokens appended to a key, with their operations, sorted bytewise.
 struct Tokens<'a>(Vec<(&'a [u8], &'a Operation)>);
 
 impl<'a> Tokens<'a> {
-    /// None if some token begins another, or is empty.
+    /// Returns `None` if a token is empty or is a prefix of another.
     fn new(operations: &[&'a Operation]) -> Option<Self> {
         let token = |op: &&'a Operation| match &op.action {
             Action::Append { value } => Some((value.bytes(), *op)),
@@ -77,18 +84,18 @@ impl<'a> Tokens<'a> {
         (is_prefix_free && tokens.first().is_none_or(|(bytes, _)| !bytes.is_empty())).then_some(Self(tokens))
     }
 
-    /// The token at the beginning of these bytes, by its place in the order.
+    /// Returns the index of the token that `rest` starts with.
     fn token_at_start(&self, rest: &[u8]) -> Option<usize> {
-        // As none begins another, only the greatest token not above the rest can begin it.
+        // The tokens are prefix-free, so only the greatest token <= `rest` can be a prefix of it.
         let after = self.0.partition_point(|(token, _)| *token <= rest);
         after.checked_sub(1).filter(|at| rest.starts_with(self.0[*at].0))
     }
 }
 
-/// A token where it stands in the longest value.
+/// A token found in the longest value read.
 struct ParsedToken<'a> {
     op: &'a Operation,
-    /// How long the value is with it.
+    /// The offset in the value just past the token.
     end: usize,
 }
 
@@ -100,7 +107,7 @@ fn check_key<'a>(operations: &[&'a Operation], tokens: &Tokens<'a>) -> Result<()
             return Err((
                 pair[1].0,
                 format!(
-                    "of two reads neither begins the other:{}",
+                    "two reads diverge: neither value is a prefix of the other:{}",
                     describe::operations([pair[0].0, pair[1].0])
                 ),
             ));
@@ -114,7 +121,7 @@ fn check_key<'a>(operations: &[&'a Operation], tokens: &Tokens<'a>) -> Result<()
     check_no_future_reads(&reads, &parsed)
 }
 
-/// What a get read; a missing key counts as empty, as it does for appends.
+/// Returns the value of an acknowledged get. A missing key counts as empty, as it does for appends.
 fn read<'a>(op: &&'a Operation) -> Option<(&'a Operation, &'a [u8])> {
     let reply = reply_of(op).filter(|_| op.action == Action::Get)?;
     Some((op, reply.value.as_ref().map(ByteString::bytes).unwrap_or_default()))
@@ -133,7 +140,7 @@ fn parse<'a>(
             let rest = ByteString::from(value[end..].to_vec());
             return Err((
                 read,
-                format!("nobody appended what stands at byte {end}: {}", describe::value(&rest)),
+                format!("no append wrote the data at byte {end}: {}", describe::value(&rest)),
             ));
         };
         let (token, op) = tokens.0[at];
@@ -143,10 +150,7 @@ fn parse<'a>(
         if matches!(op.outcome, OpOutcome::Fail { .. }) {
             return Err((
                 read,
-                format!(
-                    "an append that was certainly not done was read:{}",
-                    describe::operations([op, read])
-                ),
+                format!("a read observed a failed append:{}", describe::operations([op, read])),
             ));
         }
         end += token.len();
@@ -155,7 +159,7 @@ fn parse<'a>(
     Ok(parsed)
 }
 
-/// Every read ends where a token ends.
+/// Checks that every read ends at a token boundary.
 fn check_not_torn<'a>(
     reads: &[(&'a Operation, &[u8])],
     parsed: &[ParsedToken<'a>],
@@ -169,13 +173,13 @@ fn check_not_torn<'a>(
     }
 }
 
-/// Nobody stands before one that was acknowledged before he was called.
+/// Checks that no token precedes one whose append was acknowledged before its own append was called.
 fn check_order<'a>(parsed: &[ParsedToken<'a>]) -> Result<(), OpViolation<'a>> {
     let mut earliest: Option<&'a Operation> = None;
     for ParsedToken { op, .. } in parsed.iter().rev() {
         if let Some(later) = earliest.filter(|later| acked_at(later) < Some(op.called_ns)) {
             let message =
-                format!("the first append stands after the second:{}", describe::operations([later, *op]));
+                format!("appends were applied out of real-time order:{}", describe::operations([later, *op]));
             return Err((op, message));
         }
         if acked_at(op).is_some() && earliest.is_none_or(|other| acked_at(op) < acked_at(other)) {
@@ -189,7 +193,7 @@ fn acked_at(op: &Operation) -> Option<u64> {
     reply_of(op).and(op.returned_ns)
 }
 
-/// Every token that was acknowledged or read before a read was called is in what it read.
+/// Checks that each read contains every token that was acknowledged or read before the read was called.
 fn check_no_lost_appends<'a>(
     operations: &[&'a Operation],
     reads: &[(&'a Operation, &[u8])],
@@ -206,14 +210,15 @@ fn check_no_lost_appends<'a>(
             }
         }
         if let Some((_, lost)) = furthest.filter(|(end, _)| *end > value.len()) {
-            let message = "what was acknowledged or read before is not in a later read";
+            let message = "a read is missing a token that was acknowledged or read earlier";
             return Err((read, format!("{message}:{}", describe::operations([lost, read]))));
         }
     }
     Ok(())
 }
 
-/// By return: how long the value was at least when an append was acknowledged, or a read answered.
+/// Returns `(return time, minimum value length, operation)` for each acknowledged append and read, sorted by
+/// return time. The length is `usize::MAX` for an append that no read contains.
 fn length_lower_bounds<'a>(
     operations: &[&'a Operation],
     reads: &[(&'a Operation, &[u8])],
@@ -230,14 +235,14 @@ fn length_lower_bounds<'a>(
     bounds
 }
 
-/// No read holds a token that was called only after it.
+/// Checks that no read contains a token whose append was called after the read returned.
 fn check_no_future_reads<'a>(
     reads: &[(&'a Operation, &[u8])],
     parsed: &[ParsedToken<'a>],
 ) -> Result<(), OpViolation<'a>> {
     let mut latest: Option<&Operation> = None;
     let mut parsed = parsed.iter().peekable();
-    // By length.
+    // `reads` is sorted by value length.
     for (read, value) in reads {
         while let Some(ParsedToken { op, .. }) = parsed.next_if(|parsed| parsed.end <= value.len()) {
             if latest.is_none_or(|other| op.called_ns > other.called_ns) {
@@ -255,7 +260,7 @@ fn check_no_future_reads<'a>(
     Ok(())
 }
 
-/// How many acknowledged appends no later read covers.
+/// Counts the acknowledged appends that no read follows.
 fn count_unread_appends(operations: &[&Operation]) -> usize {
     let last_read = operations.iter().filter_map(read).map(|(op, _)| op.called_ns).max();
     let appends = operations.iter().filter(|op| is_append(op));

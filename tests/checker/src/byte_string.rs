@@ -1,15 +1,18 @@
-//! Bytes that are mostly text: keys and values in a record.
+//! Keys and values in a history: arbitrary bytes that are usually text.
 
 use bytes::Bytes;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Any bytes. In JSON a string where they are UTF-8 that does not start with `\u{0}`, else `\u{0}` and hexadecimal digits.
+/// A byte string with a readable JSON encoding.
+///
+/// Valid UTF-8 that does not start with NUL is encoded as a plain string. Anything else is encoded as NUL
+/// followed by hexadecimal digits.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteString(pub Bytes);
 
 impl ByteString {
-    /// The bytes.
+    /// Returns the raw bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -49,7 +52,7 @@ impl<'de> Deserialize<'de> for ByteString {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let Some(hex) = text.strip_prefix('\0') else { return Ok(Self(text.into())) };
-        let bad = || D::Error::custom("after \\u0000 must come pairs of hexadecimal digits");
+        let bad = || D::Error::custom("expected pairs of hexadecimal digits after \\u0000");
         let digits: Option<Vec<u8>> = hex
             .bytes()
             .map(|digit| char::from(digit).to_digit(16).and_then(|d| u8::try_from(d).ok()))
@@ -67,8 +70,8 @@ mod tests {
     fn any_bytes_round_trip_through_json() {
         for bytes in [&b"plain"[..], b"", b"\0", b"\0ab", b"\xff\xfe", "\u{e9}\n\"".as_bytes()] {
             let text = ByteString::from(bytes.to_vec());
-            let json = serde_json::to_string(&text).expect("a string");
-            assert_eq!(serde_json::from_str::<ByteString>(&json).expect("a text"), text, "{json}");
+            let json = serde_json::to_string(&text).expect("serializes");
+            assert_eq!(serde_json::from_str::<ByteString>(&json).expect("deserializes"), text, "{json}");
         }
         assert!(serde_json::from_str::<ByteString>("\"\\u0000abc\"").is_err());
     }

@@ -1,4 +1,4 @@
-//! All checkers on one history, and whether they agree.
+//! Runs all four history checkers and cross-checks their verdicts.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -11,40 +11,47 @@ use crate::keys::group_by_key;
 use crate::verdict::{CheckLimits, Verdict};
 use crate::{append, porcupine, version, wgl};
 
-/// So many keys may always stay open, ...
+/// The names of the history checkers, in the order of [`Verdicts::per_checker`].
+pub const CHECKER_NAMES: [&str; 4] = [version::NAME, wgl::NAME, porcupine::NAME, append::NAME];
+/// The names of the checkers that search for a linearization, and skip keys that exceed [`CheckLimits`].
+pub const SEARCH_CHECKER_NAMES: [&str; 2] = [wgl::NAME, porcupine::NAME];
+
+/// The number of undecided keys that is always tolerated.
 const UNDECIDED_KEYS_MAX: usize = 20;
-/// ... and of more than that three for each one that is decided. Most runs leave one in a hundred.
+/// The undecided keys tolerated per decided key beyond [`UNDECIDED_KEYS_MAX`]. Typical runs leave 1%
+/// undecided.
 const UNDECIDED_RATIO_MAX: usize = 3;
 
 /// The verdicts of all checkers.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Verdicts {
-    /// A, B, C, D.
+    /// One verdict per checker, in the order of [`CHECKER_NAMES`].
     pub per_checker: Vec<Verdict>,
-    /// Where they contradict each other, which means that one of them is wrong.
+    /// Keys on which two checkers contradict each other. Each indicates a bug in a checker.
     pub disagreements: Vec<Violation>,
 }
 
 impl Verdicts {
-    /// Whether nothing is wrong.
+    /// Returns whether there is no violation and no disagreement.
     pub fn all_passed(&self) -> bool {
         self.violations().next().is_none()
     }
 
-    /// Everything that is wrong.
+    /// Returns the violations from all checkers, followed by the disagreements.
     pub fn violations(&self) -> impl Iterator<Item = &Violation> {
         self.per_checker.iter().flat_map(|verdict| &verdict.violations).chain(&self.disagreements)
     }
 
-    /// The letters of those who found something.
-    pub fn failed_checkers(&self) -> String {
+    /// Returns the names of the checkers that found a violation, in the order of [`CHECKER_NAMES`].
+    pub fn failed_checkers(&self) -> Vec<&'static str> {
         self.per_checker.iter().filter(|verdict| !verdict.passed()).map(|verdict| verdict.checker).collect()
     }
 }
 
-/// The searching checkers that left nearly everything open: what they say then proves nothing (I12). To be asked of a whole run.
+/// Returns a `non-vacuity` violation for each search checker that left nearly all keys undecided, since its
+/// pass then proves nothing. Call it with the verdicts of a whole run, not of a part.
 pub fn check_enough_decided(verdicts: &[Verdict]) -> Vec<Violation> {
-    let searching = verdicts.iter().filter(|verdict| matches!(verdict.checker, "B" | "C"));
+    let searching = verdicts.iter().filter(|verdict| SEARCH_CHECKER_NAMES.contains(&verdict.checker));
     let vacuous = searching.filter(|verdict| {
         let undecided = verdict.undecided.len();
         undecided > UNDECIDED_KEYS_MAX && undecided > UNDECIDED_RATIO_MAX * verdict.keys
@@ -52,18 +59,18 @@ pub fn check_enough_decided(verdicts: &[Verdict]) -> Vec<Violation> {
     let message = |verdict: &Verdict| {
         let Verdict { checker, keys, undecided, .. } = verdict;
         let reason = undecided.first().map_or("", |(_, reason)| reason);
-        format!("{checker} decided {keys} keys only and left {} open: {reason}", undecided.len())
+        format!("{checker} decided only {keys} keys and left {} undecided: {reason}", undecided.len())
     };
     let violation = |message| Violation { at_ns: 0, check: "non-vacuity".to_owned(), message, key: None };
     vacuous.map(message).map(violation).collect()
 }
 
-/// Judges a history.
+/// Runs all checkers on `history` with the default limits.
 pub fn check_history(history: &[Operation]) -> Verdicts {
     check_history_with_limits(history, &CheckLimits::default())
 }
 
-/// Judges a history within limits. On two threads: C on one, the others on the other.
+/// Runs all checkers on `history`. `porcupine` runs on a second thread, the others on the calling thread.
 pub fn check_history_with_limits(history: &[Operation], limits: &CheckLimits) -> Verdicts {
     let keys = group_by_key(history);
     let per_checker = thread::scope(|scope| {
@@ -91,8 +98,12 @@ fn undecided_keys(verdict: &Verdict) -> BTreeSet<&ByteString> {
     verdict.undecided.iter().map(|(key, _)| key).collect()
 }
 
-/// B and C know the same, so they say the same. Whom they flag, A flags as well if no outcome is unknown: it knows
-/// more. What D flags has no order.
+/// Finds keys on which the verdicts break one of these rules (undecided keys are exempt):
+///
+/// - `wgl` and `porcupine` use the same model, so they flag the same keys.
+/// - `version` has more information than `wgl`, so it flags every key that `wgl` flags, unless the key has an
+///   unknown operation.
+/// - A key that `append` flags is not linearizable, so `wgl` flags it too.
 fn disagreements(history: &[Operation], per_checker: &[Verdict]) -> Vec<Violation> {
     let [version, wgl, porcupine, append] = per_checker else { return Vec::new() };
     let unknown: BTreeSet<&ByteString> = history
@@ -106,15 +117,17 @@ fn disagreements(history: &[Operation], per_checker: &[Verdict]) -> Vec<Violatio
         (undecided_keys(version), undecided_keys(wgl), undecided_keys(porcupine));
     let decided = |key: &&&ByteString| !undecided_wgl.contains(**key) && !undecided_porcupine.contains(**key);
     let mut found = Vec::new();
-    found.extend(in_wgl.symmetric_difference(&in_porcupine).filter(decided).map(|key| ("B and C", *key)));
+    found.extend(
+        in_wgl.symmetric_difference(&in_porcupine).filter(decided).map(|key| ("wgl and porcupine", *key)),
+    );
     let is_determinate = |key: &&&ByteString| !unknown.contains(**key) && !undecided_version.contains(**key);
-    found.extend(in_wgl.difference(&in_version).filter(is_determinate).map(|key| ("A and B", *key)));
-    found.extend(in_append.difference(&in_wgl).filter(decided).map(|key| ("B and D", *key)));
+    found.extend(in_wgl.difference(&in_version).filter(is_determinate).map(|key| ("version and wgl", *key)));
+    found.extend(in_append.difference(&in_wgl).filter(decided).map(|key| ("wgl and append", *key)));
     found.into_iter().map(|(checkers, key)| disagreement(checkers, key)).collect()
 }
 
 fn disagreement(checkers: &str, key: &ByteString) -> Violation {
-    let message = format!("key {key}: {checkers} disagree, so one of these checkers is wrong");
+    let message = format!("key {key}: {checkers} disagree, so one of these checkers has a bug");
     Violation { at_ns: 0, check: checkers.to_owned(), message, key: Some(key.clone()) }
 }
 
@@ -134,7 +147,7 @@ mod tests {
         };
         assert_eq!(undecided(&CheckLimits::default()), []);
         let found = undecided(&CheckLimits { search_ops_max: 0, ..CheckLimits::default() });
-        assert_eq!(found.len(), 2, "both B and C: {found:?}");
+        assert_eq!(found.len(), 2, "one per search checker: {found:?}");
         assert!(
             found.iter().all(|violation| violation.check == "non-vacuity"
                 && violation.message.contains("too many to search"))

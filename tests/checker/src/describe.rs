@@ -1,12 +1,13 @@
-//! Operations in words, for people who look at a verdict.
+//! Formats operations for violation messages.
 
 use crate::byte_string::ByteString;
 use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
 
-/// How many bytes of a value are shown: a hot key's value is long, and what counts stands at its end.
+/// The maximum number of value bytes shown. Most come from the end of the value, where the latest appends
+/// are.
 const SHOWN_BYTES_MAX: usize = 72;
 
-/// One operation in one line: who, what, what came of it, when.
+/// Formats an operation as one line: client, action, outcome, and call and return times.
 pub fn operation(op: &Operation) -> String {
     let until = op.returned_ns.map_or_else(|| "?".to_owned(), time);
     format!(
@@ -18,19 +19,19 @@ pub fn operation(op: &Operation) -> String {
     )
 }
 
-/// Some operations, a line each, indented, in the order of their calls.
+/// Formats operations in call order, each on a new, indented line.
 pub fn operations<'a>(ops: impl IntoIterator<Item = &'a Operation>) -> String {
     let mut ops: Vec<&Operation> = ops.into_iter().collect();
     ops.sort_by_key(|op| op.called_ns);
     ops.into_iter().map(|op| format!("\n  {}", operation(op))).collect()
 }
 
-/// A stamp in seconds.
+/// Formats a timestamp as seconds with microsecond precision.
 pub fn time(ns: u64) -> String {
     format!("{}.{:06} s", ns / 1_000_000_000, ns / 1000 % 1_000_000)
 }
 
-/// A value, shortened in its middle if it is long.
+/// Formats a value in quotes, eliding the middle of a long one.
 pub fn value(text: &ByteString) -> String {
     let bytes = text.bytes();
     if bytes.len() <= SHOWN_BYTES_MAX {
@@ -40,7 +41,7 @@ pub fn value(text: &ByteString) -> String {
     format!("\"{}...{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), bytes.len())
 }
 
-/// A value or its absence.
+/// Formats a value like [`value`], or `None` as `nothing`.
 pub fn optional_value(text: Option<&ByteString>) -> String {
     text.map_or_else(|| "nothing".to_owned(), value)
 }
@@ -69,7 +70,7 @@ fn expected(expected: &Expected) -> String {
 fn outcome(op: &Operation) -> String {
     match &op.outcome {
         OpOutcome::Ok(reply) => describe_reply(&op.action, reply),
-        OpOutcome::Fail { reason } => format!("certainly not done ({reason})"),
+        OpOutcome::Fail { reason } => format!("failed ({reason})"),
         OpOutcome::Unknown { reason } => format!("outcome unknown ({reason})"),
     }
 }
@@ -77,8 +78,8 @@ fn outcome(op: &Operation) -> String {
 fn describe_reply(action: &Action, reply: &OpReply) -> String {
     let message = match action {
         Action::Get => optional_value(reply.value.as_ref()),
-        Action::Delete if !reply.done => "was not there".to_owned(),
-        Action::Swap { .. } if !reply.done => "was not as expected".to_owned(),
+        Action::Delete if !reply.done => "not found".to_owned(),
+        Action::Swap { .. } if !reply.done => "condition not met".to_owned(),
         _ => "done".to_owned(),
     };
     let version = reply.version.map(|version| format!(", version {version}")).unwrap_or_default();

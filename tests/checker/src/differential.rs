@@ -1,4 +1,4 @@
-//! The checkers against brute force, on thousands of small histories.
+//! Differential tests: compares the checkers with a brute-force search on thousands of small histories.
 
 use crate::byte_string::ByteString;
 use crate::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
@@ -8,7 +8,8 @@ use crate::model::{Value, is_relevant, step};
 use crate::{CheckLimits, append, describe, porcupine, version, wgl};
 use flotilla_env::Rng;
 
-/// Tries every order of every subset that holds all answered operations.
+/// Returns whether a linearization exists, by trying every order of every subset that includes all
+/// acknowledged operations.
 fn brute_force<S: Clone>(
     operations: &[&Operation],
     state: &S,
@@ -38,14 +39,14 @@ fn is_linearizable_by_values(operations: &[Operation]) -> bool {
     brute_force(&relevant_ops(operations), &None, &step)
 }
 
-/// One key with its version, as far as both are known.
+/// The model state of one key, including versions.
 #[derive(Clone)]
 struct VersionedValue {
     value: Value,
-    /// Its version is this, or (not exact) this or more.
+    /// The key's version if `exact`; otherwise a lower bound, because an unknown operation wrote it.
     version: u64,
     exact: bool,
-    /// Its shard has counted at least so far.
+    /// A lower bound on the shard's write counter.
     counter: u64,
 }
 
@@ -92,13 +93,13 @@ fn apply_write(action: &Action, before: &VersionedValue, version: u64) -> Versio
     let value = match action {
         Action::Swap { new, .. } => new.as_ref().map(|text| text.0.clone()),
         Action::Delete => None,
-        action => step(action, None, &before.value).expect("a write always acts"),
+        action => step(action, None, &before.value).expect("puts and appends always apply"),
     };
     VersionedValue { value, version, exact: true, counter: version }
 }
 
 fn step_present(before: &VersionedValue, version: Option<u64>) -> Option<VersionedValue> {
-    let version = version.expect("it was read");
+    let version = version.expect("a read has a version");
     let fits = before.value.is_some() && has_version(before, version);
     fits.then(|| VersionedValue {
         version,
@@ -116,7 +117,7 @@ fn step_absent(before: &VersionedValue, counter: Option<u64>) -> Option<Versione
 
 fn step_acknowledged(op: &Operation, reply: &OpReply, before: &VersionedValue) -> Option<VersionedValue> {
     let change = || {
-        let version = reply.version.expect("a change has a version");
+        let version = reply.version.expect("a write has a version");
         (may_apply(&op.action, before) && version > before.counter)
             .then(|| apply_write(&op.action, before, version))
     };
@@ -142,14 +143,14 @@ fn step_acknowledged(op: &Operation, reply: &OpReply, before: &VersionedValue) -
         Action::Swap { expected: Expected::Version(version), .. } => {
             let version_before = Some(*version);
             let seen = step_present(before, version_before)?;
-            let next = reply.version.expect("a change has a version");
+            let next = reply.version.expect("a write has a version");
             (next > seen.counter).then(|| apply_write(&op.action, &seen, next))
         }
         _ => change(),
     }
 }
 
-/// Words that are easily confused, any answers: most such histories are wrong.
+/// Generates a history with ambiguous tokens and random replies. Most such histories are not linearizable.
 fn random_history(rng: &Rng) -> Vec<Operation> {
     let token = |rng: &Rng| ByteString::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
     let count = 1 + rng.index(6);
@@ -184,7 +185,7 @@ fn random_history(rng: &Rng) -> Vec<Operation> {
 }
 
 fn passed(verdict: &crate::Verdict) -> bool {
-    assert_eq!(verdict.undecided, [], "nothing small stays open");
+    assert_eq!(verdict.undecided, [], "small histories must be decided");
     verdict.passed()
 }
 
@@ -197,22 +198,27 @@ fn wgl_and_porcupine_agree_with_brute_force() {
         let expected = is_linearizable_by_values(&operations);
         let describe_history = || describe::operations(&operations);
         let keys = group_by_key(&operations);
-        assert_eq!(passed(&wgl::check(&keys, &CheckLimits::default())), expected, "B{}", describe_history());
+        assert_eq!(
+            passed(&wgl::check(&keys, &CheckLimits::default())),
+            expected,
+            "wgl{}",
+            describe_history()
+        );
         assert_eq!(
             passed(&porcupine::check(&keys, &CheckLimits::default())),
             expected,
-            "C{}",
+            "porcupine{}",
             describe_history()
         );
         *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
     assert!(
         linearizable > 2_000 && not_linearizable > 2_000,
-        "one-sided: {linearizable} pass, {not_linearizable} do not"
+        "unbalanced sample: {linearizable} linearizable, {not_linearizable} not"
     );
 }
 
-/// A few operations on one key; some histories are broken on purpose, some by a changed answer or time.
+/// Generates a few operations on one key. Some histories get an anomaly, and some an altered reply or time.
 fn small_history(seed: u64) -> Vec<Operation> {
     let rng = Rng::new(seed);
     let shape = HistoryShape {
@@ -274,25 +280,26 @@ fn version_checker_agrees_with_brute_force() {
         let unknown = operations.iter().any(|op| matches!(op.outcome, OpOutcome::Unknown { .. }));
         assert!(
             !expected || verdict.passed(),
-            "A flags what has an order: {:?} {}",
+            "version flagged a linearizable history: {:?} {}",
             verdict.violations,
             describe_history()
         );
         if !unknown && verdict.undecided.is_empty() {
-            assert_eq!(verdict.passed(), expected, "A {}", describe_history());
+            assert_eq!(verdict.passed(), expected, "version: {}", describe_history());
         }
         lenient += usize::from(!expected && verdict.passed());
         let values = is_linearizable_by_values(&operations);
-        assert!(
-            values || !expected,
-            "what has an order with versions has one without: {}",
+        assert!(values || !expected, "linearizable with versions but not without: {}", describe_history());
+        assert_eq!(
+            passed(&wgl::check(&keys, &CheckLimits::default())),
+            values,
+            "wgl: {}",
             describe_history()
         );
-        assert_eq!(passed(&wgl::check(&keys, &CheckLimits::default())), values, "B {}", describe_history());
         let appends = append::check(&keys);
         assert!(
             appends.passed() || !values,
-            "D flags what has an order: {:?} {}",
+            "append flagged a linearizable history: {:?} {}",
             appends.violations,
             describe_history()
         );
@@ -300,11 +307,11 @@ fn version_checker_agrees_with_brute_force() {
         *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
     println!(
-        "{linearizable} have an order, {not_linearizable} do not; of these A let {lenient} pass, D found {found_by_append}"
+        "{linearizable} linearizable, {not_linearizable} not; version missed {lenient}, append found {found_by_append}"
     );
     assert!(
         linearizable > 2_000 && not_linearizable > 2_000,
-        "one-sided: {linearizable} pass, {not_linearizable} do not"
+        "unbalanced sample: {linearizable} linearizable, {not_linearizable} not"
     );
-    assert!(lenient * 20 < not_linearizable, "too lenient: {lenient} of {not_linearizable}");
+    assert!(lenient * 20 < not_linearizable, "version missed {lenient} of {not_linearizable}");
 }

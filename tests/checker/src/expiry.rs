@@ -1,15 +1,17 @@
-//! Values that expire, in a history.
+//! Models TTL expiry in a history.
 //!
-//! A time to live counts in the shard's replicated time (`wiki/Glossary.md`), which no client sees. So a history says no more than
-//! this: from some moment on, this value of this key may go away, whenever it likes. That is a swap of unknown outcome, and the
-//! checkers know what that is. One difference there is: an expiry is no write, so the shard's counter stands still.
+//! A TTL is measured in the shard's replicated time, which clients cannot observe. A history can therefore
+//! only state that a given value may disappear at any time after some instant. That is equivalent to an
+//! unknown compare-and-delete, which the checkers already support. The one difference is that expiry is not a
+//! write, so it does not increment the shard's write counter.
 
 use crate::history::{Action, ByteString, Expected, OpOutcome, Operation};
 
-/// Why nobody knows when it happened, and the mark of such an operation.
-const EXPIRY_REASON: &str = "its time to live ends";
+/// The `reason` that marks an unknown operation as an expiry.
+const EXPIRY_REASON: &str = "TTL expiry";
 
-/// The expiry of a value that may have gone from `from_ns` on. `client` must do nothing else.
+/// Returns an operation that lets `value` expire at any time from `from_ns` on. `client` must not be used for
+/// any other operation.
 pub fn operation(key: ByteString, value: ByteString, from_ns: u64, client: u64) -> Operation {
     Operation {
         client,
@@ -21,7 +23,7 @@ pub fn operation(key: ByteString, value: ByteString, from_ns: u64, client: u64) 
     }
 }
 
-/// Whether an operation stands for an expiry: no client ever waited for it.
+/// Returns whether an operation models an expiry rather than a client request.
 pub fn is_expiry(operation: &Operation) -> bool {
     matches!(&operation.outcome, OpOutcome::Unknown { reason } if reason == EXPIRY_REASON)
 }

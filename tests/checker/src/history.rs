@@ -1,18 +1,19 @@
-//! The record of a run: everything that happened, as lines of JSON. Simulation and chaos write it, checkers and the
-//! report read it.
+//! The history format: everything that happened in a run, as JSON Lines.
+//!
+//! The simulator and the chaos harness write histories; the checkers and the report read them.
 //!
 //! ```text
-//!   {"line":"run", ...}        first: what was run, and how to run it again
-//!   {"line":"op", ...}         one operation of one client, when its outcome is known or was given up
-//!   {"line":"fault", ...}      a fault, with its time and its targets
-//!   {"line":"view", ...}       what one node said of its replicas (GetStatus)
-//!   {"line":"event", ...}      something worth a mark: an election, a move's step, a snapshot
-//!   {"line":"message", ...}    one message between nodes (the last few hundred, if kept at all)
-//!   {"line":"violation", ...}  what an invariant or a checker found wrong
-//!   {"line":"end", ...}        last: counts
+//!   {"line":"run", ...}        first line: what was run, and the command that reproduces it
+//!   {"line":"op", ...}         a client operation, written when it completes or times out
+//!   {"line":"fault", ...}      an injected fault, with its duration and target nodes
+//!   {"line":"view", ...}       one node's status report on its replicas (GetStatus)
+//!   {"line":"event", ...}      a notable event: an election, a step of a move, a snapshot
+//!   {"line":"message", ...}    a network message (at most the last few hundred are kept)
+//!   {"line":"violation", ...}  a violation found by an invariant or a checker
+//!   {"line":"end", ...}        last line: counters
 //! ```
 //!
-//! All stamps are nanoseconds on the one monotonic clock of whoever recorded the run, from its start.
+//! All timestamps are nanoseconds since the start of the run, on the recorder's single monotonic clock.
 
 use std::collections::BTreeMap;
 
@@ -20,40 +21,40 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::byte_string::ByteString;
 
-/// One line of a record.
+/// One line of a history.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
 pub enum HistoryLine {
-    /// What was run.
+    /// The run's metadata.
     Run(RunInfo),
-    /// An operation.
+    /// A client operation.
     Op(Operation),
-    /// A fault.
+    /// An injected fault.
     Fault(Fault),
-    /// A node's word on its replicas.
+    /// A node's status report.
     View(NodeView),
-    /// Something worth a mark.
+    /// A notable event.
     Event(Event),
-    /// A message between nodes.
+    /// A network message.
     Message(Message),
-    /// Something wrong.
+    /// A failed check.
     Violation(Violation),
-    /// The end.
+    /// The run's end time and counters.
     End(RunEnd),
 }
 
-/// What was run, and how to run it again.
+/// The metadata of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// `sim`, `wire` or `chaos`.
+    /// The harness: `sim`, `wire` (the simulator over TCP) or `chaos`.
     pub kind: String,
-    /// Its seed, if everything came from one.
+    /// The seed, if the run was generated from one.
     pub seed: Option<u64>,
-    /// The command line that runs it again.
+    /// The command line that reproduces the run.
     pub command: String,
-    /// The software's version, with the name of a planted bug if there is one.
+    /// The Flotilla version, followed by the name of the enabled mutant, if any.
     pub version: String,
-    /// Choices that were drawn from the seed or given: nodes, groups, shards, latencies ...
+    /// The run's parameters, given or drawn from the seed: nodes, groups, shards, latencies and so on.
     #[serde(default)]
     pub params: BTreeMap<String, String>,
 }
@@ -61,209 +62,210 @@ pub struct RunInfo {
 /// One operation of one client on one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Operation {
-    /// Who: does one operation at a time (or one batch, whose operations have their stamps in common), and never another after one
-    /// of unknown outcome.
+    /// The client's id. A client runs one operation at a time, or one batch whose operations share their
+    /// timestamps. It issues no further operation after one with an unknown outcome.
     pub client: u64,
-    /// The key.
+    /// The key that is read or written.
     pub key: ByteString,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// When it was called: stamped before anything was sent.
+    /// The call time, taken before anything is sent.
     pub called_ns: u64,
-    /// When its outcome was known; none for [`OpOutcome::Unknown`].
+    /// The return time. `None` for [`OpOutcome::Unknown`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned_ns: Option<u64>,
-    /// What became of it.
+    /// The result, as seen by the client.
     pub outcome: OpOutcome,
 }
 
-/// What was asked.
+/// The request of an [`Operation`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Action {
-    /// Read the value.
+    /// Reads the value.
     Get,
-    /// Write this value.
+    /// Sets the value.
     Put {
-        /// The value.
+        /// The new value.
         value: ByteString,
     },
-    /// Add this to the value's end; an absent key counts as empty.
+    /// Appends to the value. An absent key counts as empty.
     Append {
         /// The suffix: a token that no other append of the run uses.
         value: ByteString,
     },
-    /// Remove the key.
+    /// Deletes the key.
     Delete,
-    /// Write `new` (none: remove the key) if the key is as expected.
+    /// Compare-and-swap: writes `new` if the key matches `expected`.
     Swap {
-        /// What the key must be.
+        /// The condition.
         expected: Expected,
-        /// What it shall be.
+        /// The new value. `None` deletes the key.
         new: Option<ByteString>,
     },
 }
 
-/// What a key must be for a swap to act.
+/// The condition of a swap.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expected {
-    /// Not there.
+    /// The key does not exist.
     Absent,
-    /// Exactly this value.
+    /// The key has this value.
     Value(ByteString),
-    /// Exactly this version.
+    /// The key has this version.
     Version(u64),
 }
 
-/// What became of an operation.
+/// The result of an [`Operation`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OpOutcome {
-    /// It was done, and this was the answer.
+    /// The operation was acknowledged with this reply.
     Ok(OpReply),
-    /// It was certainly not done, now or later.
+    /// The operation had no effect and never will.
     Fail {
-        /// Why, in a word or a line.
+        /// A short description of the error.
         reason: String,
     },
-    /// Nobody knows; it may still be done later, once.
+    /// The outcome is unknown. The operation may take effect once, at any time after its call, or never.
     Unknown {
-        /// Why, in a word or a line.
+        /// A short description of the error.
         reason: String,
     },
 }
 
-/// The answer to an operation that was done.
+/// The reply to an acknowledged operation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct OpReply {
-    /// For a get: the value; none: no such key. Nothing for other actions.
+    /// The value that a get read. `None` for an absent key and for other actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<ByteString>,
-    /// For a delete: whether the key was there. For a swap: whether it was written. True for the rest.
+    /// For a delete, whether the key existed. For a swap, whether the condition held. Otherwise true.
     pub done: bool,
-    /// The key's version after a change or at a read; an absent key answers its shard's counter.
+    /// The key's version after the operation. For an absent key, the shard's write counter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The last configuration at which the answering group owned the shard.
+    /// The latest config in which the replying group owned the shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<u64>,
-    /// The group that answered.
+    /// The group that replied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gid: Option<u64>,
 }
 
-/// A fault that was really installed.
+/// A fault that was injected.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fault {
-    /// When it began.
+    /// The time of injection.
     pub at_ns: u64,
-    /// When it was healed; none: it has no duration, or lasted to the end.
+    /// The time at which it was healed. `None` if it was instantaneous or lasted until the end of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ns: Option<u64>,
-    /// Its class, as in the table of faults: `crash`, `pause`, `partition`, `power_loss`, `slow_disk` ...
+    /// The fault class, such as `kill`, `pause`, `partition`, `power_loss` or `slow_disk`.
     pub kind: String,
-    /// The nodes it acted on.
+    /// The affected nodes.
     pub nodes: Vec<u64>,
-    /// More, for people: which links, how much.
+    /// Human-readable details, such as the affected links or the added delay.
     pub detail: String,
-    /// What showed that it fired (dropped packets, a dead process, failed writes); empty: nothing did.
+    /// Evidence that the fault took effect (dropped packets, a dead process, failed writes). Empty if there
+    /// is none.
     pub evidence: String,
 }
 
-/// What one node said of its replicas at one moment.
+/// One node's report on the status of its replicas at one point in time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct NodeView {
-    /// When it was asked; the answer came before the next line of this node.
+    /// The time of the status request. The response arrived before this node's next line.
     pub at_ns: u64,
-    /// The node.
+    /// The node id.
     pub node: u64,
-    /// Its replicas; none: it did not answer (down, paused, cut off).
+    /// The node's replicas. `None` if it did not respond (down, paused or partitioned).
     pub replicas: Option<Vec<ReplicaView>>,
 }
 
-/// One replica, in its own words.
+/// The status of one replica, as reported by its node.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaView {
-    /// The group; 0: the controller.
+    /// The group id. 0 is the controller.
     pub gid: u64,
     /// The group's incarnation.
     pub incarnation: u64,
-    /// The member.
+    /// The member id.
     pub member: u64,
     /// `leader`, `follower`, `candidate`, `learner`, `starting` or `stopped`.
     pub role: String,
-    /// The number of its opening: another one once its node opened it again.
+    /// Changes when the node reopens the replica after a failure, which resets it to its durable state.
     #[serde(default)]
     pub open_id: u64,
-    /// Its term.
+    /// The current Raft term.
     pub term: u64,
     /// The last applied index.
     pub applied: u64,
-    /// The last committed index it knows of.
+    /// The commit index known to this replica.
     pub committed: u64,
-    /// The index of its last snapshot.
+    /// The index of the latest snapshot.
     pub snapshot: u64,
     /// The member ids of the voters.
     pub voters: Vec<u64>,
-    /// A digest of its rows at `applied`, if it was asked for.
+    /// A digest of the replica's rows at `applied`, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
-    /// The configuration the group is at; 0 for the controller: its newest configuration.
+    /// The latest config that the replica has applied. For the controller, the newest config.
     pub config: u64,
-    /// The shards it has, whatever their phase.
+    /// The shards that the replica holds, in any phase.
     pub shards: Vec<ShardView>,
-    /// How many old owners' duties are left.
+    /// The number of received shards whose copy at the source has yet to be deleted.
     pub pending_source_gcs: u64,
-    /// The freezes in force: while there is any, the group is read-only.
+    /// The active freezes. The group is read-only while there is one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<FreezeView>,
-    /// Of the controller: the cloud migrations that it remembers.
+    /// The cloud migration jobs that the replica stores. Empty except for the controller.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<JobView>,
-    /// Why it stopped; empty: it did not.
+    /// The error that stopped the replica. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub problem: String,
 }
 
-/// A freeze in force.
+/// An active freeze.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct FreezeView {
-    /// Its id.
+    /// The freeze id.
     pub freeze: u64,
-    /// The migration it is for.
+    /// The id of the cloud migration that requested the freeze.
     pub migration: u64,
     /// The sum of the shards' write counters.
     pub writes: u64,
-    /// Whether the same replica says that it was thawed for good.
+    /// Whether the same replica reports this freeze id as thawed, so that it would refuse to start it.
     #[serde(default)]
     pub thawed: bool,
 }
 
-/// A cloud migration, as a replica of the controller remembers it.
+/// A cloud migration job, as stored by a controller replica.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct JobView {
-    /// Its number.
+    /// The job id.
     pub id: u64,
     /// `init`, `setup`, `dump`, `upload`, `done`, `error` or `cancelled`.
     pub state: String,
-    /// Grows with each change.
+    /// Increases with every update of the job.
     pub revision: u64,
-    /// Its freeze; 0: none yet.
+    /// The id of the job's freeze. 0 before the first freeze.
     pub freeze: u64,
-    /// Whether a group may still be read-only because of it.
+    /// Whether the job may still be keeping a group read-only.
     pub frozen: bool,
-    /// How many things are left to tidy up.
+    /// The number of cleanup actions that remain.
     pub pending_cleanups: u64,
-    /// Its owner's epoch.
+    /// The epoch of the job's owner.
     pub epoch: u64,
-    /// Why it failed, in a word.
+    /// The error code. Empty unless the job failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub code: String,
 }
 
 impl JobView {
-    /// Whether nothing can follow its state.
+    /// Returns whether the job is in a terminal state.
     pub fn is_terminal(&self) -> bool {
         matches!(&self.state[..], "done" | "error" | "cancelled")
     }
@@ -272,67 +274,68 @@ impl JobView {
 /// One shard of a replica.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ShardView {
-    /// The shard.
+    /// The shard number.
     pub shard: u32,
     /// `serving`, `pulling`, `be_pulling`, `sealed` or `gcing`.
     pub phase: String,
-    /// The configuration at which it came to this phase's life.
+    /// The latest config that the group has processed for this shard.
     pub config: u64,
-    /// Its write counter.
+    /// The shard's write counter.
     pub version: u64,
-    /// Its keys.
+    /// The number of keys.
     pub keys: u64,
-    /// Its bytes.
+    /// The total size of the keys and values.
     pub bytes: u64,
 }
 
-/// Something worth a mark.
+/// A notable event, drawn as an annotation in the report.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// When.
+    /// The time of the event.
     pub at_ns: u64,
-    /// A constant name: `elected`, `snapshot_built`, `snapshot_installed`, `move_started`, `sealed`, `moved`, `restarted` ...
+    /// The event type, such as `elected`, `snapshot_installed`, `sealed`, `moved` or `restarted`.
     pub name: String,
-    /// The node, if it is about one.
+    /// The node concerned, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
-    /// The group, if it is about one.
+    /// The group concerned, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gid: Option<u64>,
-    /// The shard, if it is about one.
+    /// The shard concerned, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
-    /// More, for people.
+    /// Human-readable details.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
 
-/// One message between nodes, or its loss.
+/// A network message, delivered or lost.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Message {
-    /// When it was sent.
+    /// The send time.
     pub sent_ns: u64,
-    /// When it arrived; none: it was lost.
+    /// The arrival time. `None` if the message was lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived_ns: Option<u64>,
-    /// Who sent it; 0: a client.
+    /// The sending node. 0 is a client.
     pub from: u64,
-    /// Who was to get it; 0: a client.
+    /// The destination node. 0 is a client.
     pub to: u64,
-    /// What it was: the method, and what is worth knowing of its content.
+    /// The RPC method and a summary of the content.
     pub description: String,
 }
 
-/// Something wrong.
+/// A failed check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// When it was seen.
+    /// The time at which the violation was observed. 0 if it concerns the whole run.
     pub at_ns: u64,
-    /// Who saw it: `I4`, `A`, `B`, `C`, `D`, `panic`, `liveness`, `floor` ...
+    /// The name of the check: one of [`crate::CHECKER_NAMES`], an invariant such as `single-owner`, or a
+    /// check of the harness such as `panic` or `liveness`.
     pub check: String,
-    /// What is wrong, in words that name the things involved.
+    /// A human-readable explanation.
     pub message: String,
-    /// The key, if it is about one.
+    /// The key concerned, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<ByteString>,
 }
@@ -340,15 +343,16 @@ pub struct Violation {
 /// The end of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunEnd {
-    /// When.
+    /// The end time.
     pub at_ns: u64,
-    /// When faults stopped and liveness began; none: there was no such phase.
+    /// The time at which all faults were healed and the liveness checks began. `None` if the run had no such
+    /// phase.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healed_ns: Option<u64>,
-    /// Counts of what happened: elections, snapshots installed, dedup hits, dropped messages ...
+    /// Counters by name: elections, installed snapshots, dropped messages and so on.
     ///
-    /// `checked_I4`, `checked_A`, `checked_liveness` and the like: how often that was looked at. The report shows as held only
-    /// what was looked at.
+    /// A counter named `checked_<check>`, such as `checked_single-owner` or `checked_wgl`, tells how often
+    /// that check ran. The report shows a check as passed only if it ran.
     #[serde(default)]
     pub counts: BTreeMap<String, u64>,
 }

@@ -1,17 +1,18 @@
-//! One key as its clients see it: a value or nothing, and what each operation makes of it.
+//! The sequential specification of one key, used by the `wgl` and `porcupine` checkers.
 //!
-//! This is the whole of what the searching checkers know. Versions are none of it: of a swap that expects a version
-//! only its effect is judged, not whether it was due.
+//! The model has values but no versions. For a swap that expects a version, it therefore checks the effect
+//! but not whether the condition held.
 
 use bytes::Bytes;
 
 use crate::byte_string::ByteString;
 use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
 
-/// A key's value; none: no such key.
+/// A key's value. `None` if the key is absent.
 pub(crate) type Value = Option<Bytes>;
 
-/// The value after an action, if this answer to it (none: it is not known) fits the value before.
+/// Applies `action` to `value` and returns the new value, or `None` if `reply` is impossible in that state.
+/// `reply` is `None` for an unknown operation.
 pub(crate) fn step(action: &Action, reply: Option<&OpReply>, value: &Value) -> Option<Value> {
     match action {
         Action::Get => {
@@ -39,14 +40,15 @@ fn swap(
     let matches = match expected {
         Expected::Absent => value.is_none(),
         Expected::Value(text) => value.as_ref() == Some(&text.0),
-        // Only a key that is there has a version of its own; whether it was this one, the value does not say.
+        // Only an existing key has a version. The model cannot tell whether it matched, so it trusts the
+        // reply.
         Expected::Version(_) => value.is_some() && done != Some(false),
     };
     let after = if matches { new.map(|text| text.0.clone()) } else { value.clone() };
     done.is_none_or(|done| done == matches).then_some(after)
 }
 
-/// What an operation was answered, if it was.
+/// Returns the reply of an acknowledged operation.
 pub(crate) fn reply_of(op: &Operation) -> Option<&OpReply> {
     match &op.outcome {
         OpOutcome::Ok(reply) => Some(reply),
@@ -54,7 +56,8 @@ pub(crate) fn reply_of(op: &Operation) -> Option<&OpReply> {
     }
 }
 
-/// Whether an operation says anything of the value: a read without an answer does not, nor does what was not done.
+/// Returns whether an operation can affect or constrain the value. Failed operations and unknown reads
+/// cannot.
 pub(crate) fn is_relevant(op: &Operation) -> bool {
     match &op.outcome {
         OpOutcome::Ok(_) => true,
@@ -63,7 +66,7 @@ pub(crate) fn is_relevant(op: &Operation) -> bool {
     }
 }
 
-/// The bytes that an operation brings into the value, if it acts.
+/// Returns the bytes that an action writes if it takes effect.
 pub(crate) fn written_value(action: &Action) -> Option<&ByteString> {
     match action {
         Action::Put { value } | Action::Append { value } => Some(value),

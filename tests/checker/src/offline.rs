@@ -1,7 +1,7 @@
-//! Judges a recorded run from its lines alone: the history, what nodes said of themselves, and whether faults fired.
+//! Checks a recorded history after the run: its operations, its views, and the evidence for its faults.
 //!
-//! What it does not judge: what only the running cluster could show (I7 and I9, panics), and silences of shards (I8), whose bound
-//! is the run's own. If the run's own violations are in the record, they are given back as they are.
+//! `convergence`, `key-space` and `process-health` need the live cluster, and `availability` needs the run's
+//! own bound, so these are not checked again. Violations that the run recorded are returned unchanged.
 
 use std::collections::BTreeMap;
 
@@ -11,31 +11,34 @@ use crate::invariants::{Invariants, non_vacuity};
 use crate::read::ReadError;
 use crate::verdict::CheckLimits;
 
-/// What came of it.
+/// The result of checking a recorded history.
 #[derive(Clone, Debug)]
 pub struct CheckedRun {
-    /// What was run, if the record says so.
+    /// The run's metadata, if the history has a `run` line.
     pub run: Option<RunInfo>,
-    /// The operations.
+    /// The client operations.
     pub history: Vec<Operation>,
-    /// What the checkers say of them (I1, I2, I3).
+    /// The verdicts of the history checkers.
     pub verdicts: Verdicts,
-    /// How many views there are.
+    /// The number of views checked.
     pub views: usize,
-    /// What the views violate, and faults that did not fire.
+    /// The invariant violations found in the views, and the faults without evidence.
     pub invariants: Vec<Violation>,
-    /// What the run itself recorded as violated.
+    /// The violations that the run itself recorded.
     pub recorded: Vec<Violation>,
 }
 
 impl CheckedRun {
-    /// Whether nothing is wrong.
+    /// Returns whether there is no violation of any kind.
     pub fn passed(&self) -> bool {
         self.verdicts.all_passed() && self.invariants.is_empty() && self.recorded.is_empty()
     }
 }
 
-/// Reads and judges. The first line that cannot be read ends it.
+/// Reads a history and checks it.
+///
+/// # Errors
+/// Returns the first [`ReadError`] in `lines`.
 pub fn check_lines(
     lines: impl Iterator<Item = Result<HistoryLine, ReadError>>,
 ) -> Result<CheckedRun, ReadError> {
@@ -66,11 +69,11 @@ pub fn check_lines(
     Ok(CheckedRun { run, history, verdicts, views, invariants, recorded })
 }
 
-/// The nodes, as the record tells of them.
+/// Replays a history's views and node events into the invariants.
 #[derive(Default)]
 struct NodeChecker {
     invariants: Invariants,
-    /// When each of them was started last.
+    /// The time of each node's latest start.
     started: BTreeMap<u64, u64>,
     views: usize,
     violations: Vec<Violation>,
@@ -80,7 +83,8 @@ impl NodeChecker {
     fn on_view(&mut self, view: &NodeView) {
         self.views += 1;
         self.violations.extend(self.invariants.observe(view));
-        // Asked for before the node was started again, and written down after that: it is of the life before.
+        // A view requested before a restart but recorded after it describes the previous process. Discard the
+        // state that it just added.
         if self.started.get(&view.node).is_some_and(|started| view.at_ns < *started) {
             self.invariants.on_restart(view.node);
         }
@@ -88,20 +92,21 @@ impl NodeChecker {
 
     fn on_event(&mut self, event: &Event) {
         match (&event.name[..], event.node) {
-            // Chaos and the simulation on the wire write the one, the ordinary simulation the other, before every start.
+            // The chaos harness and the TCP simulator record `restarted`; the default simulator records
+            // `started`. Both are written before the node starts.
             ("restarted" | "started", Some(node)) => {
                 self.started.insert(node, event.at_ns);
                 self.invariants.on_restart(node);
             }
-            ("forgot", Some(node)) => self.invariants.on_disk_rollback(node),
-            // Another cluster on the same machines: nothing of the first one is left.
-            ("begun_anew", _) => self.invariants = Invariants::default(),
+            ("disk_rolled_back", Some(node)) => self.invariants.on_disk_rollback(node),
+            // A new cluster replaces the old one on the same hosts, so no earlier state applies.
+            ("cluster_reset", _) => self.invariants = Invariants::default(),
             _ => {}
         }
     }
 }
 
-/// How many shards the run had, if it says so.
+/// Returns the run's `shards` parameter, if it is a positive integer.
 pub fn shard_count(run: &RunInfo) -> Option<u32> {
     run.params.get("shards")?.parse().ok().filter(|shards| *shards > 0)
 }
@@ -113,7 +118,7 @@ mod tests {
     use crate::history::ReplicaView;
 
     fn check(lines: Vec<HistoryLine>) -> CheckedRun {
-        check_lines(lines.into_iter().map(Ok)).expect("good lines")
+        check_lines(lines.into_iter().map(Ok)).expect("no read errors")
     }
 
     fn ops(history: Vec<Operation>) -> Vec<HistoryLine> {
@@ -124,19 +129,20 @@ mod tests {
     fn valid_run_passes_and_stale_read_fails() {
         let shape = HistoryShape::default();
         assert!(check(ops(history(3, &shape))).passed());
-        let stale = history_with_anomaly(3, &shape, Anomaly::StaleRead).expect("an occasion");
-        assert!(check(ops(stale)).verdicts.failed_checkers().starts_with('A'));
+        let stale = history_with_anomaly(3, &shape, Anomaly::StaleRead).expect("the anomaly was injected");
+        assert!(check(ops(stale)).verdicts.failed_checkers().contains(&"version"));
     }
 
     #[test]
     fn version_check_uses_recorded_shard_count() {
-        // The version of one key goes back below that of another: nothing is wrong unless they share a shard.
+        // One key's version drops below another's, which is a violation only if they share a shard.
         let shape = HistoryShape { shards: 1, unknown_per_mille: 0, ..HistoryShape::default() };
-        let back = history_with_anomaly(5, &shape, Anomaly::VersionRegression).expect("an occasion");
+        let back =
+            history_with_anomaly(5, &shape, Anomaly::VersionRegression).expect("the anomaly was injected");
         let mut run = RunInfo::default();
         run.params.insert("shards".to_owned(), "1".to_owned());
         let lines = [HistoryLine::Run(run)].into_iter().chain(ops(back)).collect();
-        assert_eq!(check(lines).verdicts.failed_checkers(), "A");
+        assert_eq!(check(lines).verdicts.failed_checkers(), ["version"]);
     }
 
     #[test]
@@ -152,7 +158,7 @@ mod tests {
     }
 
     fn view(at_ns: u64, committed: u64) -> HistoryLine {
-        // Each process counts its openings anew, so this is always the first.
+        // Open ids restart with each process, so the id alone does not reveal a restart.
         let replica =
             ReplicaView { gid: 1, member: 1, open_id: 1, term: 1, committed, ..ReplicaView::default() };
         HistoryLine::View(NodeView { at_ns, node: 1, replicas: Some(vec![replica]) })
@@ -170,10 +176,14 @@ mod tests {
         };
         assert_eq!(violation_count(&[]), 1);
         assert_eq!(violation_count(&[started("elected")]), 1);
-        for name in ["restarted", "started", "begun_anew"] {
+        for name in ["restarted", "started", "cluster_reset"] {
             assert_eq!(violation_count(&[started(name)]), 0, "{name}");
         }
-        assert_eq!(violation_count(&[started("restarted"), view(19, 95)]), 0, "an answer of the life before");
+        assert_eq!(
+            violation_count(&[started("restarted"), view(19, 95)]),
+            0,
+            "a view from before the restart"
+        );
         assert_eq!(violation_count(&[started("restarted"), view(21, 95)]), 1);
     }
 }

@@ -1,10 +1,10 @@
-//! Checker C. A second opinion on linearizability, by `porcupine-rs`: somebody else's search, on values only.
+//! The `porcupine` checker: an independent linearizability check by the `porcupine-rs` crate.
 //!
-//! It sees what B sees, with the same reading of each operation, and must say the same. An operation of unknown outcome
-//! returns at the end of time.
+//! It uses the same value-only model as the `wgl` checker and must reach the same verdicts. An unknown
+//! operation is given an infinite return time.
 //!
-//! What it does not check: versions and configurations (A does), and keys with more operations, or more of them of
-//! unknown outcome, than the limits allow. What takes too long stays open.
+//! Versions and configs are left to the `version` checker. A key is undecided if it has too many operations
+//! or unknown operations, or if its search times out (see [`CheckLimits`]).
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,16 +19,19 @@ use crate::model::Value;
 use crate::verdict::{CheckLimits, Verdict};
 use crate::wgl::{PrefixPruner, SearchEntry, entries, find_read_of_failed_write, unobserved_writes};
 
-/// Judges every key.
+/// The name of this checker in verdicts and violations.
+pub(crate) const NAME: &str = "porcupine";
+
+/// Checks each key for linearizability.
 pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
-    let mut verdict = Verdict::new("C");
+    let mut verdict = Verdict::new(NAME);
     for (key, operations) in keys {
         let entries = entries(operations);
         if entries.len() > limits.search_ops_max {
             verdict.add_undecided(key, format!("{} operations are too many to search", entries.len()));
         } else if let Some((read, _)) = find_read_of_failed_write(operations) {
             verdict.keys += 1;
-            verdict.add_violation(read, "a value was read that was certainly not written".to_owned());
+            verdict.add_violation(read, "a read returned the value of a failed write".to_owned());
         } else {
             search(key, &without_unobserved_writes(entries), limits, &mut verdict);
         }
@@ -46,12 +49,12 @@ fn search(key: &ByteString, entries: &[SearchEntry<'_>], limits: &CheckLimits, v
         entries.iter().map(|entry| operation(ModelOp { entry, pruner: &pruner, budget: &budget }));
     let is_linearizable = porcupine_rs::check_operations::<KeyModel<'_>>(&model_ops.collect::<Vec<_>>());
     if !is_linearizable && budget.is_exhausted() {
-        return verdict.add_undecided(key, "no verdict within the time allowed");
+        return verdict.add_undecided(key, "the search timed out");
     }
     verdict.keys += 1;
     if !is_linearizable {
-        let last = entries.last().expect("what has no operations has an order").op;
-        verdict.add_violation(last, "no order of its operations explains the answers".to_owned());
+        let last = entries.last().expect("an empty history is linearizable").op;
+        verdict.add_violation(last, "the history is not linearizable".to_owned());
     }
 }
 
@@ -66,8 +69,9 @@ fn operation(model_op: ModelOp<'_>) -> porcupine_rs::Operation<KeyModel<'_>> {
     }
 }
 
-/// Leaves out the writes of unknown outcome that no answer can tell of: those whose word is in no answer, on a key where
-/// no answer tells whether the key was there. Each of them would double the work, and change nothing.
+/// Removes unknown writes whose value appears in no reply; each would double the search without changing the
+/// verdict. Keys with deletes or swaps are left unchanged, since those replies reveal whether the key
+/// existed.
 fn without_unobserved_writes<'a>(entries: Vec<SearchEntry<'a>>) -> Vec<SearchEntry<'a>> {
     let observes_presence =
         |entry: &SearchEntry<'_>| matches!(entry.op.action, Action::Delete | Action::Swap { .. });
@@ -79,7 +83,8 @@ fn without_unobserved_writes<'a>(entries: Vec<SearchEntry<'a>>) -> Vec<SearchEnt
     numbered.filter(|(at, _)| unobserved.binary_search(at).is_err()).map(|(_, entry)| entry).collect()
 }
 
-/// How long the search of one key may go on. The library can look at the clock itself, but starts threads for that, for each key.
+/// The deadline for searching one key. The library's own timeout is not used because it spawns threads for
+/// every key.
 #[derive(Debug)]
 struct TimeBudget {
     deadline: Instant,
@@ -87,16 +92,16 @@ struct TimeBudget {
 }
 
 impl TimeBudget {
-    /// Every so many steps the clock is looked at.
+    /// The number of steps between clock reads.
     const STEPS_PER_CLOCK_CHECK: u64 = 1024;
-    /// Instead of a number of steps: it is over.
+    /// The value of `steps` once the deadline has passed.
     const EXHAUSTED: u64 = u64::MAX;
 
     fn new(time: Duration) -> Self {
         Self { deadline: Instant::now() + time, steps: AtomicU64::new(1) }
     }
 
-    /// Counts a step; whether it may still be made.
+    /// Counts a step. Returns false if the deadline has passed.
     fn try_step(&self) -> bool {
         let steps = self.steps.load(Ordering::Relaxed);
         let exhausted = steps == Self::EXHAUSTED
@@ -110,15 +115,14 @@ impl TimeBudget {
     }
 }
 
-/// One key, as the library wants it.
+/// Adapts [`crate::model`] to the library's `Model` trait.
 #[derive(Clone)]
 struct KeyModel<'a>(PhantomData<&'a ()>);
 
-/// An operation, as the library wants it.
+/// An operation, with the per-key state that `Model::step` needs.
 #[derive(Clone, Copy, Debug)]
 struct ModelOp<'a> {
     entry: &'a SearchEntry<'a>,
-    /// What is known of the key's values.
     pruner: &'a PrefixPruner,
     budget: &'a TimeBudget,
 }
@@ -133,7 +137,7 @@ impl<'a> Model for KeyModel<'a> {
     }
 
     fn step(value: &Value, model_op: &ModelOp<'a>) -> (bool, Value) {
-        // Once nothing is allowed any more, the search soon ends.
+        // After the deadline every step is rejected, which makes the search backtrack and end quickly.
         let after = if model_op.budget.try_step() { model_op.entry.step(value) } else { None };
         let after = after.filter(|after| model_op.pruner.allows(after));
         (after.is_some(), after.flatten())

@@ -1,46 +1,46 @@
-//! Reading a record back, line by line, with trouble named by its line.
+//! Parses a history file line by line.
 
 use std::io::{self, BufRead, Read};
 
 use crate::history::HistoryLine;
 
-/// The longest line of a record: well above the largest value with every byte escaped.
+/// The maximum line length. It bounds memory use on input that is not a history.
 pub const LINE_BYTES_MAX: u64 = 32 << 20;
 
-/// Why a record cannot be read.
+/// An error while reading a history.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file could not be read.
     #[error("line {line}: {source}")]
     Io {
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// No line of a record is so long.
-    #[error("line {line} is longer than {LINE_BYTES_MAX} bytes: this is no record")]
+    /// A line exceeds [`LINE_BYTES_MAX`].
+    #[error("line {line} is longer than {LINE_BYTES_MAX} bytes: not a history file")]
     TooLong {
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
     },
-    /// It is no line of a record.
-    #[error("line {line} is no line of a record: {source}")]
+    /// A line is not valid JSON or does not match the history format.
+    #[error("line {line} is not a valid history line: {source}")]
     Malformed {
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Why.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// The last line stops in its middle, as it does when the writer was killed.
-    #[error("line {line} is cut off: the record was not written to its end")]
+    /// The last line is incomplete, typically because the writer was killed.
+    #[error("line {line} is truncated: the history is incomplete")]
     Truncated {
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
     },
 }
 
-/// The lines of a record. Empty ones are passed over; after an error there are no more.
+/// Returns an iterator over the parsed lines. It skips blank lines and ends after the first error.
 pub fn lines(input: impl BufRead) -> impl Iterator<Item = Result<HistoryLine, ReadError>> {
     Lines { input, line: 0, done: false }
 }
@@ -74,7 +74,8 @@ impl<R: BufRead> Lines<R> {
     }
 }
 
-/// An operation alone, without its `line`, is one as well: so a history needs nothing else.
+/// Parses one line. A bare operation without the `line` tag is accepted too, so a file may list only
+/// operations.
 fn parse(line: u64, bytes: &[u8]) -> Result<HistoryLine, ReadError> {
     let parsed = serde_json::from_slice(bytes);
     let parsed =
@@ -111,16 +112,18 @@ mod tests {
 
     #[test]
     fn errors_report_line_number() {
-        let end = serde_json::to_string(&HistoryLine::End(RunEnd::default())).expect("a line");
+        let end = serde_json::to_string(&HistoryLine::End(RunEnd::default())).expect("serializes");
         assert_eq!(read(&format!("{end}\n\n{end}")), (2, String::new()));
         assert_eq!(read(""), (0, String::new()));
         let (good, error) = read(&format!("{end}\n\n{{\"line\":\"op\"}}\n{end}\n"));
-        assert!(good == 1 && error.starts_with("line 3 is no line of a record: missing field"), "{error}");
-        let op =
-            r#"{"client":1,"key":"k","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"why":""}}}"#;
-        assert_eq!(read(op), (1, String::new()), "an operation alone");
+        assert!(
+            good == 1 && error.starts_with("line 3 is not a valid history line: missing field"),
+            "{error}"
+        );
+        let op = r#"{"client":1,"key":"k","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"reason":""}}}"#;
+        assert_eq!(read(op), (1, String::new()), "an operation without the line tag");
         let (good, error) = read(&format!("{end}\n{}", &end[..end.len() / 2]));
-        assert_eq!((good, &error[..]), (1, "line 2 is cut off: the record was not written to its end"));
+        assert_eq!((good, &error[..]), (1, "line 2 is truncated: the history is incomplete"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What a checker says of a history.
+//! The result of a history checker, and the limits under which it runs.
 
 use std::time::Duration;
 
@@ -8,30 +8,31 @@ use crate::history::{Operation, Violation};
 /// The verdict of one checker.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Verdict {
-    /// Its letter.
+    /// The checker's name, one of [`crate::CHECKER_NAMES`].
     pub checker: &'static str,
-    /// How many keys it judged.
+    /// The number of keys checked.
     pub keys: usize,
-    /// Keys that it could not judge, wholly or in part, each with the reason.
+    /// The keys that could not be checked, or only in part, each with the reason.
     pub undecided: Vec<(ByteString, String)>,
-    /// What is wrong; empty: nothing was found.
+    /// The violations found.
     pub violations: Vec<Violation>,
-    /// How long it took, for people.
+    /// The checker's running time.
     pub elapsed: Duration,
 }
 
-/// What the checkers may assume and spend.
+/// The parameters and search limits of the checkers. A key that exceeds a limit is reported as undecided.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CheckLimits {
-    /// How many shards there are, if it is known: then versions are compared between the keys of a shard.
+    /// The number of shards. If set, the `version` checker also compares versions across the keys of a shard.
     pub shards: Option<u32>,
-    /// The most operations on one key that the searching checkers (B and C) take on.
+    /// The maximum number of operations per key for `wgl` and `porcupine`.
     pub search_ops_max: usize,
-    /// The most configurations of one key that B looks at.
+    /// The maximum number of search states per key for `wgl`.
     pub search_steps_max: usize,
-    /// The most operations of unknown outcome on one key that C takes on: each may double its work.
+    /// The maximum number of unknown operations per key for `porcupine`. Each can double its search. Keys
+    /// that are only read and appended to are exempt once a read has returned a value.
     pub search_unknown_max: usize,
-    /// The longest that C may take for one key, as a last resort.
+    /// The search timeout per key for `porcupine`.
     pub search_time_max: Duration,
 }
 
@@ -48,17 +49,18 @@ impl Default for CheckLimits {
 }
 
 impl Verdict {
-    /// A verdict with nothing in it.
+    /// Creates an empty verdict.
     pub(crate) fn new(checker: &'static str) -> Self {
         Self { checker, ..Self::default() }
     }
 
-    /// Whether nothing wrong was found.
+    /// Returns whether no violation was found. Some keys may still be undecided.
     pub fn passed(&self) -> bool {
         self.violations.is_empty()
     }
 
-    /// Notes something wrong with a key, seen at this operation.
+    /// Records a violation on `op`'s key, stamped with its return time, or its call time if it never
+    /// returned.
     pub(crate) fn add_violation(&mut self, op: &Operation, message: String) {
         let at_ns = op.returned_ns.unwrap_or(op.called_ns);
         let message = format!("key {}: {message}", op.key);
@@ -70,7 +72,7 @@ impl Verdict {
         });
     }
 
-    /// Notes that a key stays open.
+    /// Records that a key could not be decided.
     pub(crate) fn add_undecided(&mut self, key: &ByteString, reason: impl Into<String>) {
         self.undecided.push((key.clone(), reason.into()));
     }
@@ -80,12 +82,12 @@ impl std::fmt::Display for Verdict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { checker, keys, undecided, violations, .. } = self;
         match violations.len() {
-            0 => write!(f, "{checker}: holds, {keys} keys judged")?,
-            1 => write!(f, "{checker}: VIOLATED, {keys} keys judged")?,
-            more => write!(f, "{checker}: VIOLATED {more} times, {keys} keys judged")?,
+            0 => write!(f, "{checker}: passed, {keys} keys checked")?,
+            1 => write!(f, "{checker}: VIOLATED, {keys} keys checked")?,
+            more => write!(f, "{checker}: VIOLATED {more} times, {keys} keys checked")?,
         }
         if !undecided.is_empty() {
-            write!(f, ", {} left open", undecided.len())?;
+            write!(f, ", {} undecided", undecided.len())?;
         }
         Ok(())
     }

@@ -1,27 +1,25 @@
-//! The real input: Debian's word list, each word with itself reversed, and a second file of binary and empty values and
-//! of keys up to the limit.
+//! Test data for `flotilla import` and `export`: Debian's word list, edge-case rows, and the TSV format.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use flotilla_types::limits::KEY_BYTES_MAX;
 
-/// Where Debian's package `wamerican` puts its list.
+/// The word list installed by Debian's `wamerican` package.
 const WORD_LIST_PATH: &str = "/usr/share/dict/american-english";
-/// How many words that list has, about.
+/// The approximate size of that list, used for the synthetic fallback.
 const WORD_COUNT: usize = 100_000;
 
-/// What a cluster is to hold: value by key.
+/// The expected contents of a cluster, as a map from key to value.
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Every word with itself reversed. Without the list, made-up words as many, and a word about that.
+/// Returns one row per word, with the reversed word as its value. If the word list is not installed, prints a
+/// warning and uses a synthetic list of similar size.
 pub fn word_rows() -> Rows {
     let list = match std::fs::read(Path::new(WORD_LIST_PATH)) {
         Ok(list) => list,
         Err(error) => {
-            eprintln!(
-                "{WORD_LIST_PATH}: {error}: using made-up words (for the real ones: apt-get install wamerican)"
-            );
+            eprintln!("{WORD_LIST_PATH}: {error}: using synthetic words (install the package wamerican)");
             synthetic_word_list()
         }
     };
@@ -29,7 +27,7 @@ pub fn word_rows() -> Rows {
     entries.map(|word| (word.to_vec(), reversed(word))).collect()
 }
 
-/// Backwards, letter by letter.
+/// Reverses a word by characters, not by bytes.
 fn reversed(word: &[u8]) -> Vec<u8> {
     String::from_utf8_lossy(word).chars().rev().collect::<String>().into_bytes()
 }
@@ -48,8 +46,8 @@ fn synthetic_word_list() -> Vec<u8> {
     list.into_bytes()
 }
 
-/// Keys and values that are hard on escapes, limits and hashing: every byte, empty values, keys that differ in one
-/// byte, long common prefixes, keys up to the limit.
+/// Returns rows that stress escaping, limits and hashing: every byte value, empty values, keys that differ in
+/// one byte, long common prefixes, and keys up to the size limit.
 pub fn edge_case_rows() -> Rows {
     let mut rows = Rows::new();
     for byte in 0..=255_u8 {
@@ -66,7 +64,8 @@ pub fn edge_case_rows() -> Rows {
     rows
 }
 
-/// Rows as `flotilla import` reads them; everything but letters and digits is written as `\xNN`.
+/// Encodes rows in the format of `flotilla import`. Every byte except ASCII letters and digits is written as
+/// `\xNN`.
 pub fn to_tsv(rows: &Rows) -> Vec<u8> {
     let mut text = Vec::new();
     for (key, value) in rows {
@@ -87,11 +86,15 @@ fn escape(text: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// What `flotilla export` wrote, in order. Written apart from the binary's own code, so that each checks the other.
+/// Parses the output of `flotilla export`, keeping its order. This deliberately shares no code with the CLI,
+/// so that each implementation checks the other.
+///
+/// # Errors
+/// Fails on a line without a tab or a final newline, and on an invalid escape.
 pub fn parse_tsv(text: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, String> {
     let mut rows = Vec::new();
     for line in text.split_inclusive(|byte| *byte == b'\n') {
-        let line = line.strip_suffix(b"\n").ok_or("the last line does not end")?;
+        let line = line.strip_suffix(b"\n").ok_or("the last line has no newline")?;
         let tab = line.iter().position(|byte| *byte == b'\t').ok_or("a line without a tab")?;
         rows.push((unescape(&line[..tab])?, unescape(&line[tab + 1..])?));
     }
@@ -114,7 +117,7 @@ fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
             Some(b'x') => {
                 let digits: String = rest.by_ref().take(2).map(char::from).collect();
                 if digits.len() != 2 {
-                    return Err(format!("\\x{digits} is torn"));
+                    return Err(format!("\\x{digits} is truncated"));
                 }
                 bytes.push(u8::from_str_radix(&digits, 16).map_err(|error| format!("\\x{digits}: {error}"))?);
             }
@@ -131,7 +134,7 @@ mod tests {
     #[test]
     fn tsv_round_trips() {
         let rows = edge_case_rows();
-        let back = parse_tsv(&to_tsv(&rows)).expect("our own lines");
+        let back = parse_tsv(&to_tsv(&rows)).expect("valid TSV");
         assert!(back.iter().cloned().eq(rows), "{} rows", back.len());
     }
 

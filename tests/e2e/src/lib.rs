@@ -1,9 +1,34 @@
-//! The harness of the end-to-end tests. The tests themselves are in `tests/e2e` below this crate.
+//! The harness of the end-to-end tests, which run real `flotilla` processes. The tests themselves are in this
+//! crate's `tests/e2e` directory.
 //!
 //! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
 //! * [`load`] generates traffic and [`oracle`] checks its results; [`rows`] and [`datasets`] provide data.
 //! * [`move_fixture`] sets up a slow shard move.
 //! * [`raw`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
+//!
+//! A test starts a cluster, runs traffic, injects a fault, waits for recovery, and ends with
+//! [`cluster::Cluster::finish`], which checks the invariants common to all tests:
+//!
+//! ```no_run
+//! # use flotilla_e2e::{cluster::Cluster, load::Appenders};
+//! # async fn example() {
+//! let cluster = Cluster::builder().start().await;
+//! let client = cluster.client().await;
+//! cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+//! let appenders = Appenders::start(&cluster, 4).await;
+//!
+//! let leader = cluster.wait_leader(1).await;
+//! cluster.kill9(&[leader]);
+//! appenders.wait_for_acks(20).await;
+//! cluster.restart(&[leader]);
+//!
+//! appenders.stop_and_verify(&client).await;
+//! cluster.finish().await;
+//! # }
+//! ```
+//!
+//! These tests cover what the deterministic simulator cannot: the binaries, signals, sockets and real disks.
+//! In exchange, their timing is not reproducible.
 
 pub mod cluster;
 pub mod datasets;
@@ -15,8 +40,9 @@ pub mod proxy;
 pub mod raw;
 pub mod rows;
 
-/// Says that this machine lacks what a test needs: past the test runner, which shows nothing of tests that pass.
+/// Reports that a test was skipped because the host lacks something it needs. Writes directly to stderr,
+/// because the test runner hides the captured output of passing tests.
 pub fn report_skipped(reason: &str) {
     let line = format!("\nDID NOT RUN: {reason}\n");
-    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("somebody listens");
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("stderr is writable");
 }

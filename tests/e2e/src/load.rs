@@ -1,10 +1,11 @@
-//! Traffic: appenders that note what they were promised, and clients that read and write shared keys.
+//! Background traffic that records a history for checking: appenders with one key each, and random clients on
+//! shared keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome as Heard, OpReply, Operation};
+use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
 use flotilla_client::{CasResult, Client, ClientError, WriteResult};
 use rand::Rng;
 use tokio::task::JoinSet;
@@ -14,27 +15,28 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::Cluster;
 use crate::oracle::{AppendHistory, AppendOutcome, encode_token};
 
-/// Between two appends of one appender: ten of them still make thousands, and leave the machine to the cluster.
+/// The delay between two operations of one client. Ten clients still make thousands of operations in a test,
+/// and leave most of the CPU to the cluster.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(3);
 
-/// Appenders at work, each with a client and a key of its own.
+/// Running appenders, each with its own client and key.
 pub struct Appenders {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
     tasks: JoinSet<(String, AppendHistory)>,
 }
 
-/// What the appenders were promised, by key.
+/// Each appender's key and history.
 pub type AppendHistories = Vec<(String, AppendHistory)>;
 
 impl Appenders {
-    /// Starts so many; they go on until they are stopped.
+    /// Starts `count` appenders, which run until they are stopped.
     pub async fn start(cluster: &Cluster, count: usize) -> Self {
         let keys = (0..count).map(|index| format!("appender-{index}"));
         Self::start_on_keys(cluster, keys, OPERATION_INTERVAL).await
     }
 
-    /// Starts one for each key, with this pause between two of its appends.
+    /// Starts one appender per key, each sleeping for `interval` between appends.
     pub async fn start_on_keys(
         cluster: &Cluster,
         keys: impl IntoIterator<Item = String>,
@@ -50,12 +52,12 @@ impl Appenders {
         Self { stop, acked, tasks }
     }
 
-    /// How many appends have been acknowledged so far.
+    /// Returns the number of appends acknowledged so far.
     pub fn acked(&self) -> u64 {
         self.acked.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more appends have been acknowledged: there is traffic, and it gets through.
+    /// Waits until `count` more appends have been acknowledged, which shows that traffic gets through.
     pub async fn wait_for_acks(&self, count: u64) {
         let expected = self.acked() + count;
         let deadline = Instant::now() + Duration::from_secs(60);
@@ -69,13 +71,13 @@ impl Appenders {
         }
     }
 
-    /// Stops them and gives what they noted.
+    /// Stops the appenders and returns their histories.
     pub async fn stop(self) -> AppendHistories {
         self.stop.cancel();
         self.tasks.join_all().await
     }
 
-    /// Stops them, reads their keys and judges: every acknowledged append is there once and in order.
+    /// Stops the appenders and asserts that every acknowledged append was applied once and in order.
     pub async fn stop_and_verify(self, client: &Client) {
         let histories = self.stop().await;
         let acked: usize = histories.iter().map(|(_, history)| history.count(AppendOutcome::Acked)).sum();
@@ -85,12 +87,12 @@ impl Appenders {
     }
 }
 
-/// Reads the appenders' keys and judges them.
+/// Reads each appender's key and checks the value against its history.
 pub async fn verify_appends(client: &Client, histories: &AppendHistories) {
     for (key, history) in histories {
         assert!(
             history.count(AppendOutcome::Acked) > 0,
-            "{key}: nothing was acknowledged, so this proves nothing"
+            "{key}: no append was acknowledged, so the check would be vacuous"
         );
         let found = client.get(key.clone()).await.unwrap_or_else(|error| panic!("get {key}: {error}"));
         let value = found.map(|found| found.value).unwrap_or_default();
@@ -128,14 +130,15 @@ impl Appender {
     }
 }
 
-/// Clients that read and write a few shared keys at random, until stopped; gives everything they did and heard.
+/// Clients that run random operations on a few shared keys and record a history for the checkers.
 pub struct RandomClients {
     stop: CancellationToken,
     tasks: JoinSet<Vec<Operation>>,
 }
 
 impl RandomClients {
-    /// Starts so many clients on these keys. Each does at most `ops_per_client` operations: the judge's work grows with them.
+    /// Starts `clients` clients on `keys`. Each runs at most `ops_per_client` operations, because the cost of
+    /// checking grows with the length of the history.
     pub async fn start(cluster: &Cluster, clients: usize, keys: &[String], ops_per_client: usize) -> Self {
         let stop = CancellationToken::new();
         let started = Instant::now();
@@ -148,12 +151,12 @@ impl RandomClients {
         Self { stop, tasks }
     }
 
-    /// Waits until every client has done its share.
+    /// Waits until every client has run all its operations, and returns the history.
     pub async fn join(self) -> Vec<Operation> {
         self.tasks.join_all().await.concat()
     }
 
-    /// Stops them early.
+    /// Stops the clients early and returns the history.
     pub async fn stop(self) -> Vec<Operation> {
         self.stop.cancel();
         self.join().await
@@ -170,7 +173,7 @@ struct RandomClient {
 impl RandomClient {
     async fn run(self, ops_per_client: usize, stop: CancellationToken) -> Vec<Operation> {
         let mut history = Vec::new();
-        // What this client saw last, so that some of its swaps fit.
+        // Used as the expected value of compare-and-set operations, so that some of them succeed.
         let mut last_read: Option<ByteString> = None;
         for index in 0..ops_per_client {
             if stop.is_cancelled() {
@@ -182,7 +185,7 @@ impl RandomClient {
             };
             let action = choose_action(roll, format!("{}.{index};", self.id), &last_read);
             let operation = self.run_operation(key, action).await;
-            if let (Action::Get, Heard::Ok(response)) = (&operation.action, &operation.outcome) {
+            if let (Action::Get, OpOutcome::Ok(response)) = (&operation.action, &operation.outcome) {
                 last_read.clone_from(&response.value);
             }
             history.push(operation);
@@ -191,21 +194,23 @@ impl RandomClient {
         history
     }
 
-    /// Does one operation and writes down what was heard.
+    /// Runs one operation and returns its history entry.
     async fn run_operation(&self, key: String, action: Action) -> Operation {
         let called_ns = self.now();
         let response = self.execute(key.clone(), &action).await;
         let returned_ns = Some(self.now());
         let (returned_ns, outcome) = match response {
-            Ok(response) => (returned_ns, Heard::Ok(response)),
-            Err(error) if error.is_indeterminate() => (None, Heard::Unknown { reason: error.to_string() }),
-            Err(error) => (returned_ns, Heard::Fail { reason: error.to_string() }),
+            Ok(response) => (returned_ns, OpOutcome::Ok(response)),
+            Err(error) if error.is_indeterminate() => {
+                (None, OpOutcome::Unknown { reason: error.to_string() })
+            }
+            Err(error) => (returned_ns, OpOutcome::Fail { reason: error.to_string() }),
         };
         Operation { client: self.id as u64, key: key.into(), action, called_ns, returned_ns, outcome }
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_nanos()).expect("a test ends within centuries")
+        u64::try_from(self.started.elapsed().as_nanos()).expect("the elapsed time fits in u64")
     }
 
     async fn execute(&self, key: String, action: &Action) -> Result<OpReply, ClientError> {

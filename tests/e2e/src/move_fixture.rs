@@ -1,8 +1,8 @@
-//! One shard full of rows that goes from group 1 to group 2, slowly enough to be caught at each step.
+//! A fixture that moves one populated shard from group 1 to group 2, slowly enough to observe each phase.
 //!
-//! Group 1, the source, is on nodes 4 to 6; group 2, the target, is on nodes 1 to 3, with the controller. An appender
-//! writes to the shard all the while. Rewriting some rows during the copy leaves a delta that takes its time, too: so
-//! the seal, and what comes after it, can be seen.
+//! The source, group 1, runs on nodes 4 to 6. The target, group 2, runs on nodes 1 to 3, with the controller.
+//! An appender writes to the shard throughout. A test can rewrite rows during the base phase, which makes the
+//! delta phase long enough to observe it and the seal.
 
 use std::time::Duration;
 
@@ -16,36 +16,37 @@ use crate::datasets::Rows;
 use crate::load::Appenders;
 use crate::rows::{assert_scan, put_all};
 
-/// The group that has the shard at first, and its nodes.
+/// The gid of the source group.
 pub const SOURCE: u64 = 1;
-/// See [`SOURCE`].
+/// The nodes of the source group.
 pub const SOURCE_NODES: &[u64] = &[4, 5, 6];
-/// The group that gets it.
+/// The gid of the target group.
 pub const TARGET: u64 = 2;
-/// See [`TARGET`].
+/// The nodes of the target group.
 pub const TARGET_NODES: &[u64] = &[1, 2, 3];
 
 const SHARDS: u32 = 4;
 const ROWS: usize = 60;
 const ROW_BYTES: usize = 1000;
-/// The copy takes [`ROWS`] times [`ROW_BYTES`] divided by this: three seconds. The delta is not slowed: it lasts some forty commits.
+/// At this rate the base phase ([`ROWS`] times [`ROW_BYTES`]) takes three seconds. The delta phase is not
+/// rate-limited and lasts about forty commits.
 const BYTES_PER_SECOND: u64 = 20_000;
-/// A new leader may not have applied the last pieces yet when it says how far it is.
+/// The tolerance for reported progress: a new leader may not have applied the last few chunks yet.
 const LAG_BYTES: u64 = 4 * 1024;
-/// Each append makes the value longer that has to travel, so they are few.
+/// Appends are infrequent, because each one enlarges a value that the move has to copy.
 const APPEND_INTERVAL: Duration = Duration::from_millis(20);
-/// How many rows are written again during the copy.
+/// The number of rows that [`MoveFixture::rewrite_rows`] overwrites.
 const REWRITTEN_ROWS: usize = 40;
 
 /// A cluster with one shard that is about to move, or moving.
 pub struct MoveFixture {
     /// The cluster.
     pub cluster: Cluster,
-    /// A client.
+    /// A client connected to the cluster.
     pub client: Client,
-    /// The shard.
+    /// The shard to move.
     pub shard: u32,
-    /// The configuration of the move, once it was ordered.
+    /// The number of the config that starts the move, or 0 before the move is requested.
     pub config: u64,
     tag: String,
     rows: Rows,
@@ -53,17 +54,17 @@ pub struct MoveFixture {
 }
 
 impl MoveFixture {
-    /// The usual cluster for it.
+    /// Returns the builder for the fixture's default cluster.
     pub fn builder() -> ClusterBuilder {
         Cluster::builder().nodes(6).shards(SHARDS).slow_moves(BYTES_PER_SECOND)
     }
 
-    /// Everything is ready, nothing moves yet.
+    /// Starts the cluster, fills the shard and starts the appender. Does not start the move.
     pub async fn prepare() -> Self {
         Self::prepare_with(Self::builder()).await
     }
 
-    /// The same in a cluster that differs from the usual one.
+    /// Like [`Self::prepare`], with a customized [`Self::builder`].
     pub async fn prepare_with(builder: ClusterBuilder) -> Self {
         let cluster = builder.start().await;
         let client = cluster.client().await;
@@ -86,29 +87,30 @@ impl MoveFixture {
         (0..count).map(|index| (format!("{tag}row-{index:04}").into_bytes(), value(index))).collect()
     }
 
-    /// A key of the shard, in front of all rows: it is copied first.
+    /// Returns a key in the shard that sorts before all the rows, so that the move copies it first.
     pub fn early_key(&self, name: &str) -> String {
         format!("{}a-{name}", self.tag)
     }
 
-    /// Orders the move.
+    /// Requests the move without waiting for it.
     pub async fn request_move(&mut self) {
         self.config = self.cluster.move_no_wait(&self.client, self.shard, TARGET).await;
     }
 
-    /// Waits until a good part of the rows has arrived, and a good part has not. Gives the bytes that have.
+    /// Waits until at least a sixth of the rows has been copied. Returns the number of bytes copied.
     pub async fn wait_mid_copy(&self) -> u64 {
         let shard = self.shard;
         self.cluster
-            .wait_view("the copy is under way", |view| {
-                let moving = Self::progress(view, shard).ok_or("it does not move")?;
+            .wait_view("the base phase is in progress", |view| {
+                let moving = Self::progress(view, shard).ok_or("the shard is not moving")?;
                 let expected = (ROWS * ROW_BYTES / 6) as u64;
                 if moving.bytes_done >= expected { Ok(moving.bytes_done) } else { Err(format!("{moving:?}")) }
             })
             .await
     }
 
-    /// Orders the move and waits until it is in the middle of its copy; gives the bytes that have arrived.
+    /// Requests the move and waits until it is partway through the base phase. Returns the number of bytes
+    /// copied.
     pub async fn move_to_mid_copy(&mut self) -> u64 {
         self.request_move().await;
         let bytes_copied = self.wait_mid_copy().await;
@@ -117,7 +119,7 @@ impl MoveFixture {
         bytes_copied
     }
 
-    /// Writes many rows again, so that they travel a second time.
+    /// Overwrites most rows, so that the delta phase has to copy them again.
     pub async fn rewrite_rows(&mut self) {
         let rewritten = Self::make_rows(&self.tag, REWRITTEN_ROWS, "second");
         put_all(&self.client, &rewritten).await;
@@ -128,40 +130,41 @@ impl MoveFixture {
     pub async fn wait_sealed(&self) {
         let check_sealed = |view: &ClusterView| match view.phase(SOURCE, self.shard) {
             ShardPhase::Sealed => Ok(()),
-            phase => Err(format!("it is {phase:?}")),
+            phase => Err(format!("the phase is {phase:?}")),
         };
         self.cluster.spin_wait_view("the shard is sealed", check_sealed).await;
     }
 
-    /// Waits until the target has all rows and takes what changed meanwhile.
+    /// Waits until the target has finished the base phase and is copying changed keys.
     pub async fn wait_delta_phase(&self) {
         let shard = self.shard;
         self.cluster
-            .spin_wait_view("the delta is under way", |view| {
-                let moving = Self::progress(view, shard).ok_or("it does not move")?;
+            .spin_wait_view("the delta phase is in progress", |view| {
+                let moving = Self::progress(view, shard).ok_or("the shard is not moving")?;
                 if moving.step == "delta" { Ok(()) } else { Err(format!("{moving:?}")) }
             })
             .await;
     }
 
-    /// How far the move is, as the target's leader says.
+    /// Returns the move's progress as reported by the target's leader, or `None` unless the shard is
+    /// `Pulling` there.
     pub fn progress(view: &ClusterView, shard: u32) -> Option<&MoveStatus> {
         view.shard(TARGET, shard).filter(|status| status.phase() == ShardPhase::Pulling)?.moving.as_ref()
     }
 
-    /// The move goes on from where it was, not from the beginning.
+    /// Asserts that the move has kept its progress of `bytes` instead of starting over.
     pub async fn assert_resumes_from(&self, bytes: u64) {
         let shard = self.shard;
         self.cluster
-            .wait_view("the move goes on", |view| {
+            .wait_view("the move continues", |view| {
                 let phase = view.phase(TARGET, shard);
                 if phase == ShardPhase::Absent {
-                    return Err("no leader says anything".to_owned());
+                    return Err("no target leader reports the shard".to_owned());
                 }
                 if let Some(moving) = Self::progress(view, shard) {
                     assert!(
                         moving.bytes_done + LAG_BYTES >= bytes,
-                        "it began again: {bytes} bytes were there, now {moving:?}"
+                        "the move started over: {bytes} bytes had been copied, now {moving:?}"
                     );
                 }
                 Ok(())
@@ -169,63 +172,66 @@ impl MoveFixture {
             .await;
     }
 
-    /// Until all rows are there, the target's leader has got no more than is installed beyond the `before` bytes that it took over, and the
-    /// pieces in flight.
+    /// Asserts, until the base phase ends, that the target's leader does not fetch data twice.
+    ///
+    /// `before` is the number of bytes already installed when that leader took over. The leader may have
+    /// received only what has been installed since then, plus the chunks in flight.
     pub async fn assert_little_resent(&self, before: u64) {
         let shard = self.shard;
         self.cluster
-            .spin_wait_view("all rows are there", |view| {
-                let leader = view.leader(TARGET).ok_or("nobody leads")?;
+            .spin_wait_view("the base phase has finished", |view| {
+                let leader = view.leader(TARGET).ok_or("no leader")?;
                 let Some(moving) = Self::progress(view, shard).filter(|moving| moving.step == "rows") else {
                     return Ok(());
                 };
                 let received: u64 = leader.replica.moves.iter().map(|progress| progress.bytes).sum();
-                // A piece has one row here, and its cursors are a tenth of that.
+                // Each chunk holds one row here, and its cursors add about a tenth to its size.
                 let needed = moving.bytes_done.saturating_sub(before) * 9 / 8;
                 assert!(
                     received <= needed + LAG_BYTES,
-                    "{received} bytes came for {moving:?}, after {before}"
+                    "received {received} bytes for {moving:?}, starting from {before}"
                 );
                 Err(format!("{moving:?}"))
             })
             .await;
     }
 
-    /// Waits until the shard is served by the target and the source owes nothing.
+    /// Waits until the target serves the shard and the source has deleted its copy.
     pub async fn wait_settled(&self) {
         self.cluster.wait_settled(&self.client).await;
     }
 
-    /// The shard has arrived: judges rows, appends and replicas. Every node must run again.
+    /// Waits for the move to finish, then checks the rows, the appends and the replicas. All nodes must be
+    /// running again.
     pub async fn finish(self) {
         let config = self.config;
         self.finish_at(TARGET, config).await;
     }
 
-    /// The same where the shard ends at this group, by this configuration.
+    /// Like [`Self::finish`], but expects group `gid` to own the shard as of `config`.
     pub async fn finish_at(self, gid: u64, config: u64) {
         self.wait_settled().await;
         self.appenders.wait_for_acks(10).await;
         self.appenders.stop_and_verify(&self.client).await;
         assert_scan(&self.client, &format!("{}row-", self.tag), &self.rows).await;
         let found = self.client.get(format!("{}row-0000", self.tag)).await.expect("a read").expect("a row");
-        assert_eq!((found.gid, found.config), (gid, config), "who answers, and for which configuration");
+        assert_eq!((found.gid, found.config), (gid, config), "the serving group and its config");
         let view = self.cluster.view().await;
         let other = SOURCE + TARGET - gid;
         assert_eq!(view.phase(other, self.shard), ShardPhase::Absent, "{}", view.describe());
         self.cluster.finish().await;
     }
 
-    /// So many more appends to the shard get through.
+    /// Waits until `appends` more appends to the shard have been acknowledged.
     pub async fn wait_for_appends(&self, appends: u64) {
         self.appenders.wait_for_acks(appends).await;
     }
 }
 
-/// A hashtag whose keys are all in this shard.
+/// Returns a hashtag that hashes to `shard`, out of `shards` shards.
 pub fn hashtag_for_shard(shard: u32, shards: u32) -> String {
     let tags = (0..).map(|index| format!("{{tag-{index}}}"));
     tags.into_iter()
         .find(|tag| shard_of_key(tag.as_bytes(), shards) == ShardId(shard))
-        .expect("there is no end of tags")
+        .expect("the iterator is infinite")
 }

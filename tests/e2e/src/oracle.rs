@@ -1,70 +1,78 @@
-//! The append oracle: what appenders were promised, and whether a value keeps the promises.
+//! The append oracle, which checks a key's final value against the history of appends to it.
 //!
-//! Each appender writes unique tokens to a key of its own, one at a time, and notes what became of each. The value
-//! must then hold every acknowledged token exactly once and in order, a token of unknown outcome at most once and
-//! not before what was acknowledged when it was sent, and no token that was definitely refused.
+//! Each appender writes unique tokens to its own key, one at a time, and records each outcome. The final
+//! value must contain:
 //!
-//! It does not check reads made under way, nor keys that several clients write: the checkers of histories do
-//! (`flotilla_checker`), on the operations of [`crate::load::RandomClients`].
+//! * every acknowledged token exactly once, in order;
+//! * a token of unknown outcome at most once, and after all tokens acknowledged before it was sent;
+//! * no token that was definitely refused.
+//!
+//! The oracle does not check concurrent reads or keys with several writers. The history checkers in
+//! `flotilla_checker` do that, on the operations of [`crate::load::RandomClients`].
 
 use std::collections::BTreeMap;
 
 /// Ends every token in a value.
 const TOKEN_TERMINATOR: u8 = b';';
 
-/// What an appender knows of one append.
+/// The outcome of one append, as the client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendOutcome {
-    /// Acknowledged: it is there, once.
+    /// Acknowledged. The token must appear exactly once.
     Acked,
-    /// No answer, or one that does not tell: it may be there, once.
+    /// Indeterminate, for example after a timeout. The token may appear at most once.
     Unknown,
-    /// Definitely refused: it is not there.
+    /// Definitely not applied. The token must not appear.
     Refused,
 }
 
-/// One append.
+/// One append and its outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppendAttempt {
-    /// What was appended, without the mark that ends it.
+    /// The appended token, without its terminator.
     pub token: String,
-    /// What became of it.
+    /// The outcome that the client saw.
     pub outcome: AppendOutcome,
 }
 
-/// Everything one appender did to its key, in order.
+/// All appends of one appender to its key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AppendHistory {
-    /// The appends, in the order of their sending.
+    /// The appends, in the order in which they were sent.
     pub attempts: Vec<AppendAttempt>,
 }
 
 impl AppendHistory {
-    /// Notes what became of an append.
+    /// Adds an append to the history.
     pub fn record(&mut self, token: String, outcome: AppendOutcome) {
         self.attempts.push(AppendAttempt { token, outcome });
     }
 
-    /// How many appends ended in this way.
+    /// Returns the number of appends with this outcome.
     pub fn count(&self, outcome: AppendOutcome) -> usize {
         self.attempts.iter().filter(|attempt| attempt.outcome == outcome).count()
     }
 
-    /// Whether `value` keeps every promise made.
+    /// Checks that `value` is consistent with this history.
+    ///
+    /// # Errors
+    /// Describes the first token that is lost, duplicated, out of order, truncated or unexpected.
     pub fn verify(&self, value: &[u8]) -> Result<(), String> {
         let found = token_positions(value)?;
         self.check_no_unknown_tokens(&found)?;
-        // The place in the value of the latest acknowledged token so far.
+        // The position in the value of the latest acknowledged token so far.
         let mut acked_up_to = None;
         for AppendAttempt { token, outcome } in &self.attempts {
             let position = found.get(&token[..]).copied();
             match (outcome, position) {
                 (AppendOutcome::Acked, None) => {
-                    return Err(format!("{token} was acknowledged and is not there"));
+                    return Err(format!("{token} was acknowledged but is missing"));
                 }
-                (AppendOutcome::Refused, Some(_)) => return Err(format!("{token} was refused and is there")),
+                (AppendOutcome::Refused, Some(_)) => {
+                    return Err(format!("{token} was refused but is present"));
+                }
                 (_, Some(position)) if acked_up_to.is_some_and(|acked| position < acked) => {
-                    return Err(format!("{token} stands before a token acknowledged earlier"));
+                    return Err(format!("{token} appears before a token acknowledged earlier"));
                 }
                 (AppendOutcome::Acked, Some(_)) => acked_up_to = position,
                 (AppendOutcome::Unknown, _) | (AppendOutcome::Refused, None) => {}
@@ -82,23 +90,23 @@ impl AppendHistory {
     }
 }
 
-/// A token as it is sent.
+/// Returns the bytes to append for `token`: the token and its terminator.
 pub fn encode_token(token: &str) -> Vec<u8> {
     let mut bytes = token.as_bytes().to_vec();
     bytes.push(TOKEN_TERMINATOR);
     bytes
 }
 
-/// Where each token of a value stands; a token that is there twice, or torn, is an error.
+/// Maps each token in `value` to its position. A duplicate or truncated token is an error.
 fn token_positions(value: &[u8]) -> Result<BTreeMap<&str, usize>, String> {
     let text = std::str::from_utf8(value).map_err(|error| format!("the value is not text: {error}"))?;
     let mut found = BTreeMap::new();
     let mut rest = text;
     while !rest.is_empty() {
         let (token, after) =
-            rest.split_once(char::from(TOKEN_TERMINATOR)).ok_or(format!("a torn token: {rest:?}"))?;
+            rest.split_once(char::from(TOKEN_TERMINATOR)).ok_or(format!("truncated token: {rest:?}"))?;
         if found.insert(token, found.len()).is_some() {
-            return Err(format!("{token} is there twice"));
+            return Err(format!("{token} appears twice"));
         }
         rest = after;
     }
@@ -119,28 +127,28 @@ mod tests {
     }
 
     fn violation(outcomes: &[AppendOutcome], value: &str) -> String {
-        history(outcomes).verify(value.as_bytes()).expect_err("a broken history")
+        history(outcomes).verify(value.as_bytes()).expect_err("the value is invalid")
     }
 
     #[test]
     fn valid_histories_pass() {
         assert_eq!(history(&[]).verify(b""), Ok(()));
         assert_eq!(history(&[Acked, Refused, Acked]).verify(b"t0;t2;"), Ok(()));
-        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t2;"), Ok(()), "it was lost");
-        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t1;t2;"), Ok(()), "it was applied");
-        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t2;t1;"), Ok(()), "it came late");
+        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t2;"), Ok(()), "t1 was lost");
+        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t1;t2;"), Ok(()), "t1 was applied");
+        assert_eq!(history(&[Acked, Unknown, Acked]).verify(b"t0;t2;t1;"), Ok(()), "t1 was applied late");
     }
 
     #[test]
     fn invalid_histories_are_rejected() {
-        assert!(violation(&[Acked, Acked], "t0;").contains("t1 was acknowledged and is not there"));
+        assert!(violation(&[Acked, Acked], "t0;").contains("t1 was acknowledged but is missing"));
         assert!(violation(&[Acked], "t0;t0;").contains("twice"));
         assert!(violation(&[Acked, Unknown, Acked], "t0;t1;t2;t1;").contains("twice"));
-        assert!(violation(&[Acked, Acked], "t1;t0;").contains("stands before"));
-        assert!(violation(&[Acked, Unknown], "t1;t0;").contains("stands before"));
-        assert!(violation(&[Acked, Refused], "t0;t1;").contains("was refused and is there"));
+        assert!(violation(&[Acked, Acked], "t1;t0;").contains("appears before"));
+        assert!(violation(&[Acked, Unknown], "t1;t0;").contains("appears before"));
+        assert!(violation(&[Acked, Refused], "t0;t1;").contains("was refused but is present"));
         assert!(violation(&[Acked], "t0;x9;").contains("never appended"));
-        assert!(violation(&[Acked], "t0").contains("torn"));
+        assert!(violation(&[Acked], "t0").contains("truncated"));
         assert!(history(&[]).verify(b"\xff;").expect_err("not text").contains("not text"));
     }
 

@@ -1,9 +1,11 @@
-//! A bad network: a TCP proxy before a node that delays what passes and cuts connections at random.
+//! A TCP proxy in front of a node that simulates an unreliable network by delaying data and cutting
+//! connections at random.
 //!
-//! Over TCP a lost message shows as a connection that breaks: cut before a piece is forwarded, the request is lost; cut
-//! after it, the reply is. Everything in flight on that connection is lost with it, as on a real one.
+//! Over TCP, message loss appears as a broken connection. A cut just before a chunk is forwarded loses the
+//! request, and a cut just after it loses the reply. Everything else in flight on that connection is lost
+//! too, as on a real network.
 //!
-//! Absent: loss of single packets, which TCP repairs, and reordering, which it hides.
+//! The proxy does not drop or reorder individual packets, because TCP hides both from the application.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,21 +22,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::ports;
 
-/// The largest piece that is delayed, or lost, as one.
+/// The most bytes read at once. Each read is one chunk, which is delayed or lost as a unit.
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
-/// How many pieces may be under way in one direction of a connection; past that the sender feels it.
+/// The most chunks queued in one direction of a connection. Beyond that, the sender gets backpressure.
 const CHUNKS_IN_FLIGHT_MAX: usize = 256;
 
-/// How bad the network is; by default, not at all.
+/// The faults that a proxy injects. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkFaults {
-    /// Each piece is delayed by something between nothing and this.
+    /// Each chunk is delayed by a random duration between zero and this.
     pub delay_max: Duration,
-    /// In so many of a thousand pieces the connection is cut, half of the time before and half of it after the piece.
+    /// The probability, per thousand chunks, of cutting the connection. Half of the cuts happen before the
+    /// chunk is forwarded and half after.
     pub cut_per_mille: u32,
 }
 
-/// What a proxy has done so far.
+/// Counters and controls shared by all connections of a proxy.
 #[derive(Debug, Default)]
 struct ProxyState {
     connections: AtomicU64,
@@ -43,13 +46,13 @@ struct ProxyState {
     cuts: AtomicU64,
     healed: AtomicBool,
     response_bytes: AtomicU64,
-    /// Answers beyond so many bytes wait.
+    /// Responses are held back once `response_bytes` reaches this limit.
     response_bytes_max: watch::Sender<Option<u64>>,
-    /// Wherever an answer has these bytes, one bit of them is turned over.
+    /// One bit is flipped in each response chunk that contains these bytes.
     corrupt_pattern: watch::Sender<Option<&'static [u8]>>,
 }
 
-/// A proxy before one address. Dropping it cuts everything.
+/// A proxy in front of one address. Dropping it closes all its connections.
 pub struct Proxy {
     address: String,
     state: Arc<ProxyState>,
@@ -57,7 +60,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy before `target` on a free port.
+    /// Starts a proxy for `target` on a free port.
     pub async fn start(target: String, link_faults: LinkFaults) -> Self {
         let address = format!("127.0.0.1:{}", ports::allocate());
         let listener = TcpListener::bind(&address).await.expect("the port was free a moment ago");
@@ -66,43 +69,45 @@ impl Proxy {
         Self { address, state, task }
     }
 
-    /// Where it listens.
+    /// Returns the proxy's listen address.
     pub fn address(&self) -> String {
         self.address.clone()
     }
 
-    /// How many connections it has cut.
+    /// Returns the number of connections cut so far.
     pub fn cuts(&self) -> u64 {
         self.state.cuts.load(Ordering::Relaxed)
     }
 
-    /// How many pieces have passed.
+    /// Returns the number of chunks read so far, in both directions.
     pub fn chunks(&self) -> u64 {
         self.state.chunks.load(Ordering::Relaxed)
     }
 
-    /// How many bytes clients have sent.
+    /// Returns the number of bytes that clients have sent.
     pub fn bytes_sent(&self) -> u64 {
         self.state.bytes_sent.load(Ordering::Relaxed)
     }
 
-    /// Once so many bytes were answered, all together, further ones wait until [`Proxy::calm`] is called.
+    /// Holds back responses once their total over all connections reaches `bytes`, until [`Proxy::heal`] is
+    /// called.
     pub fn hold_responses_after(&self, bytes: u64) {
         self.state.response_bytes_max.send_replace(Some(bytes));
     }
 
-    /// Whether further answers wait.
+    /// Returns whether responses are being held back.
     pub fn is_holding(&self) -> bool {
         let response_bytes = self.state.response_bytes.load(Ordering::Relaxed);
         self.state.response_bytes_max.borrow().is_some_and(|limit| response_bytes >= limit)
     }
 
-    /// Until [`Proxy::calm`] is called, answers that have these bytes arrive with one bit of them wrong, as after a faulty network card.
+    /// Flips one bit of `bytes` in every response that contains them, like a faulty network card, until
+    /// [`Proxy::heal`] is called.
     pub fn corrupt_responses_containing(&self, bytes: &'static [u8]) {
         self.state.corrupt_pattern.send_replace(Some(bytes));
     }
 
-    /// From now on everything passes at once, and as it is.
+    /// Stops injecting faults and releases any held responses.
     pub fn heal(&self) {
         self.state.healed.store(true, Ordering::Relaxed);
         self.state.response_bytes_max.send_replace(None);
@@ -117,7 +122,7 @@ impl Drop for Proxy {
 }
 
 async fn serve(listener: TcpListener, target: String, link_faults: LinkFaults, state: Arc<ProxyState>) {
-    // Aborted with this task.
+    // Dropping the set aborts all connections when this task is aborted.
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
@@ -132,7 +137,7 @@ async fn proxy_connection(
     link_faults: LinkFaults,
     state: Arc<ProxyState>,
 ) {
-    // Nobody listens there now: the client's connection is cut, too.
+    // If the target is down, returning closes the client's connection too.
     let Ok(server) = TcpStream::connect(&target).await else { return };
     if client.set_nodelay(true).is_err() || server.set_nodelay(true).is_err() {
         return;
@@ -159,7 +164,7 @@ struct Forwarder {
 struct Chunk {
     due: Instant,
     bytes: Vec<u8>,
-    /// The connection ends after it.
+    /// Whether to cut the connection after forwarding this chunk.
     cut_after: bool,
 }
 
@@ -174,7 +179,7 @@ impl Forwarder {
         loop {
             let length = match from.read(&mut buffer).await {
                 Ok(length) if length > 0 => length,
-                // An end here is an end there.
+                // When one side closes or fails, close the other side too.
                 _ => return self.cut.cancel(),
             };
             self.state.chunks.fetch_add(1, Ordering::Relaxed);

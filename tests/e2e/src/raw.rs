@@ -1,4 +1,4 @@
-//! Writes with ids of one's own making: the same write sent twice, sent late, or sent by somebody who never was.
+//! Builds requests with explicit write ids, to test duplicate writes, late writes and unknown sessions.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -6,34 +6,34 @@ use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Append, CommandRequest, Get, Op, Put, WriteId};
 
-/// Milliseconds since 1970 UTC.
+/// Returns the milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock stands after 1970");
-    u64::try_from(since.as_millis()).expect("it is not that late")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970");
+    u64::try_from(since.as_millis()).expect("the time fits in u64")
 }
 
-/// The id of the `seq`th write of a made-up client, issued now.
+/// Returns the id of write number `seq` on lane 0 of `client`, issued now.
 pub fn write_id(client: u64, seq: u64) -> WriteId {
     WriteId { client, lane: 0, seq, issued_at_ms: now_ms() }
 }
 
-/// An append under this id.
+/// Builds an append with the given write id.
 pub fn append(id: WriteId, key: &str, suffix: &str) -> CommandRequest {
     let (key, suffix) = (bytes_of(key), bytes_of(suffix));
     command(Some(id), Kind::Append(Append { key, suffix }))
 }
 
-/// A put under this id.
+/// Builds a put with the given write id.
 pub fn put(id: WriteId, key: impl Into<Bytes>, value: impl Into<Bytes>) -> CommandRequest {
     command(Some(id), Kind::Put(Put { key: key.into(), value: value.into(), ttl_ms: 0 }))
 }
 
-/// A read.
+/// Builds a get.
 pub fn get(key: &str) -> CommandRequest {
     command(None, Kind::Get(Get { key: bytes_of(key) }))
 }
 
-/// An operation as it travels, to no group yet.
+/// Wraps an operation in a request. The caller still has to set the gid.
 pub fn command(id: Option<WriteId>, kind: Kind) -> CommandRequest {
     CommandRequest { id, op: Some(Op { kind: Some(kind) }), ..CommandRequest::default() }
 }

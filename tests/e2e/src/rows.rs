@@ -1,4 +1,4 @@
-//! Rows of a cluster as a whole: written many at a time, read back by scan, compared.
+//! Helpers to generate, write, read back and compare many rows.
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanOptions, ScanRange};
@@ -6,10 +6,11 @@ use futures::{StreamExt, stream};
 
 use crate::datasets::Rows;
 
-/// How many writes are under way at a time.
+/// The most requests in flight at a time.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// So many rows with keys that begin with `prefix`, spread over all shards; values of `bytes` bytes.
+/// Returns `count` rows whose keys start with `prefix` and whose values are padded to `bytes` bytes. The rows
+/// spread over all shards unless `prefix` contains a hashtag.
 pub fn make_rows(prefix: &str, count: usize, bytes: usize) -> Rows {
     let value = |index: usize| {
         let mut value = format!("{prefix}{index}:").into_bytes();
@@ -31,14 +32,14 @@ pub async fn put_all(client: &Client, rows: &Rows) {
     }
 }
 
-/// Reads every row by its key; each must be there with its value.
+/// Reads every row by its key and asserts that it has the expected value.
 pub async fn assert_get_all(client: &Client, rows: &Rows) {
     let gets = rows.iter().map(async |(key, value)| {
         let shown = String::from_utf8_lossy(key);
         match client.get(Bytes::copy_from_slice(key)).await {
             Ok(Some(found)) if found.value == value[..] => Ok(()),
             Ok(Some(found)) => Err(format!("{shown:?} is {:?}", found.value)),
-            Ok(None) => Err(format!("{shown:?} is not there")),
+            Ok(None) => Err(format!("{shown:?} is missing")),
             Err(error) => Err(format!("get {shown:?}: {error}")),
         }
     });
@@ -48,7 +49,7 @@ pub async fn assert_get_all(client: &Client, rows: &Rows) {
     }
 }
 
-/// Reads every row with this prefix, by scan; keys come in order, each once.
+/// Scans all rows with this prefix, asserting that the keys are strictly increasing.
 pub async fn scan_all(client: &Client, prefix: &str) -> Rows {
     let range = ScanRange::Prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let mut scan = client.scan(range, ScanOptions { page: 5000, ..ScanOptions::default() });
@@ -56,14 +57,14 @@ pub async fn scan_all(client: &Client, prefix: &str) -> Rows {
     while let Some(page) = scan.next_page().await.unwrap_or_else(|error| panic!("scan: {error}")) {
         for (key, found) in page {
             let is_ordered = rows.last_key_value().is_none_or(|(last, _)| last[..] < key[..]);
-            assert!(is_ordered, "{key:?} comes out of order, or twice");
+            assert!(is_ordered, "{key:?} is out of order or duplicated");
             rows.insert(key.to_vec(), found.value.to_vec());
         }
     }
     rows
 }
 
-/// The rows with this prefix are exactly these.
+/// Asserts that a scan of `prefix` returns exactly the `expected` rows.
 pub async fn assert_scan(client: &Client, prefix: &str, expected: &Rows) {
     let found = scan_all(client, prefix).await;
     let missing = expected.iter().find(|(key, value)| found.get(*key) != Some(value));
@@ -71,7 +72,7 @@ pub async fn assert_scan(client: &Client, prefix: &str, expected: &Rows) {
     let shown = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
     assert!(
         missing.is_none() && unexpected.is_none(),
-        "{} rows instead of {}: missing or different: {:?}, foreign: {:?}",
+        "{} rows instead of {}: missing or different: {:?}, unexpected: {:?}",
         found.len(),
         expected.len(),
         missing.map(|(key, _)| shown(key)),

@@ -1,43 +1,43 @@
-//! Bytes as a source of choices: each byte, or a few, decides one thing, so that a small change of the bytes is a small
-//! change of what is tried.
+//! Turns fuzzer input into a sequence of decisions. Each decision consumes one byte or a few, so a small
+//! mutation of the input causes a small change in the test.
 
-/// What is left of the input.
+/// The unconsumed part of a fuzzer input.
 pub struct Choices<'a>(&'a [u8]);
 
 impl<'a> Choices<'a> {
-    /// Choices from these bytes.
+    /// Starts reading at the beginning of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    /// The next byte; none: the input is used up.
+    /// Returns the next byte, or `None` at the end of the input.
     pub fn next_byte(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
         Some(*first)
     }
 
-    /// A byte, 0 at the end.
+    /// Returns the next byte, or 0 at the end of the input.
     pub fn byte(&mut self) -> u8 {
         self.next_byte().unwrap_or(0)
     }
 
-    /// One of `0..bound`.
+    /// Returns a number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         u64::from(self.byte()) % bound.max(1)
     }
 
-    /// One of `0..bound`, as an index.
+    /// Returns an index in `0..bound`.
     pub fn index(&mut self, bound: usize) -> usize {
         usize::from(self.byte()) % bound.max(1)
     }
 
-    /// Yes or no.
+    /// Returns a boolean.
     pub fn flag(&mut self) -> bool {
         self.byte() % 2 == 1
     }
 
-    /// Up to `max` bytes of the input as they are.
+    /// Reads a length of at most `max`, and returns that many input bytes.
     pub fn slice(&mut self, max: usize) -> &'a [u8] {
         let length = self.index(max + 1).min(self.0.len());
         let (slice, rest) = self.0.split_at(length);
@@ -45,7 +45,7 @@ impl<'a> Choices<'a> {
         slice
     }
 
-    /// The input cut into pieces, each behind its length in two bytes.
+    /// Splits `bytes` into frames, each prefixed with its length as a little-endian `u16`.
     pub fn split_frames(bytes: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = bytes;
         std::iter::from_fn(move || {
@@ -58,12 +58,12 @@ impl<'a> Choices<'a> {
     }
 }
 
-/// The pieces as one input again.
+/// Encodes frames in the format that [`Choices::split_frames`] reads.
 pub fn join_frames(frames: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut joined = Vec::new();
     for frame in frames {
         let frame = frame.as_ref();
-        let length = u16::try_from(frame.len()).expect("pieces of an example are short");
+        let length = u16::try_from(frame.len()).expect("a seed frame is shorter than 64 KiB");
         joined.extend_from_slice(&length.to_le_bytes());
         joined.extend_from_slice(frame);
     }

@@ -1,5 +1,8 @@
-//! The controller under any commands. After each: rows and memory alike, configurations that grow by one, balanced after
-//! joins and leaves, members never issued twice; a request that is sent again answers as it did.
+//! Applies arbitrary commands to the controller's state machine.
+//!
+//! After each command the test kit checks that the stored rows match the in-memory state, config numbers
+//! increase by one, shards are balanced after a join or leave, and no member id is reused. This target also
+//! checks that a retried request gets the same response.
 
 use bytes::Bytes;
 use flotilla_shardctrler::Options;
@@ -9,11 +12,11 @@ use flotilla_types::Wire;
 use super::choices::Choices;
 use flotilla_shardctrler_testkit::TestCtrler;
 
-/// Longer inputs show nothing that shorter ones do not.
+/// Bounds the time per input. Longer inputs would add no coverage.
 const COMMANDS_MAX: usize = 60;
 const BYTES_MAX: usize = 8 * 1024;
 
-/// Bounds so small that short inputs reach them.
+/// Limits that are small enough for short inputs to reach.
 const SMALL_LIMITS: Options = Options {
     retained_configs_min: 3,
     retained_configs_max: 8,
@@ -22,7 +25,7 @@ const SMALL_LIMITS: Options = Options {
     locks_max: 2,
 };
 
-/// A byte for the number of shards, then commands, each behind its length.
+/// Runs one input: a byte that selects the shard count, followed by length-prefixed commands.
 pub fn run(data: &[u8]) {
     if data.len() > BYTES_MAX {
         return;
@@ -33,7 +36,7 @@ pub fn run(data: &[u8]) {
         let Ok(command) = Command::decode_from(Bytes::copy_from_slice(frame)) else { continue };
         let response = world.apply_command(command.clone());
         if command.request_id != 0 {
-            assert_eq!(world.apply_command(command), response, "the same id answers the same");
+            assert_eq!(world.apply_command(command), response, "a retry got a different response");
         }
     }
     world.reopen();

@@ -1,5 +1,7 @@
-//! A shard group under any commands. After each: two replicas alike, one of them reopened from its rows; counts, indexes
-//! and monotone numbers as the invariants say. Then any questions.
+//! Applies arbitrary commands and queries to a shard group's state machine.
+//!
+//! After each command the test kit checks that two replicas are identical, one of which is reopened from its
+//! stored rows. It also checks that counts and indexes match the rows, and that counters never decrease.
 
 use bytes::Bytes;
 use flotilla_shardkv::Options;
@@ -10,11 +12,11 @@ use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Wire};
 use super::choices::Choices;
 use flotilla_shardkv_testkit::cluster::Group;
 
-/// Longer inputs show nothing that shorter ones do not.
+/// Bounds the time per input. Longer inputs would add no coverage.
 const COMMANDS_MAX: usize = 40;
 const BYTES_MAX: usize = 8 * 1024;
 
-/// Commands, each behind its length.
+/// Runs one input: a sequence of length-prefixed commands.
 pub fn run(data: &[u8]) {
     if data.len() > BYTES_MAX {
         return;
@@ -22,7 +24,8 @@ pub fn run(data: &[u8]) {
     let mut group = new_group();
     for frame in Choices::split_frames(data).take(COMMANDS_MAX) {
         let Ok(command) = Command::decode_from(Bytes::copy_from_slice(frame)) else { continue };
-        // Nested so deeply that the log could not hold it: the node refuses it before the log.
+        // Skip a command that exceeds the decoder's recursion limit once re-encoded. A node never proposes
+        // one.
         if Command::decode_from(command.to_bytes()).is_err() {
             continue;
         }
@@ -33,7 +36,8 @@ pub fn run(data: &[u8]) {
     }
 }
 
-// Small bounds, so that short inputs reach them; shard 1 comes at configuration 2 and shard 2 goes.
+// Returns a group with limits that short inputs can reach. At config 2 it is the target for shard 1 and the
+// source for shard 2.
 fn new_group() -> Group {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
     options.limits.session_rows_max = 3;
@@ -45,7 +49,7 @@ fn new_group() -> Group {
     group
 }
 
-// What a peer or a client could ask with the same bytes.
+// Runs a transfer, a scan and a get with arguments derived from the command's bytes. They must not panic.
 fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     let mut choices = Choices::new(frame);
     let shard = ShardId(choices.below(4) as u32);

@@ -1,28 +1,29 @@
-//! What is fuzzed: one function for each target, which takes any bytes and must not panic.
+//! Fuzz targets. Each module has a `run` function that accepts arbitrary bytes and panics only if it finds a
+//! bug.
 //!
-//! This crate's test replays `corpus/` through these functions. The libFuzzer entry points that search for new
-//! inputs (`make fuzz`) are in `libfuzzer/`.
+//! This crate's tests replay `corpus/` through the targets. The libFuzzer entry points that search for new
+//! inputs (`make fuzz`) are in `libfuzzer/`, and [`seeds`] builds the initial corpus.
 //!
-//! | target | what |
+//! | target | input |
 //! |---|---|
-//! | [`wire`] | every message that a method of a service takes or answers, and the transfer chunk |
-//! | [`rows`] | keys and values of a shard group's rows |
-//! | [`cursor`] | the cursor of a scan |
-//! | [`settings`] | the settings file of a node |
-//! | [`text`] | what people type: endpoints, durations, groups, escaped bytes, ids |
-//! | [`history`] | lines of a recorded run |
-//! | [`kv`] | a shard group under any commands, every law checked after each |
-//! | [`schedule`] | three shard groups, moves and retries, against a map |
-//! | [`ctrler`] | the controller under any commands, every law checked after each |
-//! | [`dump`] | the files, the manifest and the plan of a dump |
-//! | [`topology`] | the file in which a node remembers the cluster |
-//! | [`import`] | the lines that `flotilla import` reads |
+//! | [`wire`] | every RPC request and response, and the chunk of a shard move |
+//! | [`rows`] | the keys and values that a shard group stores |
+//! | [`cursor`] | a scan cursor |
+//! | [`settings`] | the node settings file |
+//! | [`text`] | command-line values: endpoints, durations, group specs, escaped bytes, ids |
+//! | [`history`] | a history file |
+//! | [`kv`] | commands for a shard group, whose invariants are checked after each |
+//! | [`schedule`] | writes, retries and moves across three groups, compared with a reference map |
+//! | [`ctrler`] | commands for the controller, whose invariants are checked after each |
+//! | [`dump`] | a dump's files, manifest and plan |
+//! | [`topology`] | the file in which a node caches the topology |
+//! | [`import`] | an input file of `flotilla import` |
 //!
-//! Some decoders are private to their crates, which have the targets too: the Raft wire, the log and snapshots
-//! (`flotilla_raft_store::fuzzing`), and what object stores answer (`flotilla_objstore::fuzz_xml`).
+//! Targets for private decoders live in the crates that own them: `flotilla_raft_store::fuzzing` for Raft
+//! messages, the log and snapshots, and `flotilla_objstore::fuzz_xml` for object store responses.
 //!
-//! Beside not panicking, a decoder must give what encodes to what decodes to it again: a value that changes on its way
-//! through two processes of one version would make replicas differ.
+//! Most decoder targets also check a round trip: encoding a decoded value and decoding it again must give the
+//! same value. Otherwise a value could change between two nodes, and replicas would diverge.
 
 mod choices;
 pub mod ctrler;

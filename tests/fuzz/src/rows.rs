@@ -1,4 +1,5 @@
-//! Keys and values of a shard group's rows: what decodes encodes to the same bytes.
+//! Fuzzes the decoders for a shard group's row keys and values. Any input that decodes must survive a round
+//! trip.
 
 use bytes::Bytes;
 use flotilla_shardkv::rows::RowKey;
@@ -6,7 +7,7 @@ use flotilla_shardkv::state::{GroupRow, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_types::Wire;
 
-/// One row: its kind, then its bytes.
+/// Runs one input: a byte that selects the decoder, followed by the bytes to decode.
 pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(body);
@@ -21,7 +22,7 @@ pub fn run(data: &[u8]) {
 }
 
 fn assert_round_trip(encoded: Option<Vec<u8>>, bytes: &Bytes) {
-    assert!(encoded.is_none_or(|encoded| encoded == *bytes), "a row encodes to other bytes: {bytes:02x?}");
+    assert!(encoded.is_none_or(|encoded| encoded == *bytes), "row re-encodes differently: {bytes:02x?}");
 }
 
 fn check_key(bytes: &Bytes) {
@@ -30,7 +31,7 @@ fn check_key(bytes: &Bytes) {
     if let Some(RowKey::Data { prefix: key_prefix, .. } | RowKey::Session { prefix: key_prefix, .. }) =
         &decoded
     {
-        assert_eq!(prefix, Some(*key_prefix), "a row's prefix is in its key");
+        assert_eq!(prefix, Some(*key_prefix), "prefix_of disagrees with the decoded key");
         assert!(bytes.starts_with(&key_prefix.encode()));
     }
     assert_round_trip(decoded.map(|key| key.encode()), bytes);

@@ -1,5 +1,8 @@
-//! Three shard groups: writes, retries, late and repeated messages, moves, freezes, restarts. At every step the groups together
-//! answer as a plain map does; in the end everything settles and the rows are the map's.
+//! Drives three shard groups through writes, retries, delayed and duplicated messages, moves, freezes and
+//! restarts.
+//!
+//! Every reply must match a reference map. At the end all moves must finish, and the stored rows must equal
+//! the map.
 
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 
@@ -8,10 +11,10 @@ use flotilla_shardkv_testkit::cluster;
 use flotilla_shardkv_testkit::run::ScheduleRunner;
 use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard_batch};
 
-/// Longer schedules show nothing that shorter ones do not.
+/// Bounds the time per input. Longer schedules would add no coverage.
 const STEPS_MAX: usize = 400;
 
-/// A schedule: two bytes of bounds, then steps.
+/// Runs one input: two bytes that select the chunk size and the seal threshold, followed by the steps.
 pub fn run(data: &[u8]) {
     let mut choices = Choices::new(data);
     let chunk_bytes = [1, 80, 1 << 20][choices.index(3)];
@@ -60,7 +63,7 @@ fn choose_gid(choices: &mut Choices<'_>) -> u64 {
     1 + choices.below(GROUPS)
 }
 
-// 0: whichever group serves.
+// Returns a gid, or 0 for the group that currently serves the key.
 fn choose_gid_or_owner(choices: &mut Choices<'_>) -> u64 {
     choices.below(8).saturating_sub(7 - GROUPS)
 }

@@ -1,4 +1,7 @@
-//! Examples to begin with, for targets whose inputs are not found by chance: valid messages and commands.
+//! The seed corpus: well-formed messages and commands that a fuzzer would be unlikely to find by chance.
+//!
+//! Each seed is stored as `corpus/<target>/example-<index>`. After changing one, regenerate the files with
+//! `UPDATE_CORPUS=1 cargo test --workspace --test fuzz corpus_contains`.
 
 use bytes::Bytes;
 use flotilla_cloud_migration::command as migrate;
@@ -18,7 +21,8 @@ use super::choices::join_frames;
 use flotilla_shardctrler_testkit::{CLUSTER, bootstrap, register};
 use flotilla_shardkv_testkit::cluster;
 
-/// Every example, with the name of its target.
+/// Returns every seed with the name of its target. Add new seeds at the end, because the index is part of the
+/// file name.
 pub fn all() -> Vec<(&'static str, Vec<u8>)> {
     let mut examples = Vec::new();
     examples.extend(wire_examples().into_iter().map(|input| ("wire", input)));
@@ -90,9 +94,9 @@ fn wire_examples() -> Vec<Vec<u8>> {
         message(2, &kv_v1::CommandBatchRequest { commands: vec![command_request()] }),
         message(4, &kv_v1::CommandStreamRequest { commands: vec![tagged] }),
         message(6, &scan),
-        message(16, &chunk()),
-        message(19, &join),
-        message(34, &ShardConfig { num: 4, shards: vec![1, 2, 1] }),
+        message(18, &chunk()),
+        message(21, &join),
+        message(36, &ShardConfig { num: 4, shards: vec![1, 2, 1] }),
     ]
 }
 
@@ -120,7 +124,7 @@ fn session_row() -> SessionRow {
     SessionRow::from_reply(1, 3, &kv_v1::Reply { version: 5, batch, ..kv_v1::Reply::ok() })
 }
 
-// The first and last piece of shard 1, which comes to group 1 at configuration 2 (see the kv target).
+// Returns the first chunk of shard 1, which moves to group 1 at config 2 in the `kv` target.
 fn chunk() -> Chunk {
     let data = Row { kind: 0, key: Bytes::from_static(b"b"), value: Some(data_row().encode().into()) };
     let lane = [&7u64.to_be_bytes()[..], &[0, 0, 0, 1]].concat();
@@ -196,7 +200,7 @@ fn controller_commands() -> Vec<ctrl::Command> {
     kinds.into_iter().zip(0..).map(command).collect()
 }
 
-// Two writes, a retry, a configuration that swaps the shards, then steps that carry the moves through.
+// Encodes two writes, a retry, a config that swaps the shards, and the steps that complete the moves.
 fn move_schedule() -> Vec<u8> {
     let mut examples =
         vec![1, 1, 0, 0, 0, 0, 0, 0, 2, 65, 66, 0, 1, 0, 0, 0, 1, 1, 67, 2, 0, 0, 0, 6, 1, 0, 7, 0];
@@ -205,7 +209,8 @@ fn move_schedule() -> Vec<u8> {
     examples
 }
 
-// A write, a freeze, a new write and the old one again, another freeze, both thaws, a freeze that comes late, a write.
+// Encodes a write, a freeze, a new write and retries, a second freeze, both thaws, delayed freezes and a
+// final retry.
 fn freeze_schedule() -> Vec<u8> {
     let mut examples = vec![1, 1, 0, 0, 0, 0, 0, 0, 2, 65, 66];
     examples.extend([20, 0, 0, 0, 0, 0, 0, 0, 1, 67, 2, 0, 0, 0, 2, 0, 0, 1, 4, 0, 0]);
@@ -256,7 +261,7 @@ fn raft_examples() -> Vec<Vec<u8>> {
     let reply = |result| raft::AppendReply { result: Some(result), clock_ms: 1_800_000_000_000 };
     vec![
         message(0, &append),
-        // Entries after the last index that there can be.
+        // Entries that follow the maximum log index.
         message(
             0,
             &raft::AppendRequest {
@@ -296,8 +301,8 @@ fn log_examples() -> Vec<Vec<u8>> {
     ]
 }
 
-// A whole snapshot; one that ends at once though it announced more bytes than there are numbers; one that would
-// overwrite the file that says what a snapshot holds.
+// Returns a valid snapshot, a truncated one whose announced file sizes overflow a `u64` when summed, and one
+// with a file that would overwrite the snapshot's metadata file.
 fn snapshot_examples() -> [Vec<u8>; 3] {
     [
         encode_snapshot(&[("a.sst", 3), ("empty", 0), ("b.sst", 2)], 5),
@@ -322,7 +327,7 @@ fn encode_snapshot(files: &[(&str, u64)], bytes: u64) -> Vec<u8> {
     join_frames([begin.to_bytes()].into_iter().chain(frames))
 }
 
-// A file of each codec, the manifest of one and the plan of one.
+// Returns a dump file for each codec, a manifest and a plan.
 fn dump_examples() -> Vec<Vec<u8>> {
     let row = |kind, key: &'static [u8], value: &'static [u8]| dump::Row {
         kind,
@@ -352,7 +357,14 @@ fn dump_examples() -> Vec<Vec<u8>> {
     };
     let file = |codec| [vec![0], super::dump::write_file(&header(codec), &rows)].concat();
     let (job, planned) = job_and_file();
-    let manifest = dump::Manifest::from_job(&job, &[]).map(|manifest| manifest.to_json()).unwrap_or_default();
+    let meta = migration::FileMeta {
+        blake3: vec![0; 32].into(),
+        row_checksum: dump::Sums::default().to_bytes().to_vec().into(),
+        ..Default::default()
+    };
+    let dumped = DumpFile { meta: Some(meta), ..planned.clone() };
+    let manifest =
+        dump::Manifest::from_job(&job, &[dumped]).expect("one file covers the only shard").to_json();
     let plan = dump::DumpPlan::from_job(&job, &[planned]).to_json();
     vec![
         file(dump::Codec::None),
@@ -369,7 +381,7 @@ fn job_and_file() -> (Job, DumpFile) {
     (job, file)
 }
 
-// A group that settles, becomes read-only, refuses, is thawed, and takes another cluster's rows.
+// Returns commands that finish the group's moves, freeze it, attempt a write, thaw it and run a restore.
 fn freeze_commands() -> Vec<Kind> {
     let write = |seq| {
         let op = Some(kv_v1::Op { kind: Some(cluster::put(b"a", b"v", 0)) });
@@ -377,7 +389,7 @@ fn freeze_commands() -> Vec<Kind> {
         Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
     };
     let freeze = |freeze| freeze::Freeze { freeze, migration: 1, config: 2, lease_ms: 9, now_ms: 50 };
-    // What carries the moves of configuration 2 through, behind the writes of the first example.
+    // Reuse the commands that complete the moves of config 2. They follow the 16 writes.
     let settling = kv_commands().into_iter().skip(16).take(6);
     let rest = [
         Kind::Freeze(freeze(1)),
@@ -394,7 +406,7 @@ fn freeze_commands() -> Vec<Kind> {
     settling.chain(rest).collect()
 }
 
-// A migration that is begun, claimed, called off, tried again and forgotten.
+// Returns commands that create, claim, cancel, retry and forget a migration job.
 fn migration_commands() -> Vec<ctrl::Command> {
     let target = Some(migration::JobTarget { url: "s3://bucket/prefix".to_owned(), ..Default::default() });
     let steps = [
@@ -418,7 +430,7 @@ fn migration_commands() -> Vec<ctrl::Command> {
 fn history_examples() -> [&'static str; 3] {
     [
         r#"{"line":"op","client":1,"key":"k","action":{"do":"swap","expected":{"version":3},"new":"v"},"called_ns":1,"returned_ns":2,"outcome":{"ok":{"done":true,"version":4}}}"#,
-        r#"{"line":"run","kind":"sim","seed":7,"again":"x","version":"1","choices":{"a":"b"}}"#,
-        r#"{"line":"op","client":1,"key":"\u0000ff","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"why":"t"}}}"#,
+        r#"{"line":"run","kind":"sim","seed":7,"command":"x","version":"1","params":{"a":"b"}}"#,
+        r#"{"line":"op","client":1,"key":"\u0000ff","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"reason":"t"}}}"#,
     ]
 }

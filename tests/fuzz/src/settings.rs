@@ -1,8 +1,8 @@
-//! The `[settings]` of a node's file: parsed, checked, and refused with a message that names the field.
+//! Fuzzes the parsing and validation of the `[settings]` table in the node settings file.
 
 use flotilla_node::NodeSettings;
 
-/// One file.
+/// Parses `data` as TOML and checks that any validation error names the field and the problem.
 pub fn run(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Ok(settings) = toml::from_str::<NodeSettings>(text) else { return };

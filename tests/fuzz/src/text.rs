@@ -1,9 +1,9 @@
-//! What people type: endpoints, durations, groups, escaped bytes, ids.
+//! Fuzzes the parsers for command-line values: endpoints, durations, group specs, escaped bytes and ids.
 
 use flotilla_cli::{duration, endpoints, escape, parse_group_spec};
 use flotilla_types::{ClusterId, NodeId};
 
-/// One text: its kind, then its bytes.
+/// Runs one input: a byte that selects the parser, followed by the text.
 pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     if kind % 6 == 0 {
@@ -21,8 +21,8 @@ pub fn run(data: &[u8]) {
 
 fn check_escaping(body: &[u8]) {
     let text = escape::escape(body);
-    assert_eq!(escape::unescape(&text).as_deref(), Ok(body), "escaped bytes come back");
-    assert!(!text.iter().any(|byte| b"\t\n\r".contains(byte)), "an escaped text is one field of one line");
+    assert_eq!(escape::unescape(&text).as_deref(), Ok(body), "escaping does not round-trip");
+    assert!(!text.iter().any(|byte| b"\t\n\r".contains(byte)), "escaped text contains a separator");
     if let Ok(bytes) = escape::unescape(body) {
         assert_eq!(escape::unescape(&escape::escape(&bytes)).as_deref(), Ok(&bytes[..]));
     }

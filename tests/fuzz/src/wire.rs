@@ -1,19 +1,19 @@
-//! Every message that a method of a service takes or answers. Many of them are commands of the log as well, so decoding must
-//! be total and stable.
+//! Fuzzes the decoding of every RPC request and response. Many of these messages are also stored in Raft log
+//! entries, so decoding must never panic and must survive a round trip.
 
 use bytes::Bytes;
 use flotilla_proto::{ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, restore_v1};
 use flotilla_types::{ShardConfig, Wire};
 
-/// What one kind of message is called, and what it must hold to.
+/// A message type and its round-trip check.
 pub struct MessageKind {
-    /// With its module: `flotilla_proto::kv_v1::ScanRequest`.
+    /// Returns the full type name, such as `flotilla_proto::kv_v1::ScanRequest`.
     pub name: fn() -> &'static str,
     check: fn(Bytes),
 }
 
-/// What the first byte chooses from. Append only: the corpus depends on the order. The corpus test fails if a method
-/// of the services takes or answers something else.
+/// The message types, indexed by the first byte of the input. Only append to this list, because the corpus
+/// depends on its order. A test fails if an RPC uses a message that is missing here.
 pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::CommandRequest>(),
     message_kind::<kv_v1::CommandResponse>(),
@@ -113,7 +113,7 @@ const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {
     MessageKind { name: std::any::type_name::<T>, check: check_round_trip::<T> }
 }
 
-/// One message: its kind, then its bytes.
+/// Runs one input: a byte that selects the message type, followed by the bytes to decode.
 pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     (MESSAGES[usize::from(*kind) % MESSAGES.len()].check)(Bytes::copy_from_slice(body));
@@ -123,9 +123,9 @@ fn check_round_trip<T: Wire + PartialEq + std::fmt::Debug>(bytes: Bytes) {
     let Ok(value) = T::decode_from(bytes) else { return };
     let encoded = value.to_bytes();
     match T::decode_from(encoded.clone()) {
-        Ok(decoded) => assert_eq!(decoded, value, "decoding what was encoded gives another value"),
-        // What is nested to the decoder's limit may be deeper once it is written out in full.
-        Err(error) => assert!(error.detail.contains("recursion limit"), "own bytes do not decode: {error}"),
+        Ok(decoded) => assert_eq!(decoded, value, "the message changed in a round trip"),
+        // A message that is nested up to the decoder's recursion limit may exceed the limit once re-encoded.
+        Err(error) => assert!(error.detail.contains("recursion limit"), "re-decoding failed: {error}"),
     }
     let _ = format!("{value:?}");
 }

@@ -1,4 +1,4 @@
-//! `flotilla-lab chaos`: a cluster of real processes, faults, load, and a verdict.
+//! `flotilla-lab chaos`: parses the flags, runs `flotilla-chaos` and prints the results.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,97 +10,102 @@ use flotilla_chaos::{
     Capability, ChaosOptions, ChaosReport, DEFAULT_RATE, FaultClass, HostCapabilities, ObjectStoreOptions,
     RunTag, clean_up_stale_runs, parse_fault_classes,
 };
+use flotilla_checker::CHECKER_NAMES;
 use flotilla_cli::{GlobalArgs, ShutdownSignals, exit, output};
 use serde_json::{Value, json};
 
 use crate::node_binary::NodeBinary;
 use crate::report;
 
-/// How much of a violation is shown: the record and the report have the rest.
+/// The length at which a printed violation is truncated. The history and the HTML report have the full text.
 const VIOLATION_CHARS_MAX: usize = 2000;
 
-/// How long the healed cluster may take for each step of its recovery; less, where it is expected to be broken.
+/// The timeout for each recovery step. The self-check uses a shorter one because it breaks the cluster on
+/// purpose.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const SELF_CHECK_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The usual floor, in operations a second: this much in all, less for few clients, and so much of the rate.
+/// The default of `--min-throughput` is the lowest of a fixed rate, a rate per client and a fraction of
+/// `--rate`.
 const THROUGHPUT_FLOOR_MAX: f64 = 500.0;
 const THROUGHPUT_FLOOR_PER_CLIENT: f64 = 8.0;
 const THROUGHPUT_FLOOR_RATE_FRACTION: f64 = 0.25;
 
 const AFTER_HELP: &str = "\
-As root, each node gets a network namespace and a disk of its own; without, all run on 127.0.0.1, and faults that need more are left
-out and named. Nothing of it stays on the machine, however the run ends; only its folder does, if something was wrong. What a run
-that was killed has left goes when this command is next started, also with --list.
+As root, each node gets its own network namespace and disk. Otherwise all nodes run on 127.0.0.1, and faults that require root are skipped and listed in the output.
 
-A run may take a night. A million operations make up to 1.5 GB of record, in --dir unless --record says otherwise; this command itself
-takes some 100 MB of memory for each hour, and some gigabytes while it judges in the end.
+Processes, mounts, namespaces and cgroups are removed when the run ends. The run directory is kept only if the run fails. If this command is killed, its next invocation cleans up; --list-faults is enough for that.
 
-Exit codes: 0 the cluster held; 1 something is wrong, or the run failed; 2 misuse.";
+Long runs need resources. The history takes up to 1.5 GB per million operations, in --dir unless --record is given. This command uses about 100 MB of memory per hour, and a few GB during the final checks.
 
-/// What `chaos` takes.
+Exit codes: 0 no violations; 1 violations were found or the run failed; 2 usage error.";
+
+/// Arguments of `flotilla-lab chaos`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub struct ChaosArgs {
-    /// How long faults strike
+    /// How long to inject faults, in seconds or with a unit (10m, 8h)
     #[arg(long, value_name = "N", default_value_t = 60)]
+    #[arg(value_parser = |text: &str| flotilla_cli::units::Unit::Seconds.parse(text))]
     seconds: u64,
-    /// How many nodes: 3 to 99
+    /// Number of nodes, from 3 to 99
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=99))]
     nodes: u64,
-    /// How many groups at the start; one more comes and goes
+    /// Initial number of groups. One additional group can join during the run
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
     groups: u64,
-    /// How many clients; none rests unless --rate is reached
+    /// Number of concurrent clients. Each sends requests back to back, limited only by --rate
     #[arg(long, value_name = "N", default_value_t = 64)]
     clients: usize,
-    /// The most operations a second, all clients together: 50 or more
+    /// Maximum operations per second across all clients, at least 50
     #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE, value_parser = clap::value_parser!(u32).range(50..))]
     rate: u32,
-    /// Which faults, separated by commas: names as in --list, what several of them begin with, or all
+    /// Comma-separated faults to inject: names from --list-faults, name prefixes, or `all`
     #[arg(long, default_value = "all")]
     faults: String,
-    /// Go on until each fault that can be done here has struck, also beyond --seconds
+    /// Continue past --seconds until every selected fault that this host supports has been injected
     #[arg(long)]
-    each: bool,
-    /// What cluster, load and faults are drawn from; without one, a new one is drawn and named
+    require_all_faults: bool,
+    /// Seed for the cluster's settings, the workload and the faults [default: random]
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
-    /// Where the folder of the run is made; without one, where temporary files go
+    /// Directory in which to create the run directory [default: the system's temporary directory]
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Write the record to this file: lines of JSON, for `check --history` and `report`
+    /// Write the history to this file as JSON Lines, for `check --history` and `report` [default:
+    /// record.jsonl in the run directory]
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// Write a page to look at to this file
+    /// Write an HTML report to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Let groups and shards stay where they are
+    /// Disable the admin workload, which joins and removes groups and moves shards and replicas
     #[arg(long)]
     no_moves: bool,
-    /// Start cloud migrations to this bucket, and call some of them off, all the time. The server and the keys come from
-    /// AWS_ENDPOINT_URL (http only), AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are
+    /// read from AWS_ENDPOINT_URL (http only), AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "BUCKET")]
     migrations: Option<String>,
-    /// All on 127.0.0.1, also where namespaces could be had
+    /// Run all nodes on 127.0.0.1 even if network namespaces are available
     #[arg(long)]
     loopback: bool,
-    /// Fewer acknowledged operations per second before the first fault fail the run. So do fewer than half of that while one node is
-    /// gone and nothing else is wrong, if that comes to 20 s and there are no migrations, and fewer than a quarter of it over all of the
-    /// run [default: 500, or what is less of 8 for each client and a quarter of --rate]
+    /// Minimum acknowledged operations per second before the first fault. The run must also reach a quarter
+    /// of this rate overall, and half of it while a single node is down (checked if that totals at least 20 s
+    /// and --migrations is not set) [default: the lowest of 500, 8 per client, and a quarter of --rate]
     #[arg(long, value_name = "N")]
-    floor: Option<f64>,
-    /// Check this command itself: every disk lies about syncs, all lose power, and the loss must be found (needs root)
+    min_throughput: Option<f64>,
+    /// Test the harness itself: disable fsync, cut the power of all nodes, and expect the checkers to detect
+    /// the lost writes. Requires root
     #[arg(long)]
     self_check: bool,
-    /// Name the faults and say what this machine lets us do
+    /// List the faults and the capabilities of this host, then exit
     #[arg(long)]
     list_faults: bool,
     #[command(flatten)]
     binary: NodeBinary,
 }
 
-/// `flotilla-lab chaos`.
+/// Runs `flotilla-lab chaos`.
 pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
     let leftovers = clean_up_stale_runs();
     if !leftovers.is_empty() {
@@ -114,16 +119,17 @@ pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
         return list_faults(&capabilities);
     }
     let options = options(&args, &capabilities)?;
-    output::stderr_line(format_args!("this machine lets us have:\n{}", capabilities.summary()));
+    output::stderr_line(format_args!("host capabilities:\n{}", capabilities.summary()));
     output::stderr_line(format_args!("running: {options:?}"));
     let mut signals = ShutdownSignals::listen()?.with_hangup()?;
     let outcome = tokio::select! {
         outcome = Box::pin(flotilla_chaos::run(&options, &capabilities)) => outcome?,
-        signal = signals.next() => return Err(exit::failure(format!("{signal}: everything was cleaned up, there is no verdict"))),
+        signal = signals.next() => return Err(exit::failure(format!("interrupted by {signal}; the cluster was shut down and the history was not checked"))),
     };
     let skipped = skipped_faults(&args, &options, &capabilities, &outcome);
     print_outcome(common, &options, &outcome, &skipped)?;
-    // Only now: it takes the whole record into memory, and may fail.
+    // Render the report after printing the results, because it loads the whole history into memory and may
+    // fail.
     if let Some(path) = &args.report {
         report::render_page(&outcome.history_path, path)?;
     }
@@ -134,11 +140,11 @@ fn list_faults(capabilities: &HostCapabilities) -> Result<()> {
     for class in FaultClass::ALL {
         let unsupported = class
             .unsupported_reason(capabilities)
-            .map(|reason| format!(" (not here: {reason})"))
+            .map(|reason| format!(" (unsupported: {reason})"))
             .unwrap_or_default();
-        output::line(format_args!("{:18} {}{unsupported}", class.name(), class.description()))?;
+        output::line(format_args!("{:20} {}{unsupported}", class.name(), class.description()))?;
     }
-    output::line(format_args!("\nthis machine lets us have:\n{}", capabilities.summary()))
+    output::line(format_args!("\nhost capabilities:\n{}", capabilities.summary()))
 }
 
 fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOptions> {
@@ -151,7 +157,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
             FaultClass::PowerLossAll.unsupported_reason(capabilities).or(fsync_fault_unsupported)
         {
             return Err(exit::failure(format!(
-                "the self-check needs power loss and disks that lie, which this machine does not let us have: {reason}"
+                "--self-check requires loop disks and no-op fsync, which this host does not support: {reason}"
             )));
         }
     }
@@ -167,7 +173,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
         clients: args.clients,
         rate: args.rate,
         classes,
-        require_all_faults: args.each,
+        require_all_faults: args.require_all_faults,
         seed: args.seed.unwrap_or_else(rand::random),
         dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
         history_path: args.record.clone(),
@@ -175,7 +181,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
         throughput_min: if args.self_check {
             0.0
         } else {
-            args.floor.unwrap_or_else(|| default_throughput_floor(args))
+            args.min_throughput.unwrap_or_else(|| default_throughput_floor(args))
         },
         loopback: args.loopback,
         recovery_timeout: if args.self_check { SELF_CHECK_RECOVERY_TIMEOUT } else { RECOVERY_TIMEOUT },
@@ -190,7 +196,8 @@ fn default_throughput_floor(args: &ChaosArgs) -> f64 {
         .min(f64::from(args.rate) * THROUGHPUT_FLOOR_RATE_FRACTION)
 }
 
-/// The classes that were wanted and did not strike, with the reason.
+/// Returns one line, with the reason, for each selected fault that was never injected, and one if migrations
+/// were disabled.
 fn skipped_faults(
     args: &ChaosArgs,
     options: &ChaosOptions,
@@ -203,11 +210,11 @@ fn skipped_faults(
     let reason = |class: &FaultClass| {
         class
             .unsupported_reason(capabilities)
-            .unwrap_or_else(|| format!("in {seconds} s its turn did not come, or it made no sense"))
+            .unwrap_or_else(|| format!("not scheduled or not applicable within {seconds} s"))
     };
     let mut skipped: Vec<_> = missing.map(|class| format!("{}: {}", class.name(), reason(class))).collect();
     if options.store.is_none() {
-        skipped.push("cloud migrations: --migrations names no bucket".to_owned());
+        skipped.push("cloud migrations: --migrations is not set".to_owned());
     }
     skipped
 }
@@ -222,13 +229,10 @@ fn print_outcome(
         return output::json(&as_json(options, outcome, skipped));
     }
     for (kind, (count, ms)) in &outcome.service.longest_outage_ms {
-        output::line(format_args!(
-            "{kind:18} {count:4} times, longest silence {:.1} s",
-            *ms as f64 / 1000.0
-        ))?;
+        output::line(format_args!("{kind:20} {count:4} times, longest outage {:.1} s", *ms as f64 / 1000.0))?;
     }
     for line in skipped {
-        output::line(format_args!("not done  {line}"))?;
+        output::line(format_args!("skipped {line}"))?;
     }
     print_totals(outcome)?;
     if !outcome.migrations.is_empty() {
@@ -243,16 +247,17 @@ fn print_outcome(
     Ok(())
 }
 
-/// How much was done, and what it had to bear.
+/// Prints the power cut rate, the throughput and the operation counts.
 fn print_totals(outcome: &ChaosReport) -> Result<()> {
     let (done, service) = (&outcome.load_stats, &outcome.service);
     let (cuts, hourly) = outcome.power_cuts();
     if cuts > 0 {
-        output::line(format_args!("the power was cut {cuts} times, {hourly:.0} times an hour of faults"))?;
+        output::line(format_args!("{cuts} power cuts ({hourly:.0} per hour)"))?;
     }
     let baseline = service.baseline_per_second;
-    let baseline = baseline.map_or_else(|| "hardly a second".to_owned(), |rate| format!("{rate:.0}/s"));
-    let one_node_down = service.mild_per_second.map(|rate| format!(", {rate:.0}/s with one node gone"));
+    let baseline = baseline.map_or_else(|| "not measured".to_owned(), |rate| format!("{rate:.0}/s"));
+    let one_node_down =
+        service.one_node_down_per_second.map(|rate| format!(", {rate:.0}/s with one node down"));
     output::line(format_args!(
         "{} operations acknowledged: {:.0}/s over the whole run, {baseline} before the first fault{}",
         done.ok,
@@ -260,7 +265,7 @@ fn print_totals(outcome: &ChaosReport) -> Result<()> {
         one_node_down.unwrap_or_default()
     ))?;
     output::line(format_args!(
-        "{} refused, {} of unknown outcome; {} changes by administrators",
+        "{} refused, {} with unknown outcome; {} admin operations committed",
         done.failed, done.unknown, outcome.admin_changes
     ))
 }
@@ -270,37 +275,44 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
         violations, verdicts, service, load_stats, admin_changes, migrations, injected, ..
     } = outcome;
     let fault = |(class, count): (&FaultClass, &u64)| json!({ "fault": class.name(), "count": count });
-    let silence =
-        |(kind, (_, ms)): (&String, &(u64, u64))| json!({ "fault": kind, "longest_silence_ms": ms });
+    let outage = |(kind, (_, ms)): (&String, &(u64, u64))| json!({ "fault": kind, "longest_outage_ms": ms });
     let (cuts, hourly) = outcome.power_cuts();
     json!({
-        "seed": options.seed, "again": options.reproduce_command(), "violations": violations, "verdicts": verdicts,
-        "acknowledged": load_stats.ok, "refused": load_stats.failed, "unknown": load_stats.unknown, "changes": admin_changes,
-        "per_second": service.per_second, "calm_per_second": service.baseline_per_second,
-        "mild_per_second": service.mild_per_second, "undone": skipped,
-        "power_cuts": cuts, "power_cuts_per_hour": hourly,
+        "seed": options.seed,
+        "command": options.reproduce_command(),
+        "violations": violations,
+        "verdicts": verdicts,
+        "acknowledged": load_stats.ok,
+        "refused": load_stats.failed,
+        "unknown": load_stats.unknown,
+        "admin_changes": admin_changes,
+        "per_second": service.per_second,
+        "baseline_per_second": service.baseline_per_second,
+        "one_node_down_per_second": service.one_node_down_per_second,
+        "skipped": skipped,
+        "power_cuts": cuts,
+        "power_cuts_per_hour": hourly,
         "migrations": migrations,
         "faults": injected.iter().map(fault).collect::<Vec<_>>(),
-        "silence": service.longest_outage_ms.iter().map(silence).collect::<Vec<_>>(),
+        "outages": service.longest_outage_ms.iter().map(outage).collect::<Vec<_>>(),
     })
 }
 
-/// A good run's folder goes; one with something wrong in it stays, and is named.
+/// Removes the run directory if the run passed. Otherwise keeps it and returns an error that names it.
 fn conclude(common: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Result<()> {
     let (dir, violation_count) = (outcome.run_dir.display(), outcome.violations.len());
-    let lost =
-        outcome.violations.iter().any(|violation| ["A", "B", "C", "D"].contains(&&violation.check[..]));
+    let lost = outcome.violations.iter().any(|violation| CHECKER_NAMES.contains(&&violation.check[..]));
     let message = match (args.self_check, violation_count) {
-        (true, _) if lost => "the self-check holds: the loss was found",
+        (true, _) if lost => "self-check passed: the lost writes were detected",
         (true, _) => {
             return Err(exit::failure(format!(
-                "the self-check fails: disks lied and nobody noticed; see {dir}"
+                "self-check failed: no checker detected the lost writes; logs and data are in {dir}"
             )));
         }
-        (false, 0) => "the cluster held",
+        (false, 0) => "passed: no violations found",
         (false, _) => {
             return Err(exit::failure(format!(
-                "{violation_count} things are wrong; logs and data are in {dir}"
+                "found {violation_count} violation(s); logs and data are in {dir}"
             )));
         }
     };

@@ -1,4 +1,4 @@
-//! `flotilla-lab check --history FILE`: the checkers on a recorded run.
+//! `flotilla-lab check --history FILE`: runs the checkers and invariants on a recorded history.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -11,29 +11,30 @@ use flotilla_checker::{Verdict, read};
 use flotilla_cli::{GlobalArgs, exit, output};
 use serde_json::{Value, json};
 
-/// How many violations, and open keys, of one checker are written out.
+/// The maximum number of violations, and of undecided keys, printed per checker.
 const VIOLATIONS_SHOWN_MAX: usize = 5;
 
 const AFTER_HELP: &str = "\
-Four checkers examine the operations (A by versions, B and C by search, D by appended tokens), and the invariants are
-checked against the status reports of the nodes. The file holds one JSON object per line; a line may be a bare operation:
+Four checkers examine the operations: version (by the versions in the replies), wgl and porcupine (by searching for a linearization), and append (by the order of appended tokens). The invariants are checked against the status reports of the nodes.
+
+The file holds one JSON object per line. A line may be a bare operation:
   {\"client\":1,\"key\":\"k\",\"action\":{\"do\":\"put\",\"value\":\"v\"},\"called_ns\":10,\"returned_ns\":20,
    \"outcome\":{\"ok\":{\"done\":true,\"version\":1}}}
 
 To check a live cluster, use flotilla check.
 
-Exit codes: 0 everything holds; 1 something does not, or is not known; 2 the file is not a record.";
+Exit codes: 0 all checks passed; 1 a check failed or was inconclusive; 2 the file is not a valid history.";
 
 /// Arguments of `flotilla-lab check`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub struct CheckArgs {
-    /// The record to check
+    /// History file to check
     #[arg(long, value_name = "FILE")]
     history: PathBuf,
 }
 
-/// Reads the record, runs the checkers and prints their verdicts.
+/// Reads the history, runs the checkers and prints their verdicts.
 pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     let path = &args.history;
     let name = path.display();
@@ -43,14 +44,14 @@ pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     let result =
         offline::check_lines(lines).map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
     if result.history.is_empty() {
-        return Err(exit::usage_error(format!("{name} holds no operation, so there is nothing to judge")));
+        return Err(exit::usage_error(format!("{name} contains no operations to check")));
     }
     if common.json {
         output::json(&to_json(&result))?;
     } else {
         output::raw(&[format_text(&result).as_bytes()])?;
     }
-    if result.passed() { Ok(()) } else { Err(exit::failure("the record shows a promise that was not kept")) }
+    if result.passed() { Ok(()) } else { Err(exit::failure("the history did not pass all checks")) }
 }
 
 fn format_text(result: &CheckedRun) -> String {
@@ -60,24 +61,20 @@ fn format_text(result: &CheckedRun) -> String {
         text += "\n";
     };
     if let Some(run) = &result.run {
-        push_line(&format!("{} run of {}; again with: {}", run.kind, run.version, run.command));
+        push_line(&format!("{} run of {}; reproduce with: {}", run.kind, run.version, run.command));
     }
-    push_line(&format!("{} operations, {} views", result.history.len(), result.views));
+    push_line(&format!("{} operations, {} node status reports", result.history.len(), result.views));
     for verdict in &result.verdicts.per_checker {
         push_line(&verdict.to_string());
         format_violations(&verdict.violations, &mut push_line);
         for (key, reason) in verdict.undecided.iter().take(VIOLATIONS_SHOWN_MAX) {
-            push_line(&format!("  open: key {key}: {reason}"));
+            push_line(&format!("  undecided: key {key}: {reason}"));
         }
     }
     format_section("the checkers disagree", &result.verdicts.disagreements, &mut push_line);
-    format_section(
-        "what nodes said of themselves, and faults that did not fire",
-        &result.invariants,
-        &mut push_line,
-    );
-    format_section("what the run itself found", &result.recorded, &mut push_line);
-    push_line(if result.passed() { "everything holds" } else { "NOT everything holds" });
+    format_section("invariants on node status and fault evidence", &result.invariants, &mut push_line);
+    format_section("recorded during the run", &result.recorded, &mut push_line);
+    push_line(if result.passed() { "result: passed" } else { "result: FAILED" });
     text
 }
 
@@ -99,15 +96,15 @@ fn format_violations(violations: &[Violation], push_line: &mut impl FnMut(&str))
 
 fn to_json(result: &CheckedRun) -> Value {
     let verdict = |verdict: &Verdict| {
-        let open: Vec<_> =
-            verdict.undecided.iter().map(|(key, reason)| json!({ "key": key, "why": reason })).collect();
+        let undecided: Vec<_> =
+            verdict.undecided.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect();
         json!({
-            "by": verdict.checker, "holds": verdict.passed(), "keys": verdict.keys, "open": open,
+            "checker": verdict.checker, "passed": verdict.passed(), "keys": verdict.keys, "undecided": undecided,
             "violations": verdict.violations,
         })
     };
     json!({
-        "holds": result.passed(),
+        "passed": result.passed(),
         "operations": result.history.len(),
         "views": result.views,
         "verdicts": result.verdicts.per_checker.iter().map(verdict).collect::<Vec<_>>(),
@@ -131,10 +128,10 @@ mod tests {
     fn violation_report_names_key_and_operations() {
         let shape = HistoryShape::default();
         let good = check_and_format(history(1, &shape));
-        assert!(good.contains("A: holds") && good.ends_with("\neverything holds\n"), "{good}");
+        assert!(good.contains("version: passed") && good.ends_with("\nresult: passed\n"), "{good}");
         let bad = check_and_format(history_with_anomaly(1, &shape, Anomaly::StaleRead).unwrap());
-        assert!(bad.contains("A: VIOLATED") && bad.contains("B: VIOLATED"), "{bad}");
+        assert!(bad.contains("version: VIOLATED") && bad.contains("wgl: VIOLATED"), "{bad}");
         assert!(bad.contains("key key-") && bad.contains(" get -> "), "{bad}");
-        assert!(bad.ends_with("\nNOT everything holds\n"), "{bad}");
+        assert!(bad.ends_with("\nresult: FAILED\n"), "{bad}");
     }
 }

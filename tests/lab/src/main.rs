@@ -1,9 +1,9 @@
 //! `flotilla-lab`: benchmarks, chaos runs, history checks and reports.
 //!
-//! These commands are a binary of their own so that the shipped `flotilla` contains no test harness and needs
+//! These commands are a separate binary so that the shipped `flotilla` contains no test harness and needs
 //! neither the etcd and Redis clients nor protoc. This crate parses flags and prints results; the work is
-//! done by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are those
-//! of `flotilla`. Nodes never run in this process: commands that start them use the binary that
+//! done by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are the
+//! same as in `flotilla`. Nodes never run in this process: commands that start them use the binary that
 //! [`node_binary`] finds.
 
 mod bench;
@@ -18,8 +18,8 @@ use anyhow::Result;
 use clap::{Parser, Subcommand};
 use flotilla_cli::GlobalArgs;
 
-// The allocator of `flotilla`. The load generator shares CPUs with the nodes, so its allocator affects
-// results.
+// Use the same allocator as `flotilla`. The load generator shares CPUs with the nodes, so its allocator
+// affects the results.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -35,9 +35,9 @@ struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Measure a cluster, alone or beside etcd and Redis: throughput, latency, pauses during shard moves
+    /// Benchmark a cluster, alone or against etcd and Redis: throughput, latency, pauses during shard moves
     Bench(Box<bench::BenchArgs>),
-    /// Inject faults into a cluster of real processes on this machine, and check its history
+    /// Inject faults into a cluster of real processes on this host, and check its history
     Chaos(Box<chaos::ChaosArgs>),
     /// Check the history of a recorded run
     Check(check::CheckArgs),

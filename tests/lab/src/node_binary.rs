@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use flotilla_cli::exit;
 
-/// The flag of the commands that start nodes.
+/// The `--binary` flag, shared by the commands that start nodes.
 #[derive(clap::Args, Debug)]
 pub struct NodeBinary {
     /// The flotilla binary to run nodes with [default: flotilla in the directory of flotilla-lab]
@@ -14,7 +14,7 @@ pub struct NodeBinary {
 }
 
 impl NodeBinary {
-    /// The absolute path of the binary. A missing file is a usage error.
+    /// Returns the absolute path of the binary. A missing file is a usage error.
     pub fn path(&self) -> Result<PathBuf> {
         let path = match &self.binary {
             Some(path) => std::path::absolute(path).context("--binary")?,
@@ -24,7 +24,7 @@ impl NodeBinary {
         };
         if !path.is_file() {
             return Err(exit::usage_error(format!(
-                "there is no flotilla binary at {}: build it with `make build`, or name one with --binary",
+                "there is no flotilla binary at {}: build it with `make build`, or pass --binary",
                 path.display()
             )));
         }

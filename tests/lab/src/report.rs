@@ -1,4 +1,4 @@
-//! `flotilla-lab report`: records of runs as pages to look at.
+//! `flotilla-lab report`: renders history files as HTML pages.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -12,37 +12,38 @@ use flotilla_checker::sometimes;
 use flotilla_cli::{GlobalArgs, exit, output};
 use serde_json::json;
 
-/// What `report` takes.
+/// Arguments of `flotilla-lab report`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "A record is what `flotilla-lab chaos --record` and `flotilla-sim --record` write. A page needs no network \
-and no other file. With several records, OUTPUT is a directory: it gets a page for each record, named like the record, and \
-index.html."
+    after_help = "History files are written by `flotilla-lab chaos --record` and `flotilla-sim --record`. Each page is a \
+                  self-contained HTML file. With several histories, --output is a directory that receives index.html and one \
+                  page per history, named after its file."
 )]
 pub struct ReportArgs {
-    /// The records
+    /// History files to render
     #[arg(required = true)]
     histories: Vec<PathBuf>,
-    /// Where the page goes (default: the record with the extension .html), or the directory for the pages of several
+    /// Output file, or the output directory for an index with one page per history [default: the history's
+    /// path with the extension .html]
     #[arg(short, long)]
     output: Option<PathBuf>,
-    /// A text file with the bug ledger, for the index: a Markdown table, the first below a heading that has "ledger" in it,
-    /// or the first of all
+    /// Markdown file with the table of bugs found, to include in the index (such as wiki/Bugs-found.md). Uses
+    /// the first table under a heading that contains "ledger", or else the first table in the file
     #[arg(long)]
     bugs: Option<PathBuf>,
-    /// A text file with the table of planted bugs, for the index: the first below a heading that has "planted" in it, or
-    /// the first of all
+    /// Markdown file with the table of mutants, to include in the index. Uses the first table under a heading
+    /// that contains "mutant", or else the first table in the file
     #[arg(long)]
     mutants: Option<PathBuf>,
-    /// Hold the runs against what must happen in a night of them: what never did is red in the index
+    /// Treat the runs as a soak test: the index shows in red every sometimes-assertion that no run reached
     #[arg(long)]
     soak: bool,
-    /// The index's title
+    /// Title of the index page
     #[arg(long, default_value = "Flotilla runs")]
     title: String,
 }
 
-/// `flotilla-lab report`: says where the page is, or that of all.
+/// Runs `flotilla-lab report` and prints the path of the page or the index.
 pub fn run(common: &GlobalArgs, args: &ReportArgs) -> Result<()> {
     let page = match &args.histories[..] {
         [history] if !args.output.as_ref().is_some_and(|output| output.is_dir()) => {
@@ -57,7 +58,7 @@ pub fn run(common: &GlobalArgs, args: &ReportArgs) -> Result<()> {
 fn render_one(history: &Path, args: &ReportArgs) -> Result<PathBuf> {
     if args.bugs.is_some() || args.mutants.is_some() || args.soak {
         return Err(exit::usage_error(
-            "--bugs, --planted and --night belong to an index: give --output a directory",
+            "--bugs, --mutants and --soak apply only to an index: set --output to a directory",
         ));
     }
     let output = args.output.clone().unwrap_or_else(|| history.with_extension("html"));
@@ -65,14 +66,16 @@ fn render_one(history: &Path, args: &ReportArgs) -> Result<PathBuf> {
     Ok(output)
 }
 
-/// Makes a page of a record.
+/// Renders one history file as an HTML page at `output`.
 pub fn render_page(history: &Path, output: &Path) -> Result<()> {
     write(output.to_owned(), &report::page(&read_history(history)?)).map(drop)
 }
 
 fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
     let directory = args.output.as_ref().ok_or_else(|| {
-        exit::usage_error("several records need --output, the directory for their pages and index.html")
+        exit::usage_error(
+            "multiple history files require --output, the directory for their pages and index.html",
+        )
     })?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let mut runs = Vec::new();
@@ -82,7 +85,7 @@ fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
         let name = Path::new(history.file_name().unwrap_or_default()).with_extension("html");
         if !names.insert(name.clone()) {
             return Err(exit::usage_error(format!(
-                "two records would both become {}: rename one",
+                "two history files would both be rendered to {}: rename one",
                 name.display()
             )));
         }
@@ -93,7 +96,7 @@ fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
         title: args.title.clone(),
         runs,
         bugs: read_table(args.bugs.as_deref(), "ledger")?,
-        mutants: read_table(args.mutants.as_deref(), "planted")?,
+        mutants: read_table(args.mutants.as_deref(), "mutant")?,
         required_probes: if args.soak {
             sometimes::ALL.map(|assertion| assertion.name.to_owned()).into()
         } else {
@@ -112,7 +115,7 @@ fn read_history(history: &Path) -> Result<Vec<HistoryLine>> {
     for line in read::lines(BufReader::new(file)) {
         match line {
             Ok(line) => lines.push(line),
-            // What was written before is still worth a page, which says that there is no verdict.
+            // Render the lines before the truncation. The page then states that the run has no verdict.
             Err(cut @ ReadError::Truncated { .. }) => output::stderr_line(format!("{name}: {cut}")),
             Err(error) => return Err(exit::usage_error(format!("{name}: {error}"))),
         }
@@ -126,7 +129,7 @@ fn read_table(file: Option<&Path>, heading: &str) -> Result<Option<MarkdownTable
     let text = std::fs::read_to_string(file)
         .map_err(|error| exit::usage_error(format!("cannot read {name}: {error}")))?;
     let table = MarkdownTable::read(&text, heading).or_else(|| MarkdownTable::read(&text, ""));
-    table.map(Some).ok_or_else(|| exit::usage_error(format!("{name} holds no table")))
+    table.map(Some).ok_or_else(|| exit::usage_error(format!("{name} contains no Markdown table")))
 }
 
 fn write(path: PathBuf, page: &str) -> Result<PathBuf> {

@@ -1,19 +1,23 @@
-//! What GetShardsData reads and InsertShards installs.
+//! The chunks of a shard move, which `GetShardsData` reads at the source and `InsertShards` installs at the
+//! target.
 
 use super::data::{CLIENTS, KEYS, Row, ShardData};
 use super::mutation::MoveMutation;
 use super::shard::{Cursor, Shard, ShardPhase};
 
-/// An answer of the old owner. Each base chunk holds one key, the last also the lanes; each delta chunk one change.
-/// (Larger chunks are the same as several read from one state.)
+/// A `GetShardsData` response.
+///
+/// Each base chunk holds one key, and the last one also holds the session rows. Each delta chunk holds one
+/// change-log entry. Larger chunks need no modelling: one is equivalent to several small ones read from the
+/// same state.
 pub struct Chunk {
-    /// Keys included; `None` inside is a tombstone.
+    /// The rows, by key. `None` means not included, and `Some(None)` is a tombstone.
     rows: [Option<Option<Row>>; KEYS],
-    /// Lanes included; 0 is a lane whose row is gone.
+    /// The session rows, by client. `None` means not included, and `Some(0)` is a removed row.
     lanes: [Option<u8>; CLIENTS],
-    /// Where the copy goes on.
+    /// The cursor for the next request.
     pub next: Cursor,
-    /// Whether nothing can follow; the three below count then.
+    /// Whether this is the final chunk. Only the final chunk's `counter`, `time` and `floor` are installed.
     pub last: bool,
     counter: u8,
     time: u8,
@@ -21,7 +25,8 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// What a replica in state `source` answers; `None` when there is nothing new for this cursor.
+    /// Reads the chunk at `cursor` from a replica in state `source`. Returns `None` if there is nothing to
+    /// send yet.
     pub fn read(
         source: &Shard,
         cursor: Cursor,
@@ -84,7 +89,7 @@ impl Chunk {
         }
     }
 
-    /// Puts the chunk into the new owner's data.
+    /// Installs the chunk into the target's copy of the shard.
     pub fn install(&self, data: &mut ShardData, mutation: Option<MoveMutation>) {
         for (row, new) in data.rows.iter_mut().zip(self.rows) {
             *row = new.unwrap_or(*row);

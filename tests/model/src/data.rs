@@ -1,34 +1,36 @@
-//! What a shard holds: rows, session lanes, the write counter, replicated time and the session floor.
+//! The contents of a shard: data rows, session rows, the write counter, replicated time and the session
+//! floor.
 
 use super::schedule::{Op, OpKind};
 
-/// Keys of a shard. Each key is a chunk of the base copy by itself.
+/// The number of keys per shard. Each key fills one chunk of the base phase.
 pub const KEYS: usize = 2;
-/// Clients, each with one lane.
+/// The number of clients. Each uses a single lane.
 pub const CLIENTS: usize = 2;
-/// Replicated time at the beginning. It passes once, to [`LATER_TIME`].
+/// The initial replicated time. It advances at most once, to [`LATER_TIME`].
 pub const START_TIME: u8 = 1;
-/// Replicated time once it has passed.
+/// The replicated time after it has advanced.
 pub const LATER_TIME: u8 = 2;
-/// For how long sessions are remembered.
+/// The time for which a session row is retained.
 const SESSION_WINDOW: u8 = 1;
 
-/// A value: the tokens appended to it, oldest first, four bits each.
+/// A value: a sequence of four-bit tokens, each identifying the write that appended it. The newest is in the
+/// low bits.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Value(u32);
 
 impl Value {
-    /// This value with `token` (1 to 15) appended.
+    /// Returns this value with `token` (1 to 15) appended.
     pub fn append(self, token: u8) -> Self {
         Self(self.0 << 4 | u32::from(token))
     }
 
-    /// The tokens, newest first.
+    /// Returns the tokens, newest first.
     pub fn tokens(self) -> impl Iterator<Item = u8> {
         (0..8).map(move |i| (self.0 >> (4 * i) & 0xf) as u8).take_while(|token| *token != 0)
     }
 
-    /// How often `token` stands in this value.
+    /// Returns the number of occurrences of `token`.
     pub fn count(self, token: u8) -> usize {
         self.tokens().filter(|t| *t == token).count()
     }
@@ -40,30 +42,30 @@ impl std::fmt::Debug for Value {
     }
 }
 
-/// A stored row.
+/// A data row.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Row {
-    /// The tokens.
+    /// The tokens written to the key.
     pub value: Value,
     /// The shard's write counter at the last write of this key.
     pub version: u8,
-    /// The replicated time at which the row expires; 0 is never.
+    /// The replicated time at which the row expires, or 0 if it has no TTL.
     pub expires_at: u8,
 }
 
-/// Everything of a shard that must travel with it.
+/// The state of a shard that a move must transfer to the target.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ShardData {
-    /// The rows by key.
+    /// The data rows, by key.
     pub rows: [Option<Row>; KEYS],
-    /// The sequence number of each client's last write; 0 when there is no session row.
+    /// The session rows: the sequence number of each client's last write, or 0 if the client has no row.
     pub lanes: [u8; CLIENTS],
-    /// The write counter.
+    /// The write counter, from which versions are assigned.
     pub counter: u8,
-    /// Replicated time.
+    /// The shard's replicated time.
     pub time: u8,
-    /// Session rows of commands issued at or before the floor are gone, whether or not they were removed yet, and such
-    /// commands are refused.
+    /// The session floor. Commands issued at or before this time are refused, and their session rows are
+    /// treated as absent even if they have not been removed yet.
     pub floor: u8,
 }
 
@@ -74,7 +76,7 @@ impl Default for ShardData {
 }
 
 impl ShardData {
-    /// A shard with a row under every key, written before the model begins.
+    /// Returns a shard in which every key already has a row.
     pub fn filled() -> Self {
         let mut data = Self::default();
         for key in 0..KEYS {
@@ -85,13 +87,14 @@ impl ShardData {
         data
     }
 
-    /// The row of `key` as a reader sees it: an expired one is hidden, whether or not it was swept.
+    /// Returns the row of `key` as a reader sees it. An expired row is hidden even if it has not been removed
+    /// yet.
     pub fn live_row(&self, key: usize) -> Option<Row> {
         self.rows[key].filter(|row| row.expires_at == 0 || row.expires_at > self.time)
     }
 
-    /// Whether `op` changes a row: a compare may fail, and a key to be deleted may be absent. What changes nothing
-    /// leaves the counter alone, but is remembered like any other outcome.
+    /// Returns whether `op` would change a data row. A failed compare and a delete of an absent key do not.
+    /// They leave the write counter unchanged, but still update the session row.
     pub fn is_changed_by(&self, op: Op) -> bool {
         match op.kind {
             OpKind::Append | OpKind::PutWithTtl => true,
@@ -100,17 +103,19 @@ impl ShardData {
         }
     }
 
-    /// The floor after a command issued at some time: the window counts from the greater of that and the shard's time.
+    /// Returns the session floor after a command issued at `issued_at`. The session window is counted back
+    /// from the later of `issued_at` and the shard's time.
     pub fn floor_after(&self, issued_at: u8) -> u8 {
         self.floor.max(self.time.max(issued_at) - SESSION_WINDOW)
     }
 
-    /// The rows and lanes go; counter, time and floor stay, as they only grow.
+    /// Removes all data and session rows. The counter, time and floor are kept because they must never
+    /// decrease.
     pub fn clear_rows(&mut self) {
         (self.rows, self.lanes) = ([None; KEYS], [0; CLIENTS]);
     }
 
-    /// Applies `op` with the counter already raised.
+    /// Applies `op`. The caller must already have incremented the write counter.
     pub fn write(&mut self, op: Op, token: u8) {
         if !self.is_changed_by(op) {
             return;

@@ -1,4 +1,5 @@
-//! What stays in the world after a step: messages under way, lagging replicas, and what clients were told.
+//! Bookkeeping after each step: in-flight requests, the states of lagging replicas, and the owners that
+//! clients could observe.
 
 use super::moves::MoveModel;
 use super::mutation::MoveMutation;
@@ -7,7 +8,7 @@ use super::shard::{Cursor, config_bit};
 use super::state::MoveState;
 
 impl MoveModel {
-    /// What the network and the clients remember of a step.
+    /// Updates the network and oracle state in `next` after the step from `last`.
     pub(super) fn track_step(&self, last: &MoveState, next: &mut MoveState) {
         for shard_id in 0..self.schedule.owner_chains.len() {
             for gid in next.gids() {

@@ -1,33 +1,39 @@
-//! The move protocol as a model to be explored exhaustively (layer L0 of the tests; `wiki/Model.md`).
+//! Exhaustive model checking of the shard move protocol and of the cloud migration job, using
+//! [stateright](https://docs.rs/stateright). `wiki/Model-checking.md` lists the properties, bounds and
+//! mutations.
 //!
-//! A shard goes from group to group while clients write to it. The model holds every group as the
-//! deterministic machine behind its log, so one step is one committed command, and the network as everything
-//! ever sent, so that any message may arrive late, twice, out of order or never:
+//! The job model is in [`migration`]. The rest of this crate models shard moves. It is a separate, much
+//! smaller implementation of the protocol in `shardkv`, and must be kept in sync with it by hand.
+//!
+//! A shard moves between groups while clients write to it. Each group is a deterministic state machine, and
+//! one step is one committed command. The network never forgets a message, so any message may be delayed,
+//! duplicated, reordered or lost. A move at config n from source S to target T goes as follows:
 //!
 //! ```text
 //!            S                                           T
 //!     Serving at n-1                              Absent at n-1
 //!        | Adopt(n)                                  | Adopt(n)
 //!     BePulling at n, unsealed  <- GetShardsData - Pulling at n, cursor Base(0)
-//!        |  serves on                - rows ->       | InsertShards: Base(1), Delta(0), Delta(c), ...
+//!        |  still serves             - rows ->       | InsertShards: Base(1), Delta(0), Delta(c), ...
 //!        |                        <- Seal(n) -       |
-//!     BePulling at n, sealed         - last ->    Serving at n, debt n   (this is GCing)
+//!     BePulling at n, sealed         - last ->    Serving at n, source GC n pending (GCing)
 //!        | DeleteShards(n)        <- DeleteShards -  |
 //!     Absent at n                    - done ->    Serving at n
 //! ```
 //!
-//! * [`schedule`]: the bounds: owners of each shard by config, writes of each client.
-//! * [`data`], [`shard`], [`state`]: what is held; [`oracle`] is what clients were promised, the oracle.
-//! * [`moves`], `writes`, `move_commands`: the rules, each with its guard; [`chunk`] is what a copy carries.
-//! * [`network`], `in_flight`: which steps are possible, and what they leave under way.
-//! * [`properties`], `liveness`: what must hold, and that everything settles.
-//! * [`mutation`]: the guards that can be taken out.
+//! - [`schedule`]: the bounds, that is, each shard's owner per config and each client's writes.
+//! - [`data`], [`shard`], [`state`]: the model's state. [`oracle`] is the reference that it is compared with.
+//! - [`moves`], `writes`, `move_commands`: the command handlers and their guards. [`chunk`] is the data that
+//!   a move transfers.
+//! - [`network`], `in_flight`: the enabled steps, and the messages that stay in flight after each.
+//! - [`properties`], `liveness`: the safety and liveness properties.
+//! - [`mutation`]: deliberate bugs, which show that the properties can fail.
 //!
-//! Invariants of the model itself: every step raises [`MoveState::progress`], so no run goes on for ever; a
-//! handler never looks at another group's state, except through a message that could have carried it.
+//! The model itself keeps two invariants. Every step increases [`MoveState::progress`], so every execution is
+//! finite. A handler reads another group's state only where a message could have carried that information.
 //!
-//! Absent: Raft (a group has a leader whenever it is asked), rows larger than a chunk, the throttle and the
-//! transfer slots, teardown of groups, anything in seconds.
+//! Not modelled: Raft (a group always has a leader), rows larger than a chunk, rate limits, the limit on
+//! concurrent moves, group teardown and timeouts.
 
 pub mod chunk;
 pub mod data;

@@ -1,4 +1,4 @@
-//! When a run may end, and who retries what until then.
+//! The liveness check: every state is either settled or has an enabled step that its sender keeps retrying.
 
 use stateright::Model;
 
@@ -10,7 +10,7 @@ use super::shard::{Cursor, Shard, ShardPhase, config_bit};
 use super::state::MoveState;
 
 impl MoveModel {
-    /// Whether nothing is left to do.
+    /// Returns whether every client has all its replies and every live group has finished all moves.
     pub(super) fn is_settled(&self, state: &MoveState) -> bool {
         let last = self.schedule.last_config();
         let all_replied = (0..self.schedule.scripts.len())
@@ -30,8 +30,8 @@ impl MoveModel {
         all_replied && state.gids().all(has_adopted) && state.all_shards().all(is_shard_settled)
     }
 
-    /// Whether some step that its sender retries for as long as its own state calls for it would have an
-    /// effect. Messages merely left over in the network do not count: they may be lost.
+    /// Returns whether a step that its sender keeps retrying would change the state. Old messages that merely
+    /// remain in the network do not count, because they may be lost.
     pub(super) fn can_make_progress(&self, state: &MoveState) -> bool {
         let mut steps = Vec::new();
         self.actions(state, &mut steps);
@@ -66,7 +66,7 @@ impl MoveModel {
         }
     }
 
-    /// Whether a retry of the client's present write would be answered from its session row.
+    /// Returns whether a retry of the client's current write would get its reply from the session row.
     fn has_cached_reply(&self, state: &MoveState, client: usize) -> bool {
         let seq = state.replies_received[client] + 1;
         let Some(op) = self.schedule.scripts[client].get(usize::from(seq) - 1) else { return false };

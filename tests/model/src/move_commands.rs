@@ -1,6 +1,7 @@
-//! The commands of a move: the guard first, then what the group does.
+//! The handlers for the commands of a shard move.
 //!
-//! A handler looks first and copies the state only if it acts; `None` is a message without effect.
+//! Each handler checks its guards first and clones the state only if they pass. It returns `None` if the
+//! command has no effect.
 
 use super::chunk::Chunk;
 use super::moves::MoveModel;
@@ -9,8 +10,8 @@ use super::shard::{Cursor, Shard, ShardPhase, config_bit};
 use super::state::{MoveState, PullRequest};
 
 impl MoveModel {
-    /// A replica in state `source` answers a GetShardsData, and the answer comes to InsertShards at the
-    /// asker.
+    /// Serves a `GetShardsData` request from a replica in state `source`, and applies the resulting
+    /// `InsertShards` at the target.
     pub(super) fn insert(
         &self,
         state: &MoveState,
@@ -51,7 +52,7 @@ impl MoveModel {
         }
     }
 
-    /// Seal(n) at the old owner. It carries the leader's time.
+    /// Applies `Seal` for config `num` at the source. `time` is the clock of the source's leader.
     pub(super) fn seal(&self, state: &MoveState, shard_id: usize, num: u8, time: u8) -> Option<MoveState> {
         let source = self.owner(shard_id, num - 1);
         let shard = state.shard(source, shard_id);
@@ -68,7 +69,7 @@ impl MoveModel {
         Some(next)
     }
 
-    /// DeleteShards(n) at the old owner: the incarnation dies.
+    /// Applies `DeleteShards` for config `num` at the source, which deletes its copy of the shard.
     pub(super) fn delete(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let source = self.owner(shard_id, num - 1);
         let shard = state.shard(source, shard_id);
@@ -96,7 +97,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// Abort(n) at the old owner: a later config, already adopted, takes the move back before the seal.
+    /// Aborts the move of config `num` at the source. The shard must be unsealed, and the source must have
+    /// adopted a later config that rolls the move back.
     pub(super) fn abort(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let source = self.owner(shard_id, num - 1);
         let rollback_num = self.schedule.rollback_config(shard_id, num)?;
@@ -117,8 +119,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// The asker hears that the source is past n while it still pulls at n, so that the move was aborted: had
-    /// it been finished, the asker itself would have installed it.
+    /// Drops the target's partial copy when it learns that the source is past config `num`. The move must
+    /// have been aborted, because the target would no longer be pulling if it had completed.
     pub(super) fn drop_aborted(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let (source, target) = (self.owner(shard_id, num - 1), self.owner(shard_id, num));
         let shard = state.shard(target, shard_id);
@@ -140,8 +142,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// The new owner asks (again), hears *done*, and commits the acknowledgement. The answer to the request
-    /// that made the source delete counts as lost.
+    /// Clears the target's pending source GC once a retried `DeleteShardsData` finds the shard deleted. The
+    /// reply to the request that caused the deletion is always treated as lost.
     pub(super) fn acknowledge(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let (source, target) = (self.owner(shard_id, num - 1), self.owner(shard_id, num));
         let shard = state.shard(target, shard_id);

@@ -1,16 +1,16 @@
-//! The model's rules, and how a group follows the configs.
+//! The move model, and the adoption of new configs by a group.
 
 use super::mutation::MoveMutation;
 use super::schedule::{Gid, Schedule, UNASSIGNED};
 use super::shard::{Cursor, Shard, ShardPhase};
 use super::state::MoveState;
 
-/// The move protocol under one schedule, whole or with one guard taken out.
+/// The move protocol under one schedule, optionally with a mutation.
 #[derive(Clone, Debug)]
 pub struct MoveModel {
-    /// The bounds.
+    /// The bounds of the exploration.
     pub schedule: Schedule,
-    /// The guard taken out.
+    /// The enabled mutation, or `None` for the correct protocol.
     pub mutation: Option<MoveMutation>,
 }
 
@@ -23,7 +23,7 @@ impl MoveModel {
         self.schedule.owner(shard, num)
     }
 
-    /// AdoptConfig(m): every number in order, none skipped.
+    /// Adopts config `num` at group `gid`. Configs must be adopted in order, without gaps.
     pub(super) fn adopt(&self, state: &MoveState, gid: Gid, num: u8) -> Option<MoveState> {
         let cfg = state.groups[usize::from(gid)].config;
         if num <= cfg || num != cfg + 1 && !self.has_mutation(MoveMutation::SkipConfigs) {
@@ -37,7 +37,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// Takes a settled shard through the configs that its group has adopted, up to the next change of owner.
+    /// Advances a shard through the configs that its group has adopted, until it reaches one that starts a
+    /// move. Does nothing while a move is in progress.
     pub(super) fn advance(&self, state: &mut MoveState, gid: Gid, shard_id: usize) {
         let cfg = state.groups[usize::from(gid)].config;
         let shard = state.shard_mut(gid, shard_id);

@@ -1,88 +1,89 @@
 //! Mutations of the move protocol. Each removes one guard, and a test checks that a property then fails.
 
-/// A mistake that an implementation could make.
+/// A deliberate bug in the move protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MoveMutation {
-    /// InsertShards does not compare the config number.
+    /// `InsertShards` does not check the config number.
     InsertIgnoresConfig,
-    /// InsertShards does not ask whether the shard is Pulling.
+    /// `InsertShards` does not check that the shard is `Pulling`.
     InsertIgnoresPhase,
-    /// InsertShards does not compare the cursor.
+    /// `InsertShards` does not check the cursor.
     InsertIgnoresCursor,
-    /// GetShardsData is answered whatever config it names.
+    /// `GetShardsData` does not check the config number.
     GetIgnoresConfig,
-    /// Seal is obeyed whatever config it names.
+    /// `Seal` does not check the config number.
     SealIgnoresConfig,
-    /// Seal is obeyed during the base copy.
+    /// The shard can be sealed during the base phase.
     SealInBasePhase,
-    /// DeleteShards is obeyed whatever config it names.
+    /// `DeleteShards` does not check the config number.
     DeleteIgnoresConfig,
-    /// The acknowledgement settles whatever is owed.
+    /// One acknowledgement clears the pending source GCs of all configs.
     AckIgnoresConfig,
-    /// A sealed shard still takes writes.
+    /// A sealed shard still accepts writes.
     WritesAfterSeal,
-    /// A seal that is asked for again is not answered again.
+    /// A repeated seal request gets no reply.
     SealNotIdempotent,
-    /// Session rows stay behind.
+    /// Session rows are not transferred.
     SessionsNotCopied,
-    /// The write counter stays behind.
+    /// The write counter is not transferred.
     CounterNotCopied,
-    /// Replicated time stays behind.
+    /// Replicated time is not transferred.
     TimeNotCopied,
-    /// The session floor stays behind.
+    /// The session floor is not transferred.
     FloorNotCopied,
-    /// A key deleted while its shard is copied leaves no tombstone.
+    /// Delta chunks omit the tombstones of deleted keys.
     NoTombstones,
-    /// Change rows begin only when the base copy has ended.
+    /// The change log starts only after the base phase.
     ChangeLogStartsLate,
-    /// A key that changes again keeps its first change row.
+    /// A key that changes again keeps the sequence number of its first change.
     ChangeLogKeepsFirstEntry,
-    /// `next` is set past the last change row really included.
+    /// A chunk's `next` cursor skips change-log entries that the chunk does not include.
     CursorSkipsChanges,
-    /// Change rows are numbered by the write counter, and those of one write are split between chunks.
+    /// Change-log entries are numbered by the write counter, and a chunk boundary splits those of one write.
     WriteSplitAcrossChunks,
-    /// A failed compare leaves no change row for its session.
+    /// The session row of a failed compare is not added to the change log.
     FailedCompareNotLogged,
-    /// Change rows are numbered by the write counter, which a failed compare does not raise.
+    /// Change-log entries are numbered by the write counter, which a failed compare does not increment.
     ChangeLogUsesWriteCounter,
-    /// Session rows at or below the floor are still obeyed while they are there.
+    /// Session rows at or below the floor are used until they are removed.
     ExpiredSessionsUsed,
-    /// The last delta is read before the seal is applied.
+    /// The final chunk is read before the seal is applied.
     LastChunkBeforeSeal,
-    /// A DeleteShardsData that is already done is refused.
+    /// A repeated `DeleteShardsData` is refused instead of acknowledged.
     DeleteNotIdempotent,
-    /// A group adopts the newest config at once.
+    /// A group skips intermediate configs.
     SkipConfigs,
-    /// An unsealed BePulling answers with the new config's number.
+    /// An unsealed source replies to clients with the new config's number.
     SourceRepliesWithNewConfig,
-    /// The rows of a deleted incarnation stay visible.
+    /// The rows of a deleted shard reappear when the shard returns to the group.
     OldRowsVisible,
-    /// A shard is handed on only when its previous owner has deleted.
+    /// A shard's next move waits until the previous source has deleted its copy.
     NextMoveWaitsForGc,
-    /// DeleteShards is obeyed by an unsealed source.
+    /// `DeleteShards` does not check that the shard is sealed.
     DeleteUnsealed,
-    /// A sealed source aborts.
+    /// A source can abort a move after the seal.
     AbortSealed,
-    /// An *aborted* makes the asker drop whatever it pulls.
+    /// News of an aborted move also makes the target drop a later move of the same shard.
     DropIgnoresConfig,
-    /// What was copied before an abort stays visible.
+    /// A target keeps the rows that it copied before an abort.
     DropKeepsRows,
-    /// A group that dropped a move gives the shard away all the same when its time ends.
+    /// A target that dropped a move still becomes a source at the next change of owner.
     DroppedShardHandedOff,
-    /// A debt is pursued only while its shard is still at the config of the move.
+    /// The target stops retrying a source GC once the shard has advanced to a later config.
     PendingGcEndsWithConfig,
-    /// The old owner forgets to whom it handed the shard.
+    /// The source does not record the new owner for redirects.
     NoNextOwnerHint,
 }
 
 impl MoveMutation {
-    /// Whether a change row's number is the write counter after the write.
+    /// Returns whether change-log entries are numbered by the write counter.
     pub fn uses_write_counter(self) -> bool {
         matches!(self, Self::ChangeLogUsesWriteCounter | Self::WriteSplitAcrossChunks)
     }
 
-    /// Whether messages of moves already over can still do harm, so that the network must remember them.
-    /// (With the guards in place they are refused for ever, and forgetting them changes nothing.)
+    /// Returns whether the network must retain old pull requests and the source states of finished moves.
+    /// Without these mutations the guards always refuse them, so they are dropped to keep the state space
+    /// small.
     pub fn needs_stale_messages(self) -> bool {
         matches!(
             self,

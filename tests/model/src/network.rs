@@ -1,4 +1,4 @@
-//! The network, and the model's face to stateright: which steps are possible, and what each leaves behind.
+//! The stateright [`Model`] implementation: the steps that the network enables in each state.
 
 use stateright::{Model, Property};
 
@@ -10,36 +10,37 @@ use super::schedule::{FailurePoint, Gid};
 use super::shard::{Shard, ShardPhase, config_bit};
 use super::state::{MoveState, PullRequest};
 
-/// One step.
+/// A transition of the model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MoveStep {
-    /// A group adopts a config.
+    /// A group adopts a config: (group, config).
     Adopt(Gid, u8),
-    /// A copy of a client's write reaches a group: (client, seq, group).
+    /// A client's write, or a duplicate of it, reaches a group: (client, sequence number, group).
     Write(usize, u8, Gid),
-    /// A client hears its answer.
+    /// This client receives the reply to its current write.
     ReceiveReply(usize),
-    /// A client hears from a group that its write is too old.
+    /// A client learns that its write is at or below the session floor: (client, group).
     ReceiveExpired(usize, Gid),
-    /// Time passes for a shard at a group.
+    /// A shard's replicated time advances: (group, shard).
     Tick(Gid, usize),
-    /// The same, and what has expired is removed.
+    /// Like `Tick`, but expired rows are also removed.
     Expire(Gid, usize),
-    /// A request is answered from the newest state of the group asked, and installed.
+    /// A chunk is read from the source's current state and installed.
     Insert(PullRequest),
-    /// A request is answered from an earlier state (index into `State::past`), and installed.
+    /// A chunk is read from an earlier state, given as an index into [`MoveState::stale_sources`], and
+    /// installed.
     InsertStale(PullRequest, usize),
-    /// Seal(n) for a shard arrives, with the time of the old owner's leader.
+    /// The source applies `Seal`: (shard, config, the source leader's time).
     Seal(usize, u8, u8),
-    /// DeleteShards(n) for a shard arrives.
+    /// The source applies `DeleteShards`: (shard, config).
     Delete(usize, u8),
-    /// The source of the move at n aborts it.
+    /// The source aborts a move: (shard, config).
     Abort(usize, u8),
-    /// The asker hears that the move at n was aborted.
+    /// The target learns that a move was aborted and drops its copy: (shard, config).
     Drop(usize, u8),
-    /// The new owner hears that DeleteShards(n) is done.
+    /// The target learns that the source has deleted its copy: (shard, config).
     Acknowledge(usize, u8),
-    /// The mortal group dies.
+    /// The schedule's `failing_group` fails permanently.
     GroupFails,
 }
 
@@ -90,7 +91,10 @@ impl Model for MoveModel {
         }?;
         self.track_step(last, &mut next);
         if self.mutation.is_none() {
-            assert!(next.progress() > last.progress(), "a cycle: {step:?} leads back\n{last:#?}\n{next:#?}");
+            assert!(
+                next.progress() > last.progress(),
+                "step made no progress: {step:?}\n{last:#?}\n{next:#?}"
+            );
         }
         Some(next)
     }
@@ -101,7 +105,7 @@ impl Model for MoveModel {
 }
 
 impl MoveModel {
-    /// Whether the group still takes steps.
+    /// Returns whether the group can still take steps.
     pub(super) fn is_alive(&self, state: &MoveState, gid: Gid) -> bool {
         let has_failed = state.group_failed
             && self.schedule.failing_group.is_some_and(|(failing_gid, _)| failing_gid == gid);
@@ -120,7 +124,7 @@ impl MoveModel {
             }
     }
 
-    /// Every write ever sent may arrive at any group at any time, again and again.
+    /// Adds the client steps. Every write sent so far may reach any live group, any number of times.
     fn push_client_steps(&self, state: &MoveState, steps: &mut Vec<MoveStep>) {
         for (client, script) in self.schedule.scripts.iter().enumerate() {
             let sent = (state.replies_received[client] + 1).min(script.len() as u8);
@@ -134,7 +138,7 @@ impl MoveModel {
         }
     }
 
-    /// Every message of a move that was ever sent may arrive at any time, again and again.
+    /// Adds the steps of the shard's moves. Every message sent so far may arrive any number of times.
     fn push_move_steps(&self, state: &MoveState, shard: usize, steps: &mut Vec<MoveStep>) {
         for request in self.pull_requests(state, shard) {
             if !self.is_alive(state, request.1) {
@@ -173,13 +177,14 @@ impl MoveModel {
         }
     }
 
-    /// Without repeatability the one answer to a seal is the one that got lost.
+    /// Returns whether `SealNotIdempotent` suppresses the source's reply. The first reply to a seal is
+    /// treated as lost, so the mutated source never delivers one.
     fn refuses_repeated_seal(&self, source: &Shard) -> bool {
         self.has_mutation(MoveMutation::SealNotIdempotent)
             && source.phase == (ShardPhase::BePulling { sealed: true })
     }
 
-    /// The GetShardsData requests whose answers can still have an effect.
+    /// Returns the `GetShardsData` requests whose responses can still have an effect.
     fn pull_requests(&self, state: &MoveState, shard: usize) -> Vec<PullRequest> {
         let old = state.requests.iter().copied().filter(|request| request.0 == shard);
         let new = state.gids().filter_map(|gid| self.pull_request(state, gid, shard));

@@ -1,33 +1,35 @@
-//! What clients were promised: the shard as one server that never moves would hold it.
+//! The reference state that a serving group is compared with: the same shard on one server that never moves
+//! it.
 
 use super::data::{CLIENTS, ShardData};
 use super::schedule::{Gid, Op};
 
-/// Configs of the longest chain, plus one.
+/// The highest supported config number, plus one.
 const CONFIGS_MAX: usize = 8;
 
-/// The ideal of one shard. Every applied write counts: its answer may have reached the client.
+/// The expected state of one shard. A write counts as acknowledged as soon as it is applied, because its
+/// reply may have reached the client.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 pub struct Oracle {
-    /// The rows, the counter and the time that readers may rely on.
+    /// The rows, write counter and time that readers must observe.
     pub data: ShardData,
-    /// The tokens (as bits) applied so far.
+    /// A bit set of the tokens of the applied writes.
     applied: u16,
     /// Whether a write was applied twice, or after a later one of the same client.
     pub applied_twice: bool,
-    /// Configs (as bits) whose move was aborted.
+    /// A bit set of the configs whose move was aborted.
     pub aborted: u8,
-    /// For each config the groups (as bits) that could answer with its number.
+    /// For each config, a bit set of the groups that have served the shard under that config number.
     owners: [u8; CONFIGS_MAX],
 }
 
 impl Oracle {
-    /// A promise of these rows.
+    /// Returns an oracle that starts with `data`.
     pub fn new(data: ShardData) -> Self {
         Self { data, ..Self::default() }
     }
 
-    /// A group applied `op` (or recorded that its compare failed) and answered with `version`.
+    /// Records that a group applied `op`, which may be a failed compare, and replied with `version`.
     pub fn record_write(&mut self, op: Op, client: usize, seq: u8, version: u8) {
         let later = (seq..=3).any(|later| self.is_applied(client, later));
         self.applied_twice |= later;
@@ -38,29 +40,29 @@ impl Oracle {
         self.data.counter = counter;
     }
 
-    /// Whether the client's write took effect, so that an answer is on its way.
+    /// Returns whether the client's write `seq` has been applied, so that a reply may be in flight.
     pub fn is_applied(&self, client: usize, seq: u8) -> bool {
         self.applied & 1 << token(client, seq) != 0
     }
 
-    /// Notes that `gid` could answer with config `num`.
+    /// Records that `gid` served the shard under config `num`.
     pub fn record_owner(&mut self, gid: Gid, num: u8) {
         self.owners[usize::from(num)] |= 1 << gid;
     }
 
-    /// Whether some config had two servers.
+    /// Returns whether two groups have served the shard under the same config number.
     pub fn has_multiple_owners(&self) -> bool {
         self.owners.iter().any(|groups| groups.count_ones() > 1)
     }
 
-    /// A number that grows with every write and tick.
+    /// Returns a measure that increases with every write and tick.
     pub fn progress(&self) -> u32 {
         self.applied.count_ones() + u32::from(self.data.time)
     }
 }
 
-/// The token that a write leaves in a value: 1 to 3, 5 to 7.
+/// Returns the token that identifies a write: 1 to 3 for client 0, and 5 to 7 for client 1.
 pub fn token(client: usize, seq: u8) -> u8 {
-    assert!(client < CLIENTS && (1..=3).contains(&seq), "a token is four bits");
+    assert!(client < CLIENTS && (1..=3).contains(&seq), "client or sequence number is out of range");
     client as u8 * 4 + seq
 }

@@ -1,4 +1,4 @@
-//! What must hold, by name. A name is what a test of a mutation expects to see broken.
+//! The properties of the move model. Mutation tests use the constants to name the property that must fail.
 
 use stateright::Property;
 
@@ -7,35 +7,36 @@ use super::schedule::Gid;
 use super::shard::{Cursor, Shard, ShardPhase, config_bit};
 use super::state::MoveState;
 
-/// At any moment at most one group serves a shard.
-pub const SINGLE_OWNER: &str = "one server at a time";
-/// At any config number at most one group ever answers for a shard.
-pub const SINGLE_OWNER_PER_CONFIG: &str = "one server a config";
-/// Whoever serves has every token that was promised.
-pub const NO_LOST_WRITES: &str = "nothing lost";
+/// At most one group serves a shard at any time.
+pub const SINGLE_OWNER: &str = "single owner";
+/// At most one group ever serves a shard under a given config number.
+pub const SINGLE_OWNER_PER_CONFIG: &str = "single owner per config";
+/// The serving group has every acknowledged write.
+pub const NO_LOST_WRITES: &str = "no lost writes";
 /// No write is applied twice, or out of its client's order.
-pub const NO_DUPLICATE_WRITES: &str = "nothing doubled";
-/// Whoever serves has nothing that was deleted or that has expired.
-pub const NO_RESURRECTED_ROWS: &str = "nothing comes back";
-/// The next write's version is above every version answered, and rows keep theirs.
-pub const MONOTONIC_VERSIONS: &str = "versions only grow";
-/// The old owner keeps a shard until the new one has all of it.
-pub const SOURCE_KEPT_UNTIL_INSTALLED: &str = "kept until installed";
-/// Service stops for the last delta only, never for the base copy.
-pub const SEALED_ONLY_IN_DELTA_PHASE: &str = "sealed for the delta only";
-/// From any group, the hints lead to the one that serves, if there is one.
-pub const HINTS_REACH_OWNER: &str = "hints lead to the server";
-/// In the end the last owner serves, nobody owes anything, old rows are gone, and every client has its
-/// answers. Checked as: every state that is not yet so has a step that somebody retries until it happens. As
-/// the state graph has no cycle (asserted at every step), a run in which retries succeed in the end cannot
-/// but settle.
-pub const EVENTUALLY_SETTLED: &str = "everything settles";
-/// The schedule does exercise service during a copy.
-pub const WRITE_DURING_MOVE: &str = "a write while the shard is copied";
-/// The schedule does exercise answers of lagging replicas.
-pub const STALE_REPLICA_REPLY: &str = "a lagging replica can answer";
+pub const NO_DUPLICATE_WRITES: &str = "no duplicate writes";
+/// The serving group has no deleted or expired data.
+pub const NO_RESURRECTED_ROWS: &str = "no resurrected rows";
+/// The next write's version exceeds every version returned so far, and no row's version decreases.
+pub const MONOTONIC_VERSIONS: &str = "monotonic versions";
+/// The source keeps its copy until the target has installed the final chunk, unless the move is aborted.
+pub const SOURCE_KEPT_UNTIL_INSTALLED: &str = "source kept until installed";
+/// The source stops serving only in the delta phase, never in the base phase.
+pub const SEALED_ONLY_IN_DELTA_PHASE: &str = "sealed only in delta phase";
+/// Following redirect hints from any live group leads to the serving group, if there is one.
+pub const HINTS_REACH_OWNER: &str = "hints reach owner";
+/// Eventually the last config's owner serves, every live source has deleted its copy, and every client has
+/// its replies.
+///
+/// The check is that every other state enables a step that its sender keeps retrying. The state graph is
+/// acyclic, which every step asserts, so any execution in which retries eventually succeed must settle.
+pub const EVENTUALLY_SETTLED: &str = "eventually settled";
+/// Coverage: some write is applied during a move.
+pub const WRITE_DURING_MOVE: &str = "write during move";
+/// Coverage: in some state a lagging replica can serve `GetShardsData`.
+pub const STALE_REPLICA_REPLY: &str = "stale replica reply";
 
-/// The properties of the model.
+/// Returns the properties that apply to the schedule of `model`.
 pub fn all(model: &MoveModel) -> Vec<Property<MoveModel>> {
     let mut all = vec![
         Property::always(SINGLE_OWNER, |m: &MoveModel, s: &MoveState| {
@@ -137,7 +138,8 @@ fn is_sealed_only_in_delta_phase(
     in_delta || to.installed & config_bit(shard.config) != 0
 }
 
-/// The group that `gid` sends a client to: what it handed the shard to, else what its configs say.
+/// Returns the group to which `gid` redirects a client: the recorded next owner if there is one, otherwise
+/// the owner according to its configs.
 fn owner_hint(model: &MoveModel, state: &MoveState, shard_id: usize, gid: Gid) -> Gid {
     let shard = state.shard(gid, shard_id);
     match (shard.phase, shard.next_owner) {
@@ -159,7 +161,8 @@ fn hints_reach_owner(model: &MoveModel, state: &MoveState, shard_id: usize) -> b
             }
             gid = match owner_hint(model, state, shard_id, gid) {
                 to if usize::from(to) < state.groups.len() && model.is_alive(state, to) => to,
-                // A dead group gives no hint: the client walks the owners back (not modelled).
+                // A dead group gives no hint. The real client then tries earlier owners, which is not
+                // modelled.
                 _ => return true,
             };
         }

@@ -1,8 +1,9 @@
-//! The bounds of one exploration: who owns each shard at each config, and what the clients want.
+//! The bounds of one exploration: each shard's owner per config, each client's writes, and the allowed
+//! faults.
 
 use super::data::{LATER_TIME, START_TIME};
 
-/// A group. The model counts from 0: S, T, U.
+/// A group id. Unlike real gids, the model's start at 0.
 pub type Gid = u8;
 
 /// The owner of a shard before the first Join.
@@ -14,68 +15,70 @@ pub const T: Gid = 1;
 /// The third owner.
 pub const U: Gid = 2;
 
-/// What a write does.
+/// The kind of a client write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum OpKind {
-    /// Append the write's own token.
+    /// Appends the write's token.
     Append,
-    /// Replace the value by the token; it expires when replicated time passes.
+    /// Replaces the value with the write's token. The row expires when replicated time advances.
     PutWithTtl,
-    /// Remove the key.
+    /// Deletes the key.
     Delete,
-    /// Append to a key that must be absent: a compare that may fail. The failure is an outcome like any
-    /// other.
+    /// Appends only if the key is absent. This models a compare that may fail, in which case retries must
+    /// fail too.
     AppendIfAbsent,
 }
 
 /// One write of a client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Op {
-    /// The shard it goes to.
+    /// The shard's index.
     pub shard: usize,
     /// The key within the shard.
     pub key: usize,
-    /// What it does.
+    /// The operation.
     pub kind: OpKind,
-    /// The client's clock when it first sent the write; retries repeat it.
+    /// The client's clock when it first sent the write. Retries carry the same value.
     pub issued_at: u8,
 }
 
-/// When a group may die: relative to the move at a config.
+/// The period in which a group may fail, relative to the move of shard 0 at the given config.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailurePoint {
-    /// At any time once the move is installed: its old owner.
+    /// At any time after the target has installed the final chunk. Used for the source.
     AfterInstall(u8),
-    /// During the base copy: its new owner. (Later a Seal may be under way, and it seals whoever is dead then.)
+    /// Until the base phase ends. Used for the target. Later a `Seal` may be in flight, and a shard that is
+    /// sealed for a dead target stays unavailable.
     InBasePhase(u8),
 }
 
-/// One bounded world to explore.
+/// The bounds of one exploration.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    /// Number of groups.
+    /// The number of groups.
     pub groups: usize,
-    /// For each shard its owners at config 1, 2, ...
+    /// For each shard, its owner at config 1, 2 and so on.
     pub owner_chains: Vec<Vec<Gid>>,
-    /// For each client its writes, in order: one at a time, retried until answered.
+    /// For each client, its writes in order. A client retries each write until it gets a reply, then sends
+    /// the next.
     pub scripts: Vec<Vec<Op>>,
-    /// Whether replicated time passes (once per shard, at any moment, perhaps with the seal).
+    /// Whether replicated time advances. It does so once per shard, at any step or together with the seal.
     pub time_advances: bool,
-    /// Whether a source that is not yet sealed may abort a move that a later config takes back.
+    /// Whether an unsealed source may abort a move that a later config rolls back.
     pub allow_abort: bool,
-    /// A group that may die for good, and when.
+    /// A group that may fail permanently, and the period in which it may.
     pub failing_group: Option<(Gid, FailurePoint)>,
-    /// A group that never does anything at all.
+    /// A group that is down from the start.
     pub dead_group: Option<Gid>,
 }
 
 impl Schedule {
-    /// One shard with this chain of owners, and no writes yet.
+    /// Returns a schedule with one shard that has this sequence of owners, and no clients.
     pub fn chain(owners: &[Gid]) -> Self {
         Self::chains(&[owners])
     }
 
-    /// Several shards, each with its chain of owners; the chains are equally long.
+    /// Returns a schedule with one shard per sequence of owners. The sequences must have equal lengths.
     pub fn chains(chains: &[&[Gid]]) -> Self {
         let groups =
             1 + chains.iter().flat_map(|c| c.iter()).filter(|g| **g != UNASSIGNED).max().map_or(0, |g| *g);
@@ -96,13 +99,13 @@ impl Schedule {
         self
     }
 
-    /// Lets replicated time pass.
+    /// Lets replicated time advance.
     pub fn with_time_advancing(mut self) -> Self {
         self.time_advances = true;
         self
     }
 
-    /// Lets sources abort moves that a later config takes back.
+    /// Lets sources abort moves that a later config rolls back.
     pub fn with_aborts(mut self) -> Self {
         self.allow_abort = true;
         self
@@ -114,16 +117,16 @@ impl Schedule {
         self
     }
 
-    /// Lets `gid` die once the move at config `num`, from it, has been installed.
+    /// Lets `gid` fail once the target of the move at config `num` has installed the final chunk.
     pub fn fails_after_install(mut self, gid: Gid, num: u8) -> Self {
-        assert_ne!(self.owner(0, num), gid, "the mortal group hands the shard on");
+        assert_ne!(self.owner(0, num), gid, "the failing group must not be the move's target");
         self.failing_group = Some((gid, FailurePoint::AfterInstall(num)));
         self
     }
 
-    /// Lets `gid` die during the base copy of the move at config `num`, to it.
+    /// Lets `gid`, the target of the move at config `num`, fail before the base phase ends.
     pub fn fails_in_base_phase(mut self, gid: Gid, num: u8) -> Self {
-        assert_eq!(self.owner(0, num), gid, "the mortal group is to get the shard");
+        assert_eq!(self.owner(0, num), gid, "the failing group must be the move's target");
         self.failing_group = Some((gid, FailurePoint::InBasePhase(num)));
         self
     }
@@ -135,25 +138,25 @@ impl Schedule {
         self
     }
 
-    /// The newest config.
+    /// Returns the highest config number.
     pub fn last_config(&self) -> u8 {
         self.owner_chains[0].len() as u8
     }
 
-    /// The config at which a move of `shard` at `num` is taken back: its target's time ends and the source is
-    /// owner again.
+    /// Returns the config that rolls back the move of `shard` at `num`, that is, the next change of owner if
+    /// it returns the shard to the source.
     pub fn rollback_config(&self, shard: usize, num: u8) -> Option<u8> {
         let (from, to) = (self.owner(shard, num - 1), self.owner(shard, num));
         let end = (num..=self.last_config()).find(|n| self.owner(shard, *n) != to)?;
         (self.owner(shard, end) == from).then_some(end)
     }
 
-    /// Who owns `shard` at config `num`.
+    /// Returns the owner of `shard` at config `num`.
     pub fn owner(&self, shard: usize, num: u8) -> Gid {
         self.owner_chains[shard][usize::from(num) - 1]
     }
 
-    /// The configs at which `shard` moves from one group to another.
+    /// Returns the configs at which `shard` moves from one group to another.
     pub fn moves(&self, shard: usize) -> impl Iterator<Item = u8> + '_ {
         (2..=self.last_config()).filter(move |n| {
             let (from, to) = (self.owner(shard, n - 1), self.owner(shard, *n));
@@ -162,33 +165,34 @@ impl Schedule {
     }
 }
 
-/// An append to `key` of shard 0.
+/// Returns an append to `key` of shard 0.
 pub fn append(key: usize) -> Op {
     Op { shard: 0, key, kind: OpKind::Append, issued_at: START_TIME }
 }
 
-/// A delete of `key` of shard 0.
+/// Returns a delete of `key` of shard 0.
 pub fn delete(key: usize) -> Op {
     Op { kind: OpKind::Delete, ..append(key) }
 }
 
-/// An append to `key` of shard 0 that fails if there is a row.
+/// Returns an append to `key` of shard 0 that fails if the key exists.
 pub fn append_if_absent(key: usize) -> Op {
     Op { kind: OpKind::AppendIfAbsent, ..append(key) }
 }
 
-/// A put of `key` of shard 0 that expires.
+/// Returns a put with a TTL to `key` of shard 0.
 pub fn put_with_ttl(key: usize) -> Op {
     Op { kind: OpKind::PutWithTtl, ..append(key) }
 }
 
 impl Op {
-    /// The same write to another shard.
+    /// Returns the same write, addressed to `shard`.
     pub fn at_shard(self, shard: usize) -> Self {
         Self { shard, ..self }
     }
 
-    /// The same write, first sent so late that the floor never reaches it (and raises it itself).
+    /// Returns the same write, issued at [`LATER_TIME`]. It stays above the session floor, and raises the
+    /// floor to [`START_TIME`] when it is applied.
     pub fn issued_late(self) -> Self {
         Self { issued_at: LATER_TIME, ..self }
     }

@@ -1,61 +1,62 @@
-//! One shard as one group's log holds it.
+//! The replicated state of one shard in one group.
 
 use super::data::{CLIENTS, KEYS, ShardData};
 use super::schedule::Gid;
 
-/// How far a copy has come.
+/// The position of a move's next chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cursor {
-    /// The next base chunk.
+    /// In the base phase, the index of the next chunk.
     Base(u8),
-    /// The change rows beyond this number.
+    /// In the delta phase, the sequence number of the last change-log entry that was copied.
     Delta(u8),
 }
 
-/// Where a shard stands in its life at a group.
+/// The phase of a shard in one group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ShardPhase {
-    /// Not here.
+    /// The group does not have the shard.
     Absent,
-    /// Being copied from `from`; does not serve.
+    /// The group is the target of a move and does not serve the shard yet.
     Pulling {
-        /// The owner before.
+        /// The source of the move.
         from: Gid,
     },
-    /// Here. GCing is Serving with a debt: the previous owner has not deleted yet.
+    /// The group serves the shard. The real `GCing` phase is `Serving` with a non-empty `pending_source_gc`.
     Serving,
-    /// Being copied away; serves until it is sealed.
+    /// The group is the source of a move, and serves the shard until it is sealed.
     BePulling {
-        /// Whether writes have been stopped for the last delta.
+        /// Whether the source has stopped serving so that the final changes can be copied.
         sealed: bool,
     },
 }
 
-/// A shard at a group.
+/// The state of one shard in one group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Shard {
-    /// The config this shard has processed.
+    /// The last config that this shard has processed. It may lag behind the group's config.
     pub config: u8,
-    /// Its phase.
+    /// The shard's phase.
     pub phase: ShardPhase,
-    /// What the copy asks for next; the start when there is none.
+    /// The position of the next chunk to request. `Base(0)` when the shard is not pulling.
     pub cursor: Cursor,
-    /// Rows, sessions, counter, time, floor.
+    /// The shard's contents.
     pub data: ShardData,
-    /// Change rows: for each key, then for each lane, the number of its last change; 0 is none.
+    /// The change log: the sequence number of the last change to each key, then to each session row. 0 means
+    /// unchanged.
     pub change_log: [u8; KEYS + CLIENTS],
-    /// The number of the last change row since the shard began to leave.
+    /// The sequence number of the newest change-log entry. It starts at 0 for each move.
     pub last_change_seq: u8,
-    /// Configs (as bits) whose move was installed here.
+    /// A bit set of the configs whose move to this group has completed.
     pub installed: u8,
-    /// Configs (as bits) whose previous owner has not yet been seen to delete.
+    /// A bit set of the configs whose source has not yet confirmed that it deleted its copy.
     pub pending_source_gc: u8,
-    /// To whom this group handed the shard last.
+    /// The redirect hint: the target of the last outgoing move, or the source of a dropped incoming move.
     pub next_owner: Option<Gid>,
 }
 
 impl Shard {
-    /// Not here, at config 1.
+    /// Returns an absent shard at config 1.
     pub fn absent() -> Self {
         Self {
             config: 1,
@@ -70,33 +71,34 @@ impl Shard {
         }
     }
 
-    /// Whether reads and writes are answered.
+    /// Returns whether the group serves reads and writes for the shard.
     pub fn is_serving(&self) -> bool {
         matches!(self.phase, ShardPhase::Serving | ShardPhase::BePulling { sealed: false })
     }
 
-    /// Whether the shard is being copied away.
+    /// Returns whether the group is the source of a move of this shard.
     pub fn is_source(&self) -> bool {
         matches!(self.phase, ShardPhase::BePulling { .. })
     }
 
-    /// Whether the move of `num` is past at this source: deleted, or already at a later config.
+    /// Returns whether this source is done with the move at config `num`: it has deleted the shard or reached
+    /// a later config.
     pub fn is_past(&self, num: u8) -> bool {
         self.config > num || self.config == num && self.phase == ShardPhase::Absent
     }
 
-    /// The copy is over: no change rows are needed any more.
+    /// Clears the change log at the end of a move.
     pub fn clear_change_log(&mut self) {
         (self.change_log, self.last_change_seq) = (Default::default(), 0);
     }
 
-    /// What a replica's answer to GetShardsData depends on, and nothing else.
+    /// Returns a copy without the fields that cannot affect a `GetShardsData` response.
     pub fn transfer_state(&self) -> Self {
         Self { installed: 0, pending_source_gc: 0, next_owner: None, ..*self }
     }
 }
 
-/// The bit of config `num`.
+/// Returns the bit that represents config `num` in a bit set.
 pub fn config_bit(num: u8) -> u8 {
     1 << num
 }

@@ -1,4 +1,4 @@
-//! A state of the whole model: every group's log applied, and what the network remembers.
+//! The state of the move model: the groups, the network and the oracles.
 
 use std::collections::BTreeSet;
 
@@ -7,40 +7,41 @@ use super::oracle::Oracle;
 use super::schedule::{Gid, Schedule, UNASSIGNED};
 use super::shard::{Cursor, Shard, ShardPhase};
 
-/// A GetShardsData that was sent at some time: (shard, to, asked of, config, cursor).
+/// A `GetShardsData` request: (shard, target, source, config, cursor).
 pub type PullRequest = (usize, Gid, Gid, u8, Cursor);
 
-/// One group: a deterministic machine behind its log.
+/// The applied state of one group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Group {
-    /// The latest config adopted.
+    /// The newest config that the group has adopted.
     pub config: u8,
-    /// Its shards.
+    /// The group's state for each shard, including absent ones.
     pub shards: Vec<Shard>,
 }
 
-/// Everything.
+/// A state of the whole model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct MoveState {
     /// The groups by gid.
     pub groups: Vec<Group>,
-    /// Earlier states of shards that are copied away: what lagging replicas may still answer from, and what
-    /// answers still under way were read from. By shard; (group, state).
+    /// For each shard, earlier states of its sources, as (group, state). Reading a chunk from one of them
+    /// models a lagging replica or a delayed response.
     pub stale_sources: Vec<Vec<(Gid, Shard)>>,
-    /// For each shard the configs (as bits) at which a Seal was sent; it may arrive at any later time.
+    /// For each shard, a bit set of the configs for which a `Seal` was sent. It may arrive at any later time.
     pub seals_sent: Vec<u8>,
-    /// Requests sent, where a mutation makes old ones matter.
+    /// All pull requests sent so far. Empty unless the mutation makes old requests relevant.
     pub requests: BTreeSet<PullRequest>,
-    /// How many answers each client has heard.
+    /// The number of replies that each client has received.
     pub replies_received: [u8; CLIENTS],
-    /// What the clients were promised, by shard.
+    /// The expected state of each shard.
     pub oracles: Vec<Oracle>,
-    /// Whether the mortal group has died.
+    /// Whether the schedule's `failing_group` has failed.
     pub group_failed: bool,
 }
 
 impl MoveState {
-    /// Everybody at config 1; its owner serves filled shards.
+    /// Returns the initial state: all groups are at config 1, and each assigned shard is served with a row
+    /// for every key.
     pub fn initial(schedule: &Schedule) -> Self {
         let shards = schedule.owner_chains.len();
         let group = Group { config: 1, shards: vec![Shard::absent(); shards] };
@@ -66,22 +67,22 @@ impl MoveState {
         state
     }
 
-    /// `shard` at group `gid`.
+    /// Returns the state of `shard` in group `gid`.
     pub fn shard(&self, gid: Gid, shard: usize) -> &Shard {
         &self.groups[usize::from(gid)].shards[shard]
     }
 
-    /// `shard` at group `gid`, to change it.
+    /// Returns the state of `shard` in group `gid`, mutably.
     pub fn shard_mut(&mut self, gid: Gid, shard: usize) -> &mut Shard {
         &mut self.groups[usize::from(gid)].shards[shard]
     }
 
-    /// The groups' ids.
+    /// Returns the ids of all groups.
     pub fn gids(&self) -> impl Iterator<Item = Gid> + use<> {
         0..self.groups.len() as Gid
     }
 
-    /// Every (group, shard number, shard).
+    /// Returns every shard of every group, as (group, shard index, state).
     pub fn all_shards(&self) -> impl Iterator<Item = (Gid, usize, &Shard)> {
         self.gids().flat_map(move |gid| {
             let shards = self.groups[usize::from(gid)].shards.iter();
@@ -89,13 +90,13 @@ impl MoveState {
         })
     }
 
-    /// The groups that serve `shard` now.
+    /// Returns the groups that currently serve `shard`.
     pub fn serving_groups(&self, shard: usize) -> impl Iterator<Item = Gid> + '_ {
         self.gids().filter(move |gid| self.shard(*gid, shard).is_serving())
     }
 
-    /// A number that every step raises: the state graph has no cycle, so whatever can still happen does
-    /// happen in the end, and a state without steps is where every fair run ends.
+    /// Returns a measure that every step increases. This proves that the state graph is acyclic, so every
+    /// fair execution ends in a state in which no retried step is enabled.
     pub fn progress(&self) -> u32 {
         let shards = self.all_shards().map(|(_, _, shard)| shard_progress(shard)).sum::<u32>();
         let groups = self.groups.iter().map(|group| u32::from(group.config)).sum::<u32>();
@@ -105,7 +106,7 @@ impl MoveState {
     }
 }
 
-/// Grows along the life of a shard: config by config, within a config phase by phase.
+/// Returns a measure that increases with the shard's config and, within a config, with its phase.
 fn shard_progress(shard: &Shard) -> u32 {
     let cursor = match shard.cursor {
         Cursor::Base(index) => u32::from(index),

@@ -1,6 +1,7 @@
-//! What a group does for clients: writes, and the passing of replicated time.
+//! The handlers for client writes, replies and the advance of replicated time.
 //!
-//! A handler looks first and copies the state only if it acts; `None` is a message without effect.
+//! Each handler checks its guards first and clones the state only if they pass. It returns `None` if the step
+//! has no effect.
 
 use super::data::{KEYS, LATER_TIME, ShardData};
 use super::moves::MoveModel;
@@ -11,8 +12,8 @@ use super::shard::{Shard, config_bit};
 use super::state::MoveState;
 
 impl MoveModel {
-    /// A client's write at a group that serves: session row first, then the operation. Whatever becomes of it, the
-    /// floor may rise.
+    /// Delivers a client's write to group `gid`, which applies it unless it is a duplicate or too old. The
+    /// session floor may rise in either case.
     pub(super) fn write(&self, state: &MoveState, client: usize, seq: u8, gid: Gid) -> Option<MoveState> {
         let op = self.schedule.scripts[client][usize::from(seq) - 1];
         let shard = state.shard(gid, op.shard);
@@ -66,7 +67,8 @@ impl MoveModel {
         }
     }
 
-    /// Removes session rows at or below the floor. They are gone already, so nothing is noted for the new owner.
+    /// Removes the session rows at or below the floor. This needs no change-log entry, because the target
+    /// receives the floor and then ignores those rows too.
     fn evict_sessions(&self, shard: &mut Shard) {
         for client in 0..self.schedule.scripts.len() {
             let seq = shard.data.lanes[client];
@@ -76,7 +78,8 @@ impl MoveModel {
         }
     }
 
-    /// The sequence number in a client's session row; 0 if there is none, or it is gone.
+    /// Returns the sequence number in a client's session row, or 0 if the row is absent or at or below
+    /// `floor`.
     pub(super) fn session_seq(&self, data: &ShardData, client: usize, floor: u8) -> u8 {
         let seq = data.lanes[client];
         let is_live =
@@ -88,7 +91,7 @@ impl MoveModel {
         self.schedule.scripts[client][usize::from(seq) - 1].issued_at
     }
 
-    /// The client hears the answer to the write that it waits for.
+    /// Delivers the reply to the client's current write, if that write has been applied.
     pub(super) fn receive_reply(&self, state: &MoveState, client: usize) -> Option<MoveState> {
         let seq = state.replies_received[client] + 1;
         let op = self.schedule.scripts[client].get(usize::from(seq) - 1)?;
@@ -100,7 +103,7 @@ impl MoveModel {
         Some(next)
     }
 
-    /// The client hears that the write it waits for is too old to be told from a retry.
+    /// Delivers a refusal of the client's current write, which is too old to be deduplicated.
     pub(super) fn receive_expired(&self, state: &MoveState, client: usize, gid: Gid) -> Option<MoveState> {
         let seq = state.replies_received[client] + 1;
         let op = self.schedule.scripts[client].get(usize::from(seq) - 1)?;
@@ -115,7 +118,7 @@ impl MoveModel {
         Some(next)
     }
 
-    /// Replicated time passes at a group that serves.
+    /// Advances the shard's replicated time at a serving group.
     pub(super) fn tick(&self, state: &MoveState, gid: Gid, shard_id: usize) -> Option<MoveState> {
         let shard = state.shard(gid, shard_id);
         if !shard.is_serving() || state.oracles[shard_id].data.time == LATER_TIME {
@@ -127,7 +130,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// The same, and expired rows are removed. The counter stands still, as nobody sees a difference.
+    /// Advances time like `tick`, then removes the expired rows. The write counter is unchanged, because
+    /// readers already treat those rows as absent.
     pub(super) fn expire(&self, state: &MoveState, gid: Gid, shard_id: usize) -> Option<MoveState> {
         let mut next = self.tick(state, gid, shard_id)?;
         let shard = next.shard_mut(gid, shard_id);
@@ -143,7 +147,7 @@ impl MoveModel {
     }
 }
 
-/// Whether the copy of the move at `num` has come to its delta phase, so that Seal may be under way.
+/// Returns whether the move at config `num` has reached its delta phase, in which a `Seal` may be in flight.
 fn has_reached_delta_phase(state: &MoveState, shard_id: usize, num: u8) -> bool {
     state.seals_sent[shard_id] & config_bit(num) != 0
 }

@@ -1,4 +1,4 @@
-//! A wall clock for each machine: it starts off the mark, runs a little fast or slow, and may jump.
+//! Simulated wall clocks. Each host's clock has an initial offset and a drift, and can jump.
 
 use flotilla_env::Clock;
 use parking_lot::Mutex;
@@ -9,10 +9,11 @@ use crate::plan::{FaultClass, SimPlan};
 use crate::trace::Trace;
 use flotilla_env::Rng;
 
-/// Where all clocks would stand if they were right: some day, so that a lucky zero cannot hide a mistake.
+/// The true Unix time at the start of a run. It is far from zero, so that confusing a timestamp with a
+/// duration cannot go unnoticed.
 const START_MS: i64 = 1_800_000_000_000;
 
-/// One machine's wall clock.
+/// The wall clock of one host.
 #[derive(Debug)]
 pub struct SimClock {
     started: Instant,
@@ -21,19 +22,20 @@ pub struct SimClock {
 
 #[derive(Clone, Copy, Debug)]
 struct ClockSkew {
-    /// Milliseconds ahead of the truth.
+    /// The offset from the true time.
     offset_ms: i64,
-    /// Microseconds gained in each second.
+    /// Microseconds gained per second.
     drift_ppm: i64,
 }
 
 impl SimClock {
-    /// A clock in a world that began at `started`.
+    /// Creates a clock for a simulation that began at `started`.
     pub fn new(started: Instant, offset_ms: i64, drift_ppm: i64) -> Self {
         Self { started, state: Mutex::new(ClockSkew { offset_ms, drift_ppm }) }
     }
 
-    /// A machine's clock, which is right where clocks are not a fault of the run.
+    /// Creates the clock of host `id` with a random skew: up to 3 s and 2,000 ppm if the plan has clock
+    /// faults, and up to 20 ms and 50 ppm otherwise.
     pub fn random(plan: &SimPlan, rng: &Rng, trace: &Trace, id: HostId) -> Self {
         let rng = rng.fork("clock", id);
         let (offset, drift) = match plan.classes.contains(&FaultClass::Clock) {
@@ -43,12 +45,12 @@ impl SimClock {
         Self::new(trace.started(), offset, drift)
     }
 
-    /// Jumps.
+    /// Moves the clock by `by_ms`, backwards if it is negative.
     pub fn jump(&self, by_ms: i64) {
         self.state.lock().offset_ms += by_ms;
     }
 
-    /// Shows the right time from now on: somebody set it.
+    /// Removes the offset and the drift.
     pub fn reset_skew(&self) {
         *self.state.lock() = ClockSkew { offset_ms: 0, drift_ppm: 0 };
     }
@@ -63,7 +65,7 @@ impl Clock for SimClock {
     }
 }
 
-/// From minus to plus `bound`.
+/// Returns a random number in `-bound..=bound`.
 pub fn random_signed(rng: &Rng, bound: u64) -> i64 {
     let bound = bound.min(1 << 40);
     i64::try_from(rng.range(0, 2 * bound)).unwrap_or(0) - i64::try_from(bound).unwrap_or(0)

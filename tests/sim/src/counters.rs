@@ -1,18 +1,19 @@
-//! What a run counts, under the names that sometimes-assertions look for ([`flotilla_checker::sometimes`]).
+//! Maps the simulator's counters to the names that the sometimes-assertions use
+//! ([`flotilla_checker::sometimes`]).
 
 use std::collections::BTreeMap;
 
-/// The names under which a night of runs is asked whether everything has happened, and ours.
+/// Pairs of a sometimes-assertion's name and the counter or probe that provides its value.
 const SOMETIMES_ALIASES: [(&str, &str); 24] = [
     ("elections", "election_won"),
     ("snapshots_built", "snapshot_built"),
     ("snapshots_installed", "snapshot_installed"),
     ("moves", "move_installed"),
-    ("tables_taken", "table_taken"),
-    ("steps_ahead", "step_ahead"),
+    ("ssts_ingested", "sst_ingested"),
+    ("steps_pipelined", "step_pipelined"),
     ("seals", "move_sealed"),
     ("dedup_hits", "dedup_hit"),
-    ("wrong_group", "wrong_group_answered"),
+    ("wrong_group", "wrong_group_returned"),
     ("stale_config", "stale_config_refused"),
     ("unknown_outcomes", "unknown"),
     ("crashes", "event_crashed"),
@@ -21,16 +22,16 @@ const SOMETIMES_ALIASES: [(&str, &str); 24] = [
     ("lost_replies", "net_lost_reply"),
     ("torn_writes", "torn_changes"),
     ("freezes", "group_frozen"),
-    ("migrations_done", "dumps_judged"),
+    ("migrations_done", "dumps_checked"),
     ("migrations_cancelled", "job_cancelled"),
     ("freeze_timeouts", "job_freeze_timeout"),
     ("takeovers", "job_taken_over"),
     ("restored", "dumps_restored"),
-    ("restores_broken_off", "drivers_killed"),
+    ("restores_interrupted", "drivers_killed"),
     ("resumed_uploads", "upload_resumed"),
 ];
 
-/// The counts, with those under our names repeated under the names that are looked for.
+/// Returns `counts` with an additional entry for each alias.
 pub fn with_aliases(mut counts: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
     for (name, source_name) in SOMETIMES_ALIASES {
         let count = counts.get(source_name).copied().unwrap_or(0);

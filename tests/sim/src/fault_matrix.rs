@@ -1,6 +1,7 @@
-//! The table of trouble during a move (scenario B17): each party of a move dies or is paused at each step of it, and every time
-//! the move must go on from where it was, and all converge with nothing lost. The cells are the same every time; what happens
-//! around them comes from the seed.
+//! The fault matrix: each participant of a shard move is killed or paused at each step of the move.
+//!
+//! In every case the move must resume from its recorded progress, and the cluster must converge without
+//! losing data. The 80 cases are fixed. The seed determines the workload and the timing.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,10 +23,10 @@ use crate::plan::{Overrides, SimPlan};
 use crate::runner::{SeedProcess, SeedSummary};
 use crate::world::World;
 
-/// The parties of a move.
+/// The participants of a move.
 const ROLES: [&str; 5] =
     ["source-leader", "source-follower", "target-leader", "target-follower", "controller-leader"];
-/// The steps of a move, by their marks.
+/// The steps of a move, each with the probe that signals it.
 const STEPS: [(&str, &str); 8] = [
     ("adopt", probe::CONFIG_APPLIED),
     ("first-chunk", probe::MOVE_FIRST_CHUNK),
@@ -36,22 +37,22 @@ const STEPS: [(&str, &str); 8] = [
     ("delete", probe::MOVE_DELETED),
     ("acknowledge", probe::MOVE_ACKNOWLEDGED),
 ];
-/// What happens to it.
+/// The faults injected into the participant.
 const FAULTS: [&str; 2] = ["kill", "pause"];
 
-/// The group that gives the shard away, and the one that gets it.
+/// The gids of the move's source and target groups.
 const SOURCE: u64 = 1;
 const TARGET: u64 = 2;
-/// How long a party is gone: longer than an election takes.
+/// How long the participant is down or paused. It is longer than an election.
 const OUTAGE_DURATION: Duration = Duration::from_millis(1_500);
-/// How long a step may take to come.
+/// How long the move may take to reach the step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the move may take to arrive after the trouble.
+/// How long the move may take to complete after the fault.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at the shard.
+/// The interval between polls of the move's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One cell of the table.
+/// One combination of participant, step and fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatrixCase {
     role: &'static str,
@@ -60,25 +61,25 @@ pub struct MatrixCase {
     fault: &'static str,
 }
 
-/// Every cell.
+/// Returns all cases.
 pub fn cases() -> Vec<MatrixCase> {
     let cases_for = |fault| move |(step, probe)| ROLES.map(|role| MatrixCase { role, step, probe, fault });
     FAULTS.into_iter().flat_map(|fault| STEPS.into_iter().flat_map(cases_for(fault))).collect()
 }
 
 impl MatrixCase {
-    /// Its name: party, step and what happens.
+    /// Returns the name that `--case` accepts: `role:step:fault`.
     pub fn name(&self) -> String {
         format!("{}:{}:{}", self.role, self.step, self.fault)
     }
 
-    /// The cell of a name.
+    /// Returns the case with the given name.
     pub fn from_name(name: &str) -> Option<Self> {
         cases().into_iter().find(|case| case.name() == name)
     }
 }
 
-/// The world of the table: every party on a node of its own, small pieces, a steady load.
+/// Adapts a plan to the matrix: one replica per node, small chunks, a steady load and no other faults.
 pub fn matrix_plan(base: SimPlan) -> SimPlan {
     let mut plan = base;
     plan.nodes = 9;
@@ -92,7 +93,7 @@ pub fn matrix_plan(base: SimPlan) -> SimPlan {
     plan.admins = 0;
     plan.settings = flotilla_node::NodeSettings {
         chunk_bytes: 256,
-        // As in a large move: rows travel as tables, sessions and changes as commands.
+        // As in a large move, rows are sent as SSTs, and sessions and change-log entries as commands.
         bulk_bytes_min: 1,
         snapshot_log_entries: 50,
         block_cache_bytes: 1 << 20,
@@ -102,11 +103,11 @@ pub fn matrix_plan(base: SimPlan) -> SimPlan {
     plan
 }
 
-/// How much of the shard the new owner has recorded.
+/// The progress of a move as recorded in the target's state machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum MoveProgress {
     NotStarted,
-    /// So many bytes; the copy is under way.
+    /// The copy is in progress, with this many bytes applied.
     Bytes(u64),
     Complete,
 }
@@ -123,12 +124,12 @@ impl MoveProgress {
     }
 }
 
-/// The course of the move, as the new owner's replicas tell it.
+/// The progress of the move over time, sampled from the target's replicas.
 #[derive(Default)]
 struct MoveTracker {
-    /// What is recorded after each entry of the group's log. Replicas that lag tell of older ones.
+    /// The progress by applied index. Lagging replicas contribute older indexes.
     recorded: BTreeMap<u64, MoveProgress>,
-    /// What was when the party was struck.
+    /// The progress when the fault was injected.
     at_injection: Option<MoveProgress>,
 }
 
@@ -143,20 +144,22 @@ impl MoveTracker {
         self.recorded.last_key_value().map_or(MoveProgress::NotStarted, |(_, progress)| *progress)
     }
 
-    /// What was recorded stays recorded: whoever goes on with the move, and whomever it asks, goes on from there. That a new
-    /// leader asks for the last piece again is no beginning: it may not have applied it yet, and nothing comes of it.
+    /// Checks that the recorded progress never decreases, that is, the move resumes instead of restarting.
+    ///
+    /// A new leader may request the last chunk again if it has not applied it yet. That is harmless and does
+    /// not count as a restart.
     fn check_monotonic(&self) -> Result<(), String> {
         let next = self.recorded.iter().skip(1);
         match self.recorded.iter().zip(next).find(|((_, before), (_, after))| after < before) {
             None => Ok(()),
             Some(((first, before), (second, after))) => Err(format!(
-                "the move began again: {before:?} was recorded at entry {first}, {after:?} at entry {second}"
+                "the move restarted: {before:?} was recorded at entry {first}, {after:?} at entry {second}"
             )),
         }
     }
 }
 
-/// What a node's replica of the new owner has applied, and what is recorded there.
+/// Returns the applied index and the move's progress at this node's replica of the target group.
 fn target_progress(node: &Node, shard: ShardId) -> Option<(u64, MoveProgress)> {
     let group = node.replicas().shard_group(GroupId(TARGET))?;
     match group.read_local_at(Query::Status) {
@@ -168,10 +171,15 @@ fn target_progress(node: &Node, shard: ShardId) -> Option<(u64, MoveProgress)> {
     }
 }
 
-/// Makes the cell's trouble; says what is wrong if it could not be made, or if the move did not go on from where it was.
+/// Starts a move and injects the fault of `case`.
+///
+/// # Errors
+/// Fails if the fault could not be injected at a meaningful point, or if the move restarts or does not
+/// complete.
 pub async fn run_case(world: &Arc<World>, client: &Client, case: MatrixCase) -> Result<(), String> {
     let shard = fill_source_shard(client, world.plan.shards).await?;
-    let victim = find_victim(world, case.role).ok_or_else(|| format!("nobody is the {}", case.role))?;
+    let victim =
+        find_victim(world, case.role).ok_or_else(|| format!("no node has the role {}", case.role))?;
     let tracker = inject_at_step(world, shard, victim, case);
     while let Err(error) = client.admin().move_shard(shard, GroupId(TARGET)).await {
         world.record_event("move_failed", None, &error.to_string());
@@ -181,7 +189,7 @@ pub async fn run_case(world: &Arc<World>, client: &Client, case: MatrixCase) -> 
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(STEP_TIMEOUT, step).await.map_err(|_| format!("the step {} never came", case.step))?;
+    timeout(STEP_TIMEOUT, step).await.map_err(|_| format!("the move never reached step {}", case.step))?;
     sleep(OUTAGE_DURATION * 2).await;
     let completion = async {
         while tracker.lock().latest() != MoveProgress::Complete {
@@ -193,14 +201,17 @@ pub async fn run_case(world: &Arc<World>, client: &Client, case: MatrixCase) -> 
     let tracker = tracker.lock();
     tracker.check_monotonic()?;
     completed
-        .map_err(|_| format!("the move does not arrive: {:?} after {MOVE_TIMEOUT:?}", tracker.latest()))?;
+        .map_err(|_| format!("the move did not complete: {:?} after {MOVE_TIMEOUT:?}", tracker.latest()))?;
     if case.probe != probe::CONFIG_APPLIED && tracker.at_injection <= Some(MoveProgress::Bytes(0)) {
-        return Err(format!("nothing was recorded at the step {}: this cell proves nothing", case.step));
+        return Err(format!(
+            "no progress was recorded before step {}, so this case proves nothing",
+            case.step
+        ));
     }
     Ok(())
 }
 
-/// Follows the move from mark to mark, and strikes the victim at the first one of the cell.
+/// Samples the move's progress at every step, and injects the fault the first time the case's probe is hit.
 fn inject_at_step(
     world: &Arc<World>,
     shard: ShardId,
@@ -229,12 +240,12 @@ fn inject_at_step(
     tracker
 }
 
-/// Fills a shard of the source; gives its number.
+/// Writes some keys to a shard of the source group and returns that shard.
 async fn fill_source_shard(client: &Client, shards: u32) -> Result<ShardId, String> {
     let to_message = |error: flotilla_client::ClientError| error.to_string();
     let config = client.admin().query(None).await.map_err(to_message)?.config.unwrap_or_default();
     let owned = config.owners().find(|(_, owner)| owner.get() == SOURCE);
-    let (shard, _) = owned.ok_or("the source owns nothing")?;
+    let (shard, _) = owned.ok_or("the source group owns no shard")?;
     let keys = (0..).map(|number| format!("fill-{number}"));
     let shard_keys = keys.filter(|key| flotilla_types::slot::shard_of_key(key.as_bytes(), shards) == shard);
     for key in shard_keys.take(40) {
@@ -243,7 +254,7 @@ async fn fill_source_shard(client: &Client, shards: u32) -> Result<ShardId, Stri
     Ok(shard)
 }
 
-/// Whoever plays a role now.
+/// Returns a host that currently has `role`.
 fn find_victim(world: &World, role: &str) -> Option<HostId> {
     let views = observe::poll_nodes(world, false);
     let gid = match role.split('-').next() {
@@ -258,7 +269,7 @@ fn find_victim(world: &World, role: &str) -> Option<HostId> {
     }
 }
 
-/// In the very task that passes the step.
+/// Injects the fault synchronously, in the task that hit the probe, and schedules the recovery.
 fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
     let at_ns = world.stopwatch.now_ns();
     match case.fault {
@@ -274,12 +285,13 @@ fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
         }
         let until_ns = Some(world.stopwatch.now_ns());
         let (kind, nodes) = (case.fault.to_owned(), vec![victim]);
-        let evidence = format!("struck at {}", case.step);
+        let evidence = format!("injected at {}", case.step);
         world.record_fault(Fault { at_ns, until_ns, kind, nodes, detail: case.name(), evidence });
     });
 }
 
-/// Runs these cells from a seed; gives the table, in which the others have no words, and whether all is well.
+/// Runs `cases` with `seed`, `jobs` at a time. Returns a Markdown table of the results and whether all cases
+/// passed.
 pub fn run(
     cases: &[MatrixCase],
     seed: u64,
@@ -364,7 +376,7 @@ mod tests {
             &[(7, Complete), (9, NotStarted)],
         ] {
             assert!(
-                check_monotonic(regressed).is_err_and(|reason| reason.contains("began again")),
+                check_monotonic(regressed).is_err_and(|reason| reason.contains("restarted")),
                 "{regressed:?}"
             );
         }

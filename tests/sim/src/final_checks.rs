@@ -1,4 +1,4 @@
-//! What is judged when a run is over.
+//! The checks at the end of a run: the history checkers, dump consistency and non-vacuity.
 
 use flotilla_checker::history::{Fault, OpOutcome, Operation, Violation};
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
@@ -10,19 +10,22 @@ use crate::nemesis::NO_EFFECT_PREFIX;
 use crate::plan::SimPlan;
 use crate::world::World;
 
-/// Where fewer operations were acknowledged before all was healed, the run says next to nothing of its faults. Some runs are like that:
-/// their clusters are down nearly all the while. That most are not is asked of many seeds together (`farm.rs`).
+/// A run with fewer acknowledged operations before healing counts as idle, because it barely tests its
+/// faults. A single idle run is acceptable, since its cluster may be down nearly all the time. `runner.rs`
+/// fails a batch of seeds if most are idle.
 const IDLE_ACKS_THRESHOLD: usize = 20;
-/// The groups' first elections, and some time to spare.
+/// The time allowed for the groups' first elections, with a margin.
 const STARTUP_SECONDS: u64 = 5;
 
-/// A run in which so many faults met nobody, and none met anybody, proves nothing: they do not work.
+/// A run fails if at least this many faults had no effect and none had any, because fault injection is then
+/// probably broken.
 const NO_EFFECT_FAULTS_MAX: u64 = 10;
 
-/// The first of the clients that a dump's rows are read by.
+/// The first client id of the synthetic reads that represent a dump's rows in the history.
 const FIRST_DUMP_READER: u64 = 1_000_000;
 
-/// What came of the migrations that wrote a manifest. One that cannot be read back is a violation at once.
+/// Reads the dump of every migration that wrote a manifest. Records a violation for an unreadable or missing
+/// dump.
 fn read_dumps(world: &World) -> Vec<DumpContents> {
     let end_ns = world.stopwatch.now_ns();
     let mut dumps = Vec::new();
@@ -36,33 +39,37 @@ fn read_dumps(world: &World) -> Vec<DumpContents> {
             None if migration.done_ns.is_some() => {
                 world.record_violation(
                     "dump-consistency",
-                    format!("migration {} is done, and there is no manifest", migration.id),
+                    format!("migration {} is done but has no manifest", migration.id),
                 );
             }
             None => {}
         }
     }
-    world.count("dumps_judged", dumps.len() as u64);
+    world.count("dumps_checked", dumps.len() as u64);
     dumps
 }
 
-/// How many faults met nobody. That the object store is out may well go unnoticed: it is not asked all the time.
+/// Returns how many faults had no observable effect. Object store outages are excluded, because the store is
+/// often unused.
 fn faults_without_effect(world: &World) -> u64 {
     let counts = world.counts().into_iter();
     let kinds =
         counts.filter_map(|(name, count)| Some((name.strip_prefix(NO_EFFECT_PREFIX)?.to_owned(), count)));
-    kinds.filter(|(kind, _)| kind != "store_out").map(|(_, count)| count).sum()
+    kinds.filter(|(kind, _)| kind != "store_outage").map(|(_, count)| count).sum()
 }
 
-/// How many operations must have been acknowledged before all was healed: where nobody is hindered, one a second is far less than a single
-/// client does. Faults, and groups that are read-only for long, may leave none.
+/// Returns the minimum number of operations that must be acknowledged before healing.
+///
+/// Without faults this is one per second, far below the rate of a single client. With faults or migrations,
+/// which freeze groups, it is zero.
 fn acks_min(plan: &SimPlan) -> usize {
     let may_stall = !plan.classes.is_empty() || plan.migrates;
     let seconds = plan.fault_duration.as_secs().saturating_sub(STARTUP_SECONDS);
     if may_stall { 0 } else { usize::try_from(seconds).unwrap_or(0) }
 }
 
-/// Everything that is wrong with a history. `healed_ns`: when all was healed, if the run came to its end.
+/// Checks the history and returns all violations. `healed_ns` is the time of healing, or `None` if the run
+/// was aborted.
 pub fn check(
     world: &World,
     history: &[Operation],
@@ -77,7 +84,7 @@ pub fn check(
     for dump in &dumps {
         violations.extend(dump_consistency::check(dump, &history));
     }
-    // Afterwards, since a dump is no operation of the history that another dump is judged by.
+    // Add the dumps as reads only now, so that one dump is not checked against the reads of another.
     for (dump, number) in dumps.iter().zip(0..) {
         let reads =
             dump_consistency::as_reads(dump, &history, FIRST_DUMP_READER + number * FIRST_DUMP_READER);
@@ -89,7 +96,7 @@ pub fn check(
     violations.extend(check_enough_decided(&verdicts.per_checker));
     let mut other_checks = vec!["non-vacuity", "panic"];
     if healed_ns.is_some() {
-        // A cluster that has converged has its key space whole.
+        // The convergence check has already verified that the shards cover the key space.
         other_checks.extend(["key-space", "convergence", "liveness"]);
     }
     for (name, count) in report::checked_counts(&verdicts, world.polls(), &other_checks) {
@@ -129,8 +136,8 @@ mod tests {
             non_vacuity::check(&answered, &[], least).len()
         };
         assert_eq!(missing(u64::MAX), 0);
-        assert_eq!(missing(0), 1, "all was answered after it");
+        assert_eq!(missing(0), 1, "every operation returned after healing");
         let down = Overrides { no_faults: false, with: vec![FaultClass::Crash], ..no_faults };
-        assert_eq!(acks_min_for(&down), 0, "all nodes may be down all the while");
+        assert_eq!(acks_min_for(&down), 0, "all nodes may be down for the whole fault phase");
     }
 }

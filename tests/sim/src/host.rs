@@ -1,4 +1,4 @@
-//! One machine: a clock, a disk, and one life of a node after the other.
+//! A simulated host: a clock, a disk and successive incarnations of one node.
 
 use std::sync::Arc;
 
@@ -14,53 +14,53 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::SimClock;
 use crate::host_disk::HostDisk;
 
-/// One machine. Its state is behind a lock that is never held across an await.
+/// A simulated host. Its lock is never held across an await.
 pub struct Host {
-    /// Its wall clock, which goes on while no node runs.
+    /// The wall clock, which keeps running while the node is down.
     pub clock: Arc<SimClock>,
-    /// Its disk, which stays when a node ends.
+    /// The disk, which survives restarts.
     pub disk: HostDisk,
-    /// What all its lives' tasks belong to, so that they can be paused.
+    /// The owner of the node's tasks, through which they are paused.
     pub process: Process,
-    /// What it does now.
+    /// The state of the node.
     pub state: Mutex<HostState>,
 }
 
-/// What a machine does now.
+/// The state of a host's node.
 pub struct HostState {
-    /// How many lives it has begun.
+    /// The number of times the node has been started.
     pub incarnation: u64,
-    /// How many starts have failed in a row.
+    /// The number of consecutive failed starts.
     pub start_failures: u32,
-    /// How many looks in a row have found a stopped replica.
+    /// The number of consecutive polls that found a failed replica.
     pub unhealthy_polls: u32,
-    /// The present one.
+    /// The status of the current incarnation.
     pub status: NodeStatus,
 }
 
-/// Whether a machine runs.
+/// The lifecycle state of a node.
 pub enum NodeStatus {
-    /// Nothing runs.
+    /// The node is not running.
     Down,
-    /// The node ends politely.
+    /// The node is shutting down gracefully.
     Stopping(NodeIncarnation),
     /// The node is starting.
     Starting(NodeIncarnation),
-    /// The node runs.
+    /// The node is running.
     Up(Box<Node>, NodeIncarnation),
 }
 
-/// What ends with a life.
+/// The resources of one node incarnation.
 #[derive(Clone)]
 pub struct NodeIncarnation {
-    /// Cancelled when it is over.
+    /// Cancelled when the incarnation ends.
     pub token: CancellationToken,
     /// The node's environment.
     pub env: Environment,
 }
 
 impl Host {
-    /// A machine on which nothing has run yet.
+    /// Creates a host whose node has not been started.
     pub fn new(clock: Arc<SimClock>, disk: HostDisk) -> Self {
         let state = Mutex::new(HostState {
             incarnation: 0,
@@ -71,17 +71,17 @@ impl Host {
         Self { clock, disk, process: Process::simulated(), state }
     }
 
-    /// Whether a node runs or starts here.
+    /// Returns whether the node is starting, running or stopping.
     pub fn is_running(&self) -> bool {
         !matches!(self.state.lock().status, NodeStatus::Down)
     }
 
-    /// How many lives it has begun.
+    /// Returns the number of times the node has been started.
     pub fn incarnation(&self) -> u64 {
         self.state.lock().incarnation
     }
 
-    /// What the running node says, if there is one.
+    /// Calls `f` with the node, or returns `None` if the node is not up.
     pub fn with_node<T>(&self, f: impl FnOnce(&Node) -> T) -> Option<T> {
         match &self.state.lock().status {
             NodeStatus::Up(node, _) => Some(f(node)),
@@ -89,12 +89,13 @@ impl Host {
         }
     }
 
-    /// Why replicas of the running node have stopped; empty: none has. With `check_data`, also which ones cannot read their rows.
+    /// Returns the errors of the node's stopped replicas, or an empty string if there are none. With
+    /// `check_data`, also reports replicas whose data is unreadable.
     pub fn problems(&self, check_data: bool) -> String {
         let problem = |node: &Node, replica: ReplicaStatus| match replica.last_error.is_empty() {
             false => Some(replica.last_error),
             true if check_data && node.digest(GroupId(replica.gid)).is_none() => {
-                Some(format!("group {} is corrupt: its rows cannot be read", replica.gid))
+                Some(format!("group {} is corrupt: its data cannot be read", replica.gid))
             }
             true => None,
         };
@@ -105,7 +106,8 @@ impl Host {
         self.with_node(problems).unwrap_or_default()
     }
 
-    /// For how many looks in a row, this one included, a replica of the running node has been found unwell.
+    /// Checks the node's replicas and returns how many consecutive polls, including this one, found a
+    /// problem.
     pub fn poll_unhealthy(&self, check_data: bool) -> u32 {
         let is_unhealthy = !self.problems(check_data).is_empty();
         let mut state = self.state.lock();
@@ -113,7 +115,7 @@ impl Host {
         state.unhealthy_polls
     }
 
-    /// Why the node gave up, if it did.
+    /// Returns the node's exit result if it has stopped by itself.
     pub fn exit_result(&self) -> Option<Result<(), NodeError>> {
         self.with_node(|node| node.stopped().now_or_never()).flatten()
     }

@@ -1,4 +1,4 @@
-//! The disk of one machine, for all its lives: what the nemesis may do to it.
+//! A host's disk, with the random faults that the nemesis can inject into it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,22 +9,22 @@ use crate::disk::{DiskFaults, DiskStats, FileKind, SimDisk};
 use crate::plan::SimPlan;
 use flotilla_env::Rng;
 
-/// The disk of one machine.
+/// A host's disk, which persists across node incarnations.
 pub struct HostDisk {
     disk: SimDisk,
     dir: PathBuf,
     baseline_faults: DiskFaults,
 }
 
-/// What may rot.
+/// The usual targets of corruption.
 const CORRUPTIBLE_FILES: [FileKind; 4] =
     [FileKind::Log, FileKind::Data, FileKind::Snapshot, FileKind::SyncMarker];
-/// What rots rarely, being a small file each: a node refuses a disk if it cannot read whose it is, and the disk is lost; what it
-/// cannot read of the cluster it forgets.
+/// Small files that are corrupted less often. A node refuses a disk with a corrupt identity file, and
+/// discards a corrupt topology file.
 const RARELY_CORRUPTED_FILES: [FileKind; 2] = [FileKind::Identity, FileKind::Topology];
 
 impl HostDisk {
-    /// An empty disk, as the plan has it.
+    /// Creates an empty disk with the plan's engine and fsync behaviour.
     pub fn new(dir: PathBuf, rng: Rng, plan: &SimPlan) -> Self {
         let baseline_faults =
             DiskFaults { sync_ms: plan.sync_ms, fake_fsync: plan.fake_fsync, ..DiskFaults::default() };
@@ -33,17 +33,17 @@ impl HostDisk {
         Self { disk, dir, baseline_faults }
     }
 
-    /// The node's directory.
+    /// Returns the node's data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The disk for a new life.
+    /// Opens the disk for a new node incarnation.
     pub fn open(&self) -> Arc<dyn Disk> {
         self.disk.open()
     }
 
-    /// The present life is over, with all that it has not synced if the power failed.
+    /// Ends the current incarnation. With `power_loss`, unsynced writes may be lost.
     pub fn crash(&self, power_loss: bool) {
         match power_loss {
             true => self.disk.power_cut(),
@@ -51,14 +51,15 @@ impl HostDisk {
         }
     }
 
-    /// After so many more operations nothing reaches the disk any more: a crash in the middle of something.
+    /// Fences the disk after `operations` more modifications, to crash the node in the middle of an update.
     pub fn fence_after(&self, operations: u64) {
         self.disk.fence_after(operations);
     }
 
-    /// Trouble: its class and what it is.
+    /// Injects a random disk fault and returns its kind and a description.
     pub fn inject_fault(&self, rng: &Rng) -> (&'static str, String) {
-        // Drawn apart, so that a seed stays what it was. What fails may be the device of the replicas' data alone.
+        // Some faults affect only the replicas' data, as if it were on a separate device. The choice uses a
+        // forked RNG so that recorded seeds keep their other draws.
         let data_only = rng.fork("device", self.stats().hash).permille(300);
         let baseline_faults =
             DiskFaults { only_kind: data_only.then_some(FileKind::Data), ..self.baseline_faults.clone() };
@@ -82,33 +83,33 @@ impl HostDisk {
         (kind, detail)
     }
 
-    /// No trouble any more.
+    /// Removes the injected fault.
     pub fn heal(&self) {
         self.disk.set_faults(self.baseline_faults.clone());
     }
 
-    /// What it did so far.
+    /// Returns the disk's counters.
     pub fn stats(&self) -> DiskStats {
         self.disk.stats()
     }
 
-    /// How many bytes its files of a kind have; none on RocksDB.
+    /// Returns the total size of the files of `kind`, or `None` on RocksDB.
     pub fn bytes(&self, kind: FileKind) -> Option<u64> {
         self.disk.bytes(kind)
     }
 
-    /// The paths of all files on it.
+    /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<String> {
         self.disk.paths()
     }
 
-    /// Everything on it is gone.
+    /// Erases all files and returns a description for the history.
     pub fn wipe(&self) -> String {
         self.disk.wipe();
-        "everything is gone".to_owned()
+        "all files erased".to_owned()
     }
 
-    /// Something on it rots; says what, or nothing if there is nothing to rot.
+    /// Corrupts a random file and returns a description, which is empty if there was no suitable file.
     pub fn corrupt(&self, rng: &Rng) -> String {
         let small_rng = rng.fork("small files", self.stats().hash);
         let common_kind = rng.pick(&CORRUPTIBLE_FILES);
@@ -123,7 +124,7 @@ impl HostDisk {
     }
 }
 
-/// How long a sync takes on a disk that works, in milliseconds from and to.
+/// Returns a random range for the fsync latency of a healthy disk.
 pub fn random_sync_latency_ms(rng: &Rng) -> (u64, u64) {
     let slowest = rng.one_of(&[0, 0, 1, 5]);
     (0, slowest)

@@ -1,4 +1,4 @@
-//! An idle cluster says little: while all members answer, heartbeats are left out.
+//! Tests that an idle cluster skips Raft heartbeats while all members respond.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,12 +12,13 @@ use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
 
-/// How many heartbeats a node sends to another one, by how many are due while two of three are left out: the most of all pairs.
+/// Returns the highest heartbeat rate between any two nodes, relative to the rate expected when two of every
+/// three heartbeats are skipped.
 async fn measure_heartbeat_ratio(election_max_ms: u64) -> f64 {
     let mut plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
     let NodeSettings { heartbeat_ms, election_min_ms, .. } = NodeSettings::default();
     plan.settings = NodeSettings { heartbeat_ms, election_min_ms, election_max_ms, ..plan.settings };
-    let trace = Arc::new(Trace::new(None).expect("no file"));
+    let trace = Arc::new(Trace::new(None).expect("no trace file to create"));
     let world = World::new(plan, trace, PathBuf::from("/sim"));
     tokio::spawn(world.net.clone().keep_alive());
     world.host_ids().into_iter().for_each(|id| world.start(id));
@@ -45,8 +46,8 @@ fn max_heartbeat_ratio(election_max_ms: u64) -> f64 {
 #[test]
 fn idle_cluster_skips_heartbeats() {
     let ratio = max_heartbeat_ratio(NodeSettings::default().election_max_ms);
-    // Whoever reads from the controller asks for one more.
-    assert!((0.9..1.5).contains(&ratio), "{ratio} times as many heartbeats as are due");
+    // A read from the controller triggers an extra heartbeat.
+    assert!((0.9..1.5).contains(&ratio), "{ratio} times the expected heartbeat rate");
 }
 
 #[test]

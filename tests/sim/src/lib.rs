@@ -1,25 +1,45 @@
-//! A whole cluster in one process, from one seed.
+//! Deterministic simulation of a whole Flotilla cluster in one process, in the style of FoundationDB (Zhou et
+//! al., SIGMOD 2021, section 4).
+//!
+//! The nodes and clients are the production code, from the gRPC services down to the Raft log. Only the
+//! clock, randomness, network, disk and object store are replaced. Everything runs on one tokio thread with
+//! paused time, so a simulated minute takes about a second.
+//!
+//! # A run
 //!
 //! ```text
-//!   seed --> Plan: every choice of the run                                                  (plan)
-//!     World: machines (clock, disk, one life of a node after the other), network, record   (world, machine, drive, disk, net)
-//!       birth ---> safety, under faults ---> healing ---> convergence ---> last writes and reads ---> verdict     (run)
-//!                    ^ nemesis: one fault after the other                (nemesis, cuts)
-//!                    ^ the load and the administrators: flotilla-workload
-//!                    ^ cloud migrations, in half of the seeds: couriers, to the object store of store
-//!       of those, at times: everything is lost, and the last dump comes back into a fresh cluster          (restores)
-//!       all the while: a look at every node, and the invariants          (watch, observe)
-//!     trace: a hash over every message, look and outcome
+//!   seed --> SimPlan: cluster size, settings, fault classes, workload          (plan)
+//!        --> World: hosts with clocks and disks, network, object store         (world, disk, net, objstore)
+//!
+//!   1. bootstrap    start the nodes and join the first groups                  (run)
+//!   2. safety       run clients, admins and, in half of the seeds, cloud       (migration_workload)
+//!                   migrations, while the nemesis injects faults               (nemesis, partition)
+//!   3. healing      remove all faults; clients must make progress again
+//!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
+//!   5. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
+//!   6. checks       run the history checkers                                   (final_checks)
+//!
+//!   throughout      poll every node and check the invariants                   (monitor, observe)
+//!                   hash every message, poll and outcome                       (trace)
 //! ```
 //!
-//! * The nodes and clients are production's, from the gRPC service down to the log: only clock, randomness, network and disk are
-//!   others. One tokio thread with paused time runs them all, so that a minute takes a second.
-//! * Everything follows from the seed, to the last message: one process runs one seed ([`runner`] starts many), and libc's
-//!   `getrandom` is answered from the seed too. Two runs of a seed have equal traces.
-//! * A failure prints the one line that runs it again, and [`shrink`] makes it smaller. [`fault_matrix`] is the table of trouble at
-//!   each step of a move. [`tcp`] is another, smaller simulation, with real HTTP/2 in it.
+//! A failed run prints the command that reproduces it, and [`shrink`] minimizes it. [`fault_matrix`] injects
+//! a fault at each step of a shard move. [`mutants`] checks that the simulator detects injected bugs. [`tcp`]
+//! is a second, smaller simulation that includes real HTTP/2.
 //!
-//! Absent: processes. Memory is shared, and a node's work takes no time; but a node can be paused as a process can.
+//! # Determinism
+//!
+//! Two runs of one seed with the same build have the same trace. To guarantee this, each seed runs in its own
+//! process ([`runner`] starts many), and the binary replaces libc's `getrandom`.
+//!
+//! Recorded seeds (`corpus/seeds.txt`) should keep their meaning as the code changes. A new random choice
+//! therefore uses a new `Rng::fork` instead of drawing from an existing RNG, and the label of a fork is never
+//! changed, even if it uses an outdated term.
+//!
+//! # Limits
+//!
+//! There are no real processes: nodes share memory, and computation takes no simulated time. A node can still
+//! be paused, as with `SIGSTOP`. [`net`], [`disk`] and [`objstore`] list what they do not model.
 
 pub mod clock;
 pub mod counters;
@@ -44,7 +64,6 @@ pub mod partition;
 mod pause_test;
 pub mod plan;
 pub mod quiescence;
-mod reset;
 mod restore_workload;
 pub mod run;
 pub mod run_status;

@@ -1,4 +1,4 @@
-//! After healing everything must converge: what is still missing, in words.
+//! The conditions that a healed cluster must reach: converged groups and finished migrations.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use flotilla_checker::history::{NodeView, ReplicaView};
 use flotilla_checker::invariants::convergence::{ExpectedState, unmet_conditions as unconverged};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry, ShardConfig};
 
-/// What keeps the cluster from having converged; nothing: it has.
+/// Describes why the cluster has not converged, or returns `None` if it has.
 pub fn convergence_problems(views: &[NodeView], config: &ShardConfig, registry: &Registry) -> Option<String> {
     let live = || registry.groups.iter().filter(|record| record.state() != GroupState::TornDown);
     let nodes = |record: &GroupRecord| record.replicas.iter().map(|replica| replica.node).collect();
@@ -22,23 +22,23 @@ pub fn convergence_problems(views: &[NodeView], config: &ShardConfig, registry: 
     (!problems.is_empty()).then(|| problems.join("; "))
 }
 
-/// A migration that is not over and tidied up, or a group that is still read-only.
+/// Describes a migration that has not finished its cleanup, or a group that is still frozen.
 pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
     let all =
         || views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)));
     let job = all().find_map(|(node, replica)| {
         let job = replica.jobs.iter().find(|job| !job.is_terminal() || job.pending_cleanups > 0)?;
         let (id, state, pending) = (job.id, &job.state, job.pending_cleanups);
-        Some(format!("migration {id} is {state} on node {node} and owes {pending} things"))
+        Some(format!("migration {id} is {state} on node {node} with {pending} pending cleanups"))
     });
     let frozen = || {
         let (node, replica) = all().find(|(_, replica)| !replica.freezes.is_empty())?;
-        Some(format!("group {} on node {node} is read-only: {:?}", replica.gid, replica.freezes))
+        Some(format!("group {} on node {node} is still frozen: {:?}", replica.gid, replica.freezes))
     };
     job.or_else(frozen)
 }
 
-/// The members of a group are those that the directory names, on every replica.
+/// Describes a replica of the group whose voters differ from the registry or whose digest is missing.
 fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<String> {
     let gid = record.gid;
     let members: BTreeSet<u64> = record.replicas.iter().map(|replica| replica.member).collect();
@@ -48,7 +48,7 @@ fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<Strin
         let ok = voters == members && replica.digest.is_some();
         (!ok).then(|| {
             let digest = replica.digest;
-            format!("group {gid} on node {node} has voters {voters:?} of {members:?} and digest {digest:x?}")
+            format!("group {gid} on node {node} has voters {voters:?} (expected {members:?}) and digest {digest:x?}")
         })
     })
     .next()
@@ -58,10 +58,10 @@ fn replicas(view: &NodeView, gid: u64) -> impl Iterator<Item = &ReplicaView> {
     view.replicas.iter().flatten().filter(move |replica| replica.gid == gid)
 }
 
-/// Some key of a shard.
+/// Returns a key that hashes to `shard`.
 pub fn key_in_shard(shard: u32, shards: u32) -> String {
     let mut keys = (0..).map(|number| format!("last-{number}"));
     let is_in_shard =
         |key: &String| flotilla_types::slot::shard_of_key(key.as_bytes(), shards).get() == shard;
-    keys.find(is_in_shard).expect("there is no end of keys")
+    keys.find(is_in_shard).expect("the iterator is infinite")
 }

@@ -1,4 +1,4 @@
-//! `flotilla-sim`: runs seeds.
+//! The `flotilla-sim` command: runs one seed, many seeds, the fault matrix or the mutants.
 
 mod entropy;
 
@@ -16,64 +16,66 @@ use flotilla_sim::run::{self, RunOutcome};
 use flotilla_sim::runner::{self, SeedProcess, SeedRunner, SeedSummary};
 use flotilla_sim::{fault_matrix, mutants, output, run_status, shrink};
 
-// Not the server's: wiki/decisions/0018.
+// The server uses jemalloc instead; see wiki/decisions/0018.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A whole cluster in one process, from one seed. Exit code 1: something was wrong; 2: misuse, or the output was lost.
+/// Simulate a whole cluster deterministically in one process. Runs 20 seeds by default.
+///
+/// Exits with 1 if a check failed, and with 2 on a usage or I/O error.
 #[derive(Parser, Debug)]
 #[command(name = "flotilla-sim", version)]
 struct CliArgs {
-    /// Run this seed.
+    /// Run this one seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Run so many seeds, each in a process of its own.
+    /// Run this many seeds, each in its own process.
     #[arg(long, conflicts_with = "seed")]
     seeds: Option<u64>,
-    /// Run seeds for so many minutes.
+    /// Keep starting seeds for this many minutes.
     #[arg(long, conflicts_with = "seed")]
     minutes: Option<f64>,
-    /// The first of many seeds; drawn from the time of day if not given.
+    /// The first seed of a batch. Defaults to a value derived from the current time, or to 1 with --matrix.
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
-    /// How many seeds run at a time.
+    /// The number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Make the seed's failure smaller. A cell of the table is as small as it gets.
-    #[arg(long, requires = "seed", conflicts_with = "cell")]
+    /// Minimize the failure of --seed by removing faults, clients and time.
+    #[arg(long, requires = "seed", conflicts_with = "case")]
     shrink: bool,
-    /// Leave the first failure of many seeds as it is: to make it smaller takes up to a minute.
+    /// Do not minimize the first failure of a batch, which takes up to a minute.
     #[arg(long, conflicts_with = "seed")]
     no_shrink: bool,
-    /// Run the table of trouble during a move.
+    /// Run the fault matrix: kill or pause each participant of a shard move at each step.
     #[arg(long, conflicts_with = "seed")]
     matrix: bool,
     #[command(flatten)]
     overrides: Overrides,
     #[command(flatten)]
     mutants: mutants::MutantArguments,
-    /// Write the record to this file.
+    /// Write the history to this file as JSON lines.
     #[arg(long, requires = "seed")]
     history: Option<PathBuf>,
-    /// Write a report page to this file.
+    /// Write an HTML report to this file.
     #[arg(long, requires = "seed")]
     report: Option<PathBuf>,
-    /// Write every line behind the trace's hash to this file.
-    #[arg(long, requires = "seed", conflicts_with = "wire")]
+    /// Write every traced event to this file. Diff two traces to find a source of nondeterminism.
+    #[arg(long, requires = "seed", conflicts_with = "tcp")]
     trace: Option<PathBuf>,
-    /// Where the records of failures go.
+    /// The directory for the histories of failed seeds.
     #[arg(long, default_value = "target/sim-failures")]
     failures: PathBuf,
-    /// Where the pages about many seeds go: an index, and one run in full.
+    /// The directory for a batch's HTML report: an index and one run in detail.
     #[arg(long, conflicts_with = "seed", default_value = "target/sim-pages")]
     pages: PathBuf,
-    /// How many seconds of real time a seed may take.
+    /// The real time in seconds after which a seed is reported as stuck.
     #[arg(long, default_value_t = 300, conflicts_with = "mutants")]
     timeout: u64,
-    /// Write what the nodes log to standard error.
+    /// Write the nodes' logs to standard error.
     #[arg(long, requires = "seed")]
     log: bool,
-    /// Say what became of the seed in one line for programs.
+    /// Print the result as one line of JSON, for the parent process.
     #[arg(long, hide = true)]
     summary: bool,
 }
@@ -102,7 +104,7 @@ fn seed_timeout(arguments: &CliArgs) -> Duration {
 }
 
 fn seed_process(arguments: &CliArgs) -> anyhow::Result<SeedProcess> {
-    let program = std::env::current_exe().context("this program does not know its own file")?;
+    let program = std::env::current_exe().context("cannot find the path of this executable")?;
     Ok(SeedProcess { program, timeout: seed_timeout(arguments) })
 }
 
@@ -128,7 +130,7 @@ fn run_many_seeds(arguments: &CliArgs) -> anyhow::Result<bool> {
     }
     let dir = &arguments.pages;
     let index = runner.write_report(&results, dir);
-    let index = index.with_context(|| format!("write pages to {}", dir.display()))?;
+    let index = index.with_context(|| format!("write the HTML report to {}", dir.display()))?;
     output::line(format_args!("pages: {}", index.display()));
     Ok(results.passed())
 }
@@ -157,7 +159,7 @@ fn run_shrink(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
 }
 
 fn print_smallest(summary: &SeedSummary) {
-    output::line(format_args!("the smallest: {}", summary.repro_command));
+    output::line(format_args!("minimal failing run: {}", summary.repro_command));
     for (checker, message) in &summary.violations {
         output::line(format_args!("  {checker}: {message}"));
     }
@@ -245,13 +247,14 @@ fn summarize(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> SeedSummar
     }
 }
 
-/// Ends a run that does not end by itself: a deadlock or a livelock, with what it waits for.
+/// Starts a thread that exits the process after `timeout` and reports what the run was waiting for. It
+/// catches deadlocks and livelocks.
 fn spawn_watchdog(timeout: Duration, seed: u64, overrides: &Overrides, machine_readable: bool) {
     let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
     std::thread::spawn(move || {
         std::thread::sleep(timeout);
         let message =
-            format!("did not end within {} s of real time: {}", timeout.as_secs(), run_status::describe());
+            format!("did not finish within {} s of real time: {}", timeout.as_secs(), run_status::describe());
         let violations = vec![("stuck".to_owned(), message.clone())];
         let summary = SeedSummary { seed, violations, repro_command, ..SeedSummary::default() };
         match serde_json::to_string(&summary) {

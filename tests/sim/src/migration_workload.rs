@@ -1,5 +1,5 @@
-//! Whoever has the cluster carried to the object store: starts cloud migrations, calls them off, tries them again; and reads
-//! back what came of those that were done.
+//! The cloud migration workload. It starts, cancels and retries migrations at random, and reads their dumps
+//! back for checking.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,31 +26,31 @@ use crate::net::address;
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
 
-/// How long one attempt of a call may take.
+/// The timeout of one RPC attempt.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two attempts, and two looks.
+/// The interval between RPC attempts and between polls of a job.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often somebody is asked for a record that some nodes do not have.
+/// How many times to poll for a job, which a lagging controller replica may not have yet.
 const POLLS_MAX: usize = 50;
-/// The number of the courier's client.
+/// The client number of this workload.
 const CLIENT_NUMBER: u64 = 950;
 
 type Grpc = MigrationServiceClient<GrpcService>;
 
-/// A migration that was asked for.
+/// A migration that the controller accepted.
 #[derive(Clone, Debug)]
 pub struct StartedMigration {
-    /// Its id.
+    /// The job id.
     pub id: u64,
-    /// Below which prefix of the bucket it was to go.
+    /// The key prefix of the dump in the bucket.
     pub prefix: String,
-    /// When it was asked for.
+    /// The time just before the request was sent.
     pub requested_ns: u64,
-    /// When it was known to be done; none: it was not.
+    /// The time at which the job was first seen as done, if it was.
     pub done_ns: Option<u64>,
 }
 
-/// One courier.
+/// A client that runs one cloud migration at a time.
 pub struct MigrationWorkload {
     world: Arc<World>,
     env: Environment,
@@ -59,16 +59,16 @@ pub struct MigrationWorkload {
 }
 
 impl MigrationWorkload {
-    /// A courier of this run.
+    /// Creates the workload for `world`.
     pub fn new(world: Arc<World>) -> Self {
         let env = world.client_env(CLIENT_NUMBER);
         let rng = world.rng.fork("courier", 0);
         Self { world, env, rng, migrations_started: 0 }
     }
 
-    /// One journey after the other, until told to stop.
+    /// Runs migrations until `stop` is cancelled, then returns itself for the final migration.
     pub async fn run(mut self, stop: CancellationToken) -> Self {
-        // A journey is not broken off in the middle of a call: what it has learnt is needed.
+        // `stop` is checked only between RPCs, because the final checks need their results.
         while !stop.is_cancelled() {
             sleep(self.rng.millis(100, 4_000)).await;
             if stop.is_cancelled() {
@@ -79,7 +79,7 @@ impl MigrationWorkload {
         self
     }
 
-    /// Where the next journey goes, and how it is asked for.
+    /// Returns the prefix and the start request of the next migration.
     fn next_start_request(&mut self, options: fn(&Rng) -> JobOptions) -> (String, StartRequest) {
         self.migrations_started += 1;
         let prefix = format!("j{}", self.migrations_started);
@@ -123,7 +123,7 @@ impl MigrationWorkload {
     fn record_start(&self, response: Option<ChangeResponse>, prefix: &str, requested_ns: u64) -> Option<u64> {
         let reply = response?;
         let detail = format!("{:?} {} {}", reply.code(), reply.id, reply.message);
-        self.world.record_event("migration_asked", None, &detail);
+        self.world.record_event("migration_requested", None, &detail);
         if reply.code() != ChangeCode::Accepted {
             return None;
         }
@@ -133,7 +133,8 @@ impl MigrationWorkload {
         Some(reply.id)
     }
 
-    /// Waits until it is over, or calls it off on the way. Says whether it was done; none: told to stop before.
+    /// Waits for the job to end, sometimes cancelling it first. Returns whether it succeeded, or `None` if
+    /// `stop` was cancelled.
     async fn wait_or_cancel(&self, id: u64, stop: &CancellationToken) -> Option<bool> {
         let cancel_after = match self.rng.permille(350) {
             true => self.rng.millis(0, self.rng.one_of(&[100, 1_000, 5_000])),
@@ -156,7 +157,7 @@ impl MigrationWorkload {
         None
     }
 
-    /// Some call off what is over: it stays what it is.
+    /// Sometimes cancels a job that has already ended. This must not change its state.
     async fn maybe_cancel_finished(&self, id: u64, stop: &CancellationToken) {
         let rng = self.world.rng.fork("late cancellation", id);
         if rng.permille(300) {
@@ -170,7 +171,7 @@ impl MigrationWorkload {
         let code = job.error.as_ref().map_or("", |error| &error.code);
         let message = job.error.as_ref().map_or("", |error| &error.message);
         let detail = format!("{} {} {code} {message}", job.id, job.state());
-        self.world.record_event("migration_over", None, &detail);
+        self.world.record_event("migration_ended", None, &detail);
         let is_done = job.state() == JobState::Done;
         if is_done {
             self.mark_done(job.id);
@@ -193,7 +194,7 @@ impl MigrationWorkload {
         call.await;
     }
 
-    /// The record, from any controller that answers.
+    /// Reads the job from a random controller replica. The result may be stale.
     async fn get_job(&self, id: u64) -> Option<Job> {
         let node = self.rng.range(1, self.world.plan.controllers);
         let request = GetRequest { id, stale: true };
@@ -205,7 +206,8 @@ impl MigrationWorkload {
         job
     }
 
-    /// Asks one controller after the other until one has answered for good; none: told to stop.
+    /// Retries `call`, following leader hints, until the controller's leader responds. Returns `None` if
+    /// `stop` is cancelled.
     async fn call_leader<F, Fut>(&self, stop: &CancellationToken, call: F) -> Option<ChangeResponse>
     where
         F: Fn(Grpc) -> Fut,
@@ -238,11 +240,15 @@ impl MigrationWorkload {
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
         match timeout(RPC_TIMEOUT, call(Grpc::new(service))).await {
             Ok(reply) => reply.map(Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+            Err(_) => Err(Status::deadline_exceeded("the RPC timed out")),
         }
     }
 
-    /// One last journey through a healed world, which must arrive; and those before it must be over. `at_start` is called in between.
+    /// Waits for all earlier migrations to end, calls `at_start`, and runs a final migration on the healed
+    /// cluster.
+    ///
+    /// # Errors
+    /// Fails if a migration does not end within `time_limit`, or if the final one does not succeed.
     pub async fn run_final_migration(
         mut self,
         time_limit: Duration,
@@ -253,7 +259,7 @@ impl MigrationWorkload {
         let before = self.world.migrations.lock().clone();
         for id in before.iter().filter(|migration| migration.done_ns.is_none()).map(|migration| migration.id)
         {
-            // At its rate one may need hours. It is called off, as whoever set the rate would, and then it must end.
+            // A rate-limited job may need hours. Cancel it, as an operator would; it must then end.
             if self.wait_until_terminal(id, Instant::now() + time_limit / 4).await.is_err()
                 && self.is_rate_limited(id).await
             {
@@ -268,21 +274,21 @@ impl MigrationWorkload {
             let (prefix, start) = self.next_start_request(unlimited_options);
             let requested_ns = self.world.stopwatch.now_ns();
             let response = timeout(time_limit, self.start(start, &never)).await;
-            let response = response.map_err(|_| "no answer to a migration's start".to_owned())?;
-            // One that nobody knew of may be in the way: its start had been given up.
+            let response = response.map_err(|_| "the request to start a migration timed out".to_owned())?;
+            // An unknown job may block this one, if an earlier start request was abandoned but took effect.
             let blocking = response.as_ref().map_or(0, |reply| reply.id);
             match self.record_start(response, &prefix, requested_ns) {
                 Some(id) => {
                     let job = self.wait_until_terminal(id, deadline).await?;
                     match (job.state(), &job.error) {
                         (JobState::Done, _) => return Ok(()),
-                        // One is told to come again: so one does, as long as there is time.
+                        // Retry a retryable failure until the deadline.
                         (JobState::Error, Some(error)) if error.retryable && Instant::now() < deadline => {
                             self.world.count("last_retried", 1);
                             sleep(RETRY_INTERVAL).await;
                         }
                         (state, error) => {
-                            return Err(format!("the last migration ended in {state}: {error:?}"));
+                            return Err(format!("the final migration ended in {state}: {error:?}"));
                         }
                     }
                 }
@@ -292,12 +298,12 @@ impl MigrationWorkload {
                 }
             }
         }
-        Err("the last migration is not begun: others are in its way".to_owned())
+        Err("the final migration could not start because other migrations block it".to_owned())
     }
 
     async fn is_rate_limited(&self, id: u64) -> bool {
         for _ in 0..POLLS_MAX {
-            // Not every node has the record.
+            // Not every controller replica has the job yet.
             if let Some(job) = self.get_job(id).await {
                 let options = job.options.unwrap_or_default();
                 return options.dump_bytes_per_second > 0 || options.upload_bytes_per_second > 0;
@@ -318,16 +324,16 @@ impl MigrationWorkload {
             }
             if Instant::now() > deadline {
                 let state = job.map_or("unknown".to_owned(), |job| {
-                    format!("{} ({}), owes {:?}", job.state(), job.detail, job.compensations)
+                    format!("{} ({}), pending compensations {:?}", job.state(), job.detail, job.compensations)
                 });
-                return Err(format!("migration {id} does not end: it is {state}"));
+                return Err(format!("migration {id} did not end; its state is {state}"));
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-/// A prefix of the bucket, as nodes are told of it.
+/// Returns the URL of `prefix` in the simulated bucket.
 pub fn url(prefix: &str) -> String {
     format!("s3://sim/{prefix}")
 }
@@ -350,7 +356,8 @@ fn random_options(rng: &Rng) -> JobOptions {
     }
 }
 
-/// Options under which nothing but the cluster itself can make a migration fail, or slow.
+/// Returns random options without rate limits or short drain and freeze timeouts, so that only a faulty
+/// cluster can make the migration slow or fail.
 fn unlimited_options(rng: &Rng) -> JobOptions {
     JobOptions {
         drain_timeout_ms: 0,
@@ -361,7 +368,8 @@ fn unlimited_options(rng: &Rng) -> JobOptions {
     }
 }
 
-/// Reads back what lies below a prefix; none: it is no dump.
+/// Reads and verifies the dump of `migration`. Returns `None` if the migration wrote no manifest. `end_ns` is
+/// used as the completion time if it was never seen as done.
 pub fn read_dump(
     world: &World,
     migration: &StartedMigration,
@@ -371,7 +379,7 @@ pub fn read_dump(
     let manifest = world.store.object(&key(MANIFEST_NAME))?;
     let manifest = match Manifest::from_json(&manifest) {
         Ok(manifest) if manifest.migration == migration.id => manifest,
-        // Of an earlier or a later try, which is judged by itself.
+        // The manifest belongs to another attempt with the same prefix, which is checked separately.
         Ok(_) => return None,
         Err(error) => return Some(Err(error.to_string())),
     };
@@ -385,7 +393,7 @@ pub fn read_dump(
     };
     for file in &manifest.files {
         let Some(bytes) = world.store.object(&key(&file.key)) else {
-            return Some(Err(format!("{} is in the manifest and not in the store", file.key)));
+            return Some(Err(format!("{} is in the manifest but missing from the object store", file.key)));
         };
         if let Err(reason) = add_file(&mut dump, file, &bytes) {
             return Some(Err(format!("{}: {reason}", file.key)));
@@ -402,9 +410,9 @@ fn add_file(dump: &mut DumpContents, file: &ManifestFile, bytes: &[u8]) -> Resul
             dump.add_row(ByteString(row.key), row.version, ByteString(row.value))?;
         }
     }
-    let summary = reader.summary().ok_or("it has no end")?;
+    let summary = reader.summary().ok_or("the file has no footer")?;
     if (summary.blake3, summary.sums, summary.length) != (file.blake3, file.sums, file.length) {
-        return Err("it is not what the manifest says".to_owned());
+        return Err("the file's checksums or length differ from the manifest".to_owned());
     }
     dump.add_counter(file.shard, header.facts.counter)
 }

@@ -1,7 +1,8 @@
-//! Looks at all nodes every little while, and right after each important step: the invariants judge every look, the record keeps some.
+//! Polls all nodes periodically and after important steps, and checks the invariants on every poll.
 //!
-//! A step's mark wakes whoever looks, as soon as the task that took the step rests, and before time goes on. What is seen then is not in
-//! the trace, as the next regular look is. Whoever looks is a task like any other, though: with other steps, seeds take other courses.
+//! A probe wakes the monitor as soon as the task that hit it yields, before simulated time advances. Only
+//! periodic polls are added to the trace. The monitor is an ordinary task, however, so changing
+//! `TRIGGER_PROBES` changes the scheduling and thus the course of every seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::observe;
 use crate::world::World;
 
-/// Between two regular looks.
+/// The interval between periodic polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Every so many regular looks, digests are taken and the record keeps the look.
+/// One in this many periodic polls computes digests and is stored in the history.
 const RECORD_EVERY_POLLS: u64 = 5;
-/// From each of these on, somebody else may lead a group or serve a shard, a replica has other rows, or nobody may write.
+/// The probes that signal a change of leader, shard ownership, replica data or freeze state.
 const TRIGGER_PROBES: [&str; 8] = [
     probe::ELECTION_WON,
     probe::SNAPSHOT_INSTALLED,
@@ -32,16 +33,16 @@ const TRIGGER_PROBES: [&str; 8] = [
     probe::GROUP_FROZEN,
 ];
 
-/// Whoever looks.
+/// The task that polls the nodes.
 pub struct Monitor {
     world: Arc<World>,
     polls: u64,
-    /// A step was taken.
+    /// Notified when one of `TRIGGER_PROBES` is hit.
     probe_hit: Arc<Notify>,
 }
 
 impl Monitor {
-    /// Has not looked yet.
+    /// Creates the monitor and registers its probe hook.
     pub fn new(world: Arc<World>) -> Self {
         let probe_hit = Arc::new(Notify::new());
         let notify = probe_hit.clone();
@@ -53,14 +54,14 @@ impl Monitor {
         Self { world, polls: 0, probe_hit }
     }
 
-    /// Looks for ever.
+    /// Polls until the task is aborted.
     pub async fn run(mut self) {
         loop {
             let next = Instant::now() + POLL_INTERVAL;
             while timeout_at(next, self.probe_hit.notified()).await.is_ok() {
                 self.poll_after_probe();
             }
-            // The regular look sees what came of the steps until now.
+            // Discard a pending notification, which the periodic poll covers.
             let _ = self.probe_hit.notified().now_or_never();
             self.poll();
         }
@@ -68,7 +69,7 @@ impl Monitor {
 
     fn poll_after_probe(&self) {
         observe::poll_nodes(&self.world, false).iter().for_each(|view| self.world.check_view(view));
-        self.world.count("looks_after_steps", 1);
+        self.world.count("polls_after_probes", 1);
     }
 
     fn poll(&mut self) {

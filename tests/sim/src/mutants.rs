@@ -1,7 +1,7 @@
-//! How fast planted bugs are found (`common/types/src/mutants.rs`): seeds are run with one bug until it has been found some times,
-//! for each bug, and a table tells of it.
+//! Mutation testing of the simulator. For each mutant (`common/types/src/mutants.rs`), runs seeds until the
+//! mutant has been detected several times, and prints a table of how many seeds that took.
 //!
-//! A complaint counts only if the same seed makes none of that kind without the bug.
+//! A violation counts only if the same checker passes on the same seed without the mutant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -12,66 +12,72 @@ use anyhow::Context;
 use clap::Args;
 use flotilla_types::mutants::Mutant;
 
-/// How many seconds of real time a seed with a bug may take. With some bugs a seed is busy for many minutes; the next one says more.
+/// The real-time limit for a seed with a mutant. Some mutants keep a seed busy for minutes, and it is more
+/// useful to try the next seed.
 const MUTANT_TIMEOUT_SECONDS: u64 = 60;
 
-/// Asks for planted bugs.
+/// The command-line options for mutation testing.
 #[derive(Args, Clone, Debug)]
 pub struct MutantArguments {
-    /// Plant this bug in one seed (needs a build with the feature `mutants`).
+    /// Inject this bug into --seed. Requires a build with the `mutants` feature.
     #[arg(long, requires = "seed", conflicts_with_all = ["shrink", "seeds", "minutes", "matrix", "mutants"])]
     pub mutant: Option<String>,
-    /// Plant every bug in turn, run seeds until it is found, and print a table.
+    /// Inject each bug in turn, run seeds until it is detected, and print a table.
     #[arg(long)]
     pub mutants: bool,
-    /// With --mutants: only this bug, or several.
+    /// With --mutants: test only this bug. Can be repeated.
     #[arg(long)]
     only: Vec<String>,
-    /// With --mutants: how often each bug is to be found.
+    /// With --mutants: how many times each bug should be detected.
     #[arg(long, default_value_t = 5)]
     tries: usize,
-    /// With --mutants: give up on a bug after so many seeds.
+    /// With --mutants: the maximum number of seeds per bug.
     #[arg(long, default_value_t = 400)]
     mutant_seeds_max: u64,
     /// With --mutants: the first seed.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// With --mutants: so many seeds at a time.
+    /// With --mutants: the number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     mutant_jobs: usize,
 }
 
-/// Plants a bug in this process.
+/// Injects the mutant called `name` into this process.
+///
+/// # Errors
+/// Fails if the name is unknown or the build lacks the `mutants` feature.
 pub fn enable(name: &str) -> anyhow::Result<()> {
     let names = || Mutant::ALL.map(Mutant::name).join(", ");
-    let bug =
-        Mutant::from_name(name).with_context(|| format!("no bug named {name}: there are {}", names()))?;
-    mutant_bug(bug)
+    let bug = Mutant::from_name(name)
+        .with_context(|| format!("unknown mutant {name}; the mutants are {}", names()))?;
+    inject(bug)
 }
 
 #[cfg(feature = "mutants")]
-fn mutant_bug(bug: Mutant) -> anyhow::Result<()> {
+fn inject(bug: Mutant) -> anyhow::Result<()> {
     flotilla_types::mutants::inject(bug);
     Ok(())
 }
 
 #[cfg(not(feature = "mutants"))]
-fn mutant_bug(bug: Mutant) -> anyhow::Result<()> {
-    anyhow::bail!("{} cannot be planted: build flotilla-sim with --features mutants", bug.name())
+fn inject(bug: Mutant) -> anyhow::Result<()> {
+    anyhow::bail!("cannot inject {}: build flotilla-sim with --features mutants", bug.name())
 }
 
-/// What was learnt of one bug.
+/// The results for one mutant.
 #[derive(Default)]
 struct MutantResult {
-    /// The seeds that found it, with who did, in the order of the seeds.
+    /// The seeds that detected the mutant, with the checkers that failed.
     seeds: BTreeMap<u64, String>,
-    /// Seeds that complain of the same without it.
+    /// The number of seeds that fail the same checkers without the mutant.
     inconclusive: u64,
-    /// Seeds run.
     seeds_run: u64,
 }
 
-/// Runs the table. True: every bug was found.
+/// Tests the selected mutants and prints the table. Returns whether all were detected.
+///
+/// # Errors
+/// Fails if a child process cannot be started.
 pub fn run(arguments: &MutantArguments) -> anyhow::Result<bool> {
     crate::output::line(
         "| bug | seeds to detect (median) | times found | found by | first seed |\n|---|---|---|---|---|",
@@ -85,28 +91,29 @@ pub fn run(arguments: &MutantArguments) -> anyhow::Result<bool> {
     Ok(all_found)
 }
 
-/// What is asked of the seeds besides: a bug in what most of them do not do would only be waited for.
+/// Returns extra flags that steer the seeds towards the conditions that a mutant needs. Without them, rare
+/// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
     match bug {
         Mutant::StaleRead => "--with partition",
-        // Many who read here what others have changed there.
+        // Needs many clients that read from the old leader what others have written through the new one.
         Mutant::LateAckConfirmsRead => {
-            "--classes partition --with partition --late-answers --migrates false --clients 10 --admins 0"
+            "--classes partition --with partition --late-replies --migrates false --clients 10 --admins 0"
         }
         Mutant::TerminalOverwritten | Mutant::FreezeAtProposeOnly | Mutant::DumpReadsLate => {
             "--migrates true"
         }
-        Mutant::LateFreezeSticks => "--migrates true --favour late_freeze",
-        Mutant::InstallTwice => "--favour double_proposal",
-        // Elections whose candidates do not hear of each other: those after a kill are called one by one.
+        Mutant::LateFreezeSticks => "--migrates true --failpoints late_freeze",
+        Mutant::InstallTwice => "--failpoints double_proposal",
+        // Needs concurrent candidates. After a plain kill, the followers campaign one at a time.
         Mutant::VotesTwice => "--with crash,partition",
-        // Moves, and leaders that die between the two steps.
+        // Needs moves, and a target leader that crashes between receiving and committing the final chunk.
         Mutant::DeleteBeforeInstall => {
-            "--classes crash --with crash --migrates false --admins 2 --favour slow_proposal"
+            "--classes crash --with crash --migrates false --admins 2 --failpoints slow_proposal"
         }
         Mutant::KeepsLostShard => "--migrates false --admins 2",
-        // A fault would excuse silence, and moves of a few milliseconds cause none that counts.
-        Mutant::WaitsForMoves => "--calm --migrates false --admins 1 --favour slow_proposal",
+        // Any fault would excuse the unavailability, and a move must last long enough to exceed the bound.
+        Mutant::WaitsForMoves => "--no-faults --migrates false --admins 1 --failpoints slow_proposal",
         _ => "",
     }
 }
@@ -152,18 +159,18 @@ fn lock(result: &Mutex<MutantResult>) -> std::sync::MutexGuard<'_, MutantResult>
     result.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Who complains of a seed on this bug's occasion, in a process of its own; with the bug or without.
+/// Runs `seed` in a child process with the flags for `bug`, and returns the checkers that failed.
 fn failed_checkers(seed: u64, bug: Mutant, mutant_enabled: bool) -> anyhow::Result<BTreeSet<String>> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--seed", &seed.to_string()]).args(sim_flags(bug).split_whitespace());
     if mutant_enabled {
-        command.args(["--mutant", bug.name(), "--patience", &MUTANT_TIMEOUT_SECONDS.to_string()]);
+        command.args(["--mutant", bug.name(), "--timeout", &MUTANT_TIMEOUT_SECONDS.to_string()]);
     }
-    let output = command.output().context("start a seed")?;
+    let output = command.output().context("start a child process")?;
     let text = String::from_utf8_lossy(&output.stdout);
     let checker_of = |line: &str| Some(line.strip_prefix("VIOLATION ")?.split(':').next()?.to_owned());
     let mut checkers: BTreeSet<String> = text.lines().filter_map(checker_of).collect();
-    // That a run takes too long says more of a busy machine than of the bug.
+    // A timeout is more likely caused by a busy host than by the mutant.
     checkers.remove("stuck");
     let died = !output.status.success() && !text.contains("VIOLATION ");
     if died {
@@ -184,8 +191,11 @@ fn table_row(arguments: &MutantArguments, bug: Mutant, result: &MutantResult) ->
     result.seeds.values().for_each(|name| *checkers.entry(name).or_default() += 1);
     let checkers: Vec<String> =
         checkers.into_iter().map(|(name, times)| format!("{name} ({times})")).collect();
-    let inconclusive =
-        if result.inconclusive == 0 { String::new() } else { format!(", {} spoilt", result.inconclusive) };
+    let inconclusive = if result.inconclusive == 0 {
+        String::new()
+    } else {
+        format!(", {} inconclusive", result.inconclusive)
+    };
     let median = match gaps.get(gaps.len() / 2) {
         Some(median) => median.to_string(),
         None => format!("not in {}", result.seeds_run),

@@ -1,4 +1,8 @@
-//! Whoever makes the faults: draws one after the other, installs it, heals it, and writes down what showed that it fired.
+//! The nemesis injects random faults, heals them, and records evidence that each one had an effect.
+//!
+//! Faults start at random intervals and may overlap. A fault without evidence, such as a partition that
+//! delayed no message, is only counted and does not enter the history. This module also runs the simulated
+//! operator, which restarts failed nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +20,20 @@ use crate::stale_replay;
 use crate::world::World;
 use flotilla_env::Rng;
 
-/// How the count of faults that nobody met begins; the fault's kind follows.
-pub const NO_EFFECT_PREFIX: &str = "unmet_";
+/// The prefix of the counters of faults that had no effect. The fault's kind follows it.
+pub const NO_EFFECT_PREFIX: &str = "no_effect_";
 
-/// Makes faults until `deadline`; returns when the last one is healed.
+/// Injects faults until `deadline`, and returns once the last one has been healed.
 pub async fn run(world: Arc<World>, deadline: Instant) {
     let rng = Arc::new(world.rng.fork("nemesis", 0));
     let mut classes: Vec<FaultClass> =
         world.plan.classes.iter().copied().filter(|class| is_discrete(*class)).collect();
-    // There is no rot on RocksDB.
+    // Corruption is not supported on RocksDB.
     classes.retain(|class| *class != FaultClass::Corruption || !world.plan.rocksdb);
     let mut running = JoinSet::new();
     if world.plan.classes.contains(&FaultClass::Network) {
         world.net.set_link_faults(world.plan.link_faults.clone());
-        // Drawn apart, so that a seed stays what it was.
+        // Forked RNGs keep the draws of recorded seeds unchanged.
         let rng = Arc::new(world.rng.fork("bad links", 0));
         if rng.permille(500) {
             running.spawn(FaultInjector { world: world.clone(), rng, deadline }.degrade_links());
@@ -54,7 +58,8 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
     running.join_all().await;
 }
 
-/// Whether faults of a class are made one by one; the others are always there.
+/// Returns whether a class consists of individual faults, as opposed to being active for the whole fault
+/// phase.
 fn is_discrete(class: FaultClass) -> bool {
     !matches!(class, FaultClass::Network | FaultClass::Failpoints)
 }
@@ -79,7 +84,7 @@ impl FaultInjector {
         }
     }
 
-    /// A duration, cut at the end of the faults.
+    /// Sleeps for `low` to `high` milliseconds, but not past the end of the fault phase.
     async fn sleep_within_deadline(&self, low: u64, high: u64) {
         let wait = self.rng.millis(low, high);
         let remaining = self.deadline.saturating_duration_since(Instant::now());
@@ -88,7 +93,7 @@ impl FaultInjector {
 
     fn record_fault(&self, since_ns: u64, kind: &str, nodes: &[HostId], detail: String, evidence: String) {
         if evidence.is_empty() {
-            // Nothing went that way just then; a fault that nobody met is none. The verdict sees to it that not all are like that.
+            // The fault had no effect. `final_checks` fails the run if that is true of all its faults.
             return self.world.count(&format!("{NO_EFFECT_PREFIX}{kind}"), 1);
         }
         let nodes = nodes.to_vec();
@@ -97,7 +102,7 @@ impl FaultInjector {
         self.world.record_fault(Fault { at_ns: since_ns, until_ns, kind, nodes, detail, evidence });
     }
 
-    /// Some machines, by what they do: any one, a leader, a follower, a group's, all.
+    /// Chooses hosts by role, and returns them with a description of the choice.
     fn choose_victims(&self) -> (Vec<HostId>, &'static str) {
         let views = observe::poll_nodes(&self.world, false);
         let gids: Vec<u64> = (0..=self.world.plan.groups.len() as u64).collect();
@@ -119,7 +124,7 @@ impl FaultInjector {
                 ids.truncate(2);
                 (ids, "two nodes")
             }
-            11 => (self.world.host_ids(), "everything"),
+            11 => (self.world.host_ids(), "all nodes"),
             _ => (vec![any], "any node"),
         }
     }
@@ -130,10 +135,10 @@ impl FaultInjector {
         }
         let (victims, victim_description) = self.choose_victims();
         let since = self.world.stopwatch.now_ns();
-        // A killed process leaves what it wrote with the operating system; a power cut does not.
+        // Unsynced writes survive a kill, but may not survive a power cut.
         let killed = self.rng.permille(400) || self.world.plan.rocksdb;
         if self.rng.permille(300) {
-            // In the middle of whatever is being written.
+            // Crash in the middle of a sequence of disk operations.
             victims.iter().for_each(|id| self.world.host(*id).disk.fence_after(self.rng.range(0, 40)));
             sleep(self.rng.millis(1, 100)).await;
         }
@@ -155,11 +160,11 @@ impl FaultInjector {
             kind,
             &crashed,
             victim_description.to_owned(),
-            format!("{} lives ended", crashed.len()),
+            format!("{} nodes crashed", crashed.len()),
         );
     }
 
-    /// One node after the other is stopped politely and started again.
+    /// Gracefully stops and restarts each node in turn.
     async fn rolling_restart(&self) {
         let since = self.world.stopwatch.now_ns();
         let mut stopped = Vec::new();
@@ -167,7 +172,8 @@ impl FaultInjector {
             let host = self.world.host(id);
             if Instant::now() < self.deadline && self.world.stop(id) {
                 stopped.push(id);
-                // Another fault may end this life, and begin the next one before it is looked at again.
+                // Another fault may crash and restart the node between two polls, so also watch the
+                // incarnation.
                 let incarnation = host.incarnation();
                 while host.is_running() && host.incarnation() == incarnation {
                     sleep(Duration::from_millis(20)).await;
@@ -177,7 +183,7 @@ impl FaultInjector {
             }
         }
         let evidence = evidence_of(stopped.len() as u64, "stopped");
-        self.record_fault(since, "rolling_restart", &stopped, "one after the other".to_owned(), evidence);
+        self.record_fault(since, "rolling_restart", &stopped, "one node at a time".to_owned(), evidence);
     }
 
     async fn pause(&self) {
@@ -193,7 +199,7 @@ impl FaultInjector {
         for id in &victims {
             self.world.pause(*id, false);
         }
-        let evidence = evidence_of(held() - before, "messages had to wait");
+        let evidence = evidence_of(held() - before, "messages delayed");
         self.record_fault(since, "pause", &victims, victim_description.to_owned(), evidence);
     }
 
@@ -213,7 +219,7 @@ impl FaultInjector {
         for (from, to) in &partition.links {
             self.world.net.block(*from, *to);
         }
-        // Some connections notice at once, as with a firewall that rejects.
+        // Sometimes reset the connections at once, like a firewall that rejects packets.
         if self.rng.permille(200) {
             partition.links.iter().for_each(|(from, to)| self.world.net.reset(*from, *to));
         }
@@ -228,12 +234,15 @@ impl FaultInjector {
         }
         let nodes = partition.nodes();
         let detail = format!("{}: {} links", partition.kind, partition.links.len());
-        let evidence = evidence_of(held() - before, "messages had to wait");
+        let evidence = evidence_of(held() - before, "messages delayed");
         self.record_fault(since, "partition", &nodes, detail, evidence);
     }
 
-    /// Long enough that the others elect a leader, whom their clients find, and too short for the old one to have given up its calls: their
-    /// answers come first, and all else a second later.
+    /// Delivers replies to a deposed leader before it learns of its successor.
+    ///
+    /// The partition lasts long enough for the other nodes to elect a leader and for clients to find it, but
+    /// not long enough for the old leader's calls to time out. The replies to those calls are then delivered,
+    /// and all other traffic follows a second later.
     async fn deliver_late_replies(&self, partition: &Partition) {
         let election = self.world.plan.settings.election_max_ms;
         self.sleep_within_deadline(2 * election, 2 * election).await;
@@ -246,7 +255,7 @@ impl FaultInjector {
         self.sleep_within_deadline(1_000, 1_000).await;
     }
 
-    /// Time and again some links of one machine are worse than all others, often in one direction only.
+    /// Repeatedly adds latency and loss to some links of one host, often in only one direction.
     async fn degrade_links(self) {
         let slowed = || self.world.net.counts().get("slowed").copied().unwrap_or(0);
         while Instant::now() < self.deadline {
@@ -261,7 +270,8 @@ impl FaultInjector {
             links.iter().for_each(|(from, to)| self.world.net.degrade(*from, *to, slow, loss));
             self.sleep_within_deadline(1_000, 10_000).await;
             links.iter().for_each(|(from, to)| self.world.net.degrade(*from, *to, Duration::ZERO, 0));
-            let detail = format!("{} links: {slow:?} more, {loss} of 1000 messages lost", links.len());
+            let detail =
+                format!("{} links: {slow:?} extra latency, {loss} of 1000 messages lost", links.len());
             let evidence = evidence_of(slowed() - before, "messages slowed");
             self.record_fault(since, "bad_links", &[victim], detail, evidence);
             self.sleep_within_deadline(500, 5_000).await;
@@ -273,7 +283,7 @@ impl FaultInjector {
         let jump = random_signed(&self.rng, 5_000);
         self.world.host(id).clock.jump(jump);
         let since = self.world.stopwatch.now_ns();
-        self.record_fault(since, "clock", &[id], format!("jumped by {jump} ms"), "set".to_owned());
+        self.record_fault(since, "clock", &[id], format!("jumped by {jump} ms"), "clock changed".to_owned());
     }
 
     async fn disk_fault(&self) {
@@ -286,45 +296,46 @@ impl FaultInjector {
         let after = self.world.host(id).disk.stats();
         let evidence = match kind {
             "slow_disk" => evidence_of(after.syncs - before.syncs, "syncs"),
-            "stalled_disk" => evidence_of(after.stalls - before.stalls, "looks whether the stall is over"),
+            "stalled_disk" => evidence_of(after.stalls - before.stalls, "polls by stalled writes"),
             _ => evidence_of(after.errors - before.errors, "errors"),
         };
         self.record_fault(since, kind, &[id], detail, evidence);
     }
 
-    /// The object store is gone for a while: longer than a request is tried, at times.
+    /// Makes the object store unavailable for a while, sometimes for longer than a request is retried.
     async fn store_outage(&self) {
         let refused = || self.world.store.counts().get("store_refused").copied().unwrap_or(0);
         let (before, since) = (refused(), self.world.stopwatch.now_ns());
         self.world.store.set_unavailable(true);
         self.sleep_within_deadline(100, self.rng.one_of(&[500, 3_000, 15_000])).await;
         self.world.store.set_unavailable(false);
-        let evidence = evidence_of(refused() - before, "requests found nobody");
-        self.record_fault(since, "store_out", &[], "nobody answers".to_owned(), evidence);
+        let evidence = evidence_of(refused() - before, "requests refused");
+        self.record_fault(since, "store_outage", &[], "store unavailable".to_owned(), evidence);
     }
 
-    /// Rot or loss of a disk: always the same machine's, so that of no group more than a minority is damaged.
+    /// Corrupts or wipes a disk. The victim is always the same host, so that no group loses data on more than
+    /// a minority of its replicas.
     async fn corrupt_or_wipe(&self, class: FaultClass) {
         let id = self.world.plan.disk_loss_host;
         let since = self.world.stopwatch.now_ns();
-        // What rots together with a power cut may be a tail that nobody can tell from one that was never written: the log's
-        // mark is exact only after the end of a process.
+        // Corruption uses a kill instead of a power cut. The sync marker is exact only after a kill; after a
+        // power cut, a corrupt log tail may be indistinguishable from one that was never written.
         if !self.world.crash(id, class == FaultClass::Corruption) {
             return;
         }
         self.sleep_within_deadline(20, 1_000).await;
         if self.world.host(id).is_running() {
-            // Somebody else's fault has ended meanwhile and has started it.
+            // Another fault has ended in the meantime and restarted the node.
             return;
         }
         let before = stale_replay::registered_node(&self.world, id);
         let (kind, detail) = match class {
             FaultClass::Wipe => ("wipe", self.world.wipe_disk(id)),
-            _ => ("rot", self.world.corrupt_disk(id, &self.rng)),
+            _ => ("corruption", self.world.corrupt_disk(id, &self.rng)),
         };
         self.world.start(id);
         self.record_fault(since, kind, &[id], detail.clone(), detail);
-        // Drawn apart, so that a seed stays what it was.
+        // A forked RNG keeps the draws of recorded seeds unchanged.
         let late_rng = self.world.rng.fork("late registration", since);
         if let Some(before) = before.filter(|_| class == FaultClass::Wipe && late_rng.permille(300)) {
             sleep(late_rng.millis(100, 3_000)).await;
@@ -333,15 +344,15 @@ impl FaultInjector {
     }
 }
 
-/// The evidence that something happened so many times.
+/// Formats the evidence for a fault. Returns an empty string, meaning no effect, if `count` is 0.
 pub fn evidence_of(count: u64, message: &str) -> String {
     if count == 0 { String::new() } else { format!("{count} {message}") }
 }
 
-/// How long somebody who operates the cluster takes to notice a node that ended.
+/// How often the simulated operator checks the nodes.
 const OPERATOR_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Restarts nodes that gave up, and replaces the disk of one that cannot start from it. Never ends.
+/// Runs the simulated operator, which calls [`World::supervise`] on every host until the task is aborted.
 pub async fn run_operator(world: Arc<World>) {
     loop {
         sleep(OPERATOR_POLL_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! What the nodes say of themselves, as the record's views.
+//! Reads the state of the nodes directly, without RPCs, into the checker's `NodeView`s.
 
 use flotilla_checker::history::{NodeView, ReplicaView};
 use flotilla_node::Node;
@@ -11,7 +11,7 @@ use crate::host::NodeStatus;
 use crate::net::HostId;
 use crate::world::World;
 
-/// One look at every machine, at one moment. With `digests`, each replica's rows are hashed.
+/// Returns a view of every node at the same instant. With `digests`, also hashes each replica's data.
 pub fn poll_nodes(world: &World, digests: bool) -> Vec<NodeView> {
     let at_ns = world.stopwatch.now_ns();
     world.host_ids().into_iter().map(|id| node_view(world, id, at_ns, digests)).collect()
@@ -21,7 +21,7 @@ fn node_view(world: &World, id: HostId, at_ns: u64, digests: bool) -> NodeView {
     NodeView { at_ns, node: id, replicas: world.host(id).with_node(|node| replica_views(node, digests)) }
 }
 
-/// What a node says of its replicas at this moment.
+/// Returns a view of each of the node's replicas.
 pub fn replica_views(node: &Node, digests: bool) -> Vec<ReplicaView> {
     let GetStatusResponse { replicas, config, .. } = node.status();
     let mut views: Vec<ReplicaView> =
@@ -30,7 +30,7 @@ pub fn replica_views(node: &Node, digests: bool) -> Vec<ReplicaView> {
         add_migrations(node, view);
     }
     for view in views.iter_mut().filter(|view| digests && view.problem.is_empty()) {
-        // A digest is of its own index, which is the status' one: nothing runs in between.
+        // The digest's index should equal the status's, because no task runs in between.
         if let Some((applied, digest)) = node.digest(GroupId(view.gid))
             && applied == view.applied
         {
@@ -40,7 +40,7 @@ pub fn replica_views(node: &Node, digests: bool) -> Vec<ReplicaView> {
     views
 }
 
-/// What only the machines themselves say: freezes and migrations.
+/// Adds freezes and migration jobs, which are not in the node's status, from the state machines.
 fn add_migrations(node: &Node, view: &mut ReplicaView) {
     if view.gid > 0 {
         let Some(group) = node.replicas().shard_group(GroupId(view.gid)) else { return };
@@ -52,7 +52,8 @@ fn add_migrations(node: &Node, view: &mut ReplicaView) {
     }
 }
 
-/// The leader of a group: of several that believe to be, the one of the greatest term.
+/// Returns the leader of a group. If several replicas claim to be leader, returns the one with the highest
+/// group incarnation and term.
 pub fn find_leader(views: &[NodeView], gid: u64) -> Option<(HostId, &ReplicaView)> {
     let all =
         views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)));
@@ -60,13 +61,13 @@ pub fn find_leader(views: &[NodeView], gid: u64) -> Option<(HostId, &ReplicaView
     leaders.max_by_key(|(_, replica)| (replica.incarnation, replica.term))
 }
 
-/// The nodes that host a replica of a group.
+/// Returns the hosts that have a replica of the group.
 pub fn replica_hosts(views: &[NodeView], gid: u64) -> Vec<HostId> {
     let has_replica = |view: &&NodeView| view.replicas.iter().flatten().any(|replica| replica.gid == gid);
     views.iter().filter(has_replica).map(|view| view.node).collect()
 }
 
-/// A look by another thread while the run is stuck, in words.
+/// Describes each node without blocking, so that the watchdog thread can call it on a stuck run.
 pub fn try_describe_nodes(world: &World) -> Vec<String> {
     let describe = |id: HostId| match world.host(id).state.try_lock() {
         None => format!("node {id}: busy"),

@@ -1,4 +1,4 @@
-//! Which links a partition cuts.
+//! The shapes of network partitions.
 
 use std::collections::BTreeSet;
 
@@ -9,38 +9,38 @@ use crate::observe::{find_leader, replica_hosts};
 use crate::plan::SimPlan;
 use flotilla_env::Rng;
 
-/// A partition to be.
+/// A set of links to block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Partition {
-    /// Its name.
+    /// The name of the shape.
     pub kind: &'static str,
-    /// The directed links that it cuts.
+    /// The directed links to block.
     pub links: Vec<(HostId, HostId)>,
-    /// Those of them that are cut a moment earlier, if any: on which the answers to a leader's last entries travel. They stay on
-    /// the way, and arrive when it no longer leads.
+    /// The links towards the leader, if they are to be blocked slightly earlier. The replies to the leader's
+    /// last appends are then held back and arrive after it has been deposed.
     pub early_links: Vec<(HostId, HostId)>,
 }
 
 impl Partition {
-    /// How long it lasts, in milliseconds from and to. Where a leader is to be deposed and not to know it, long enough that the
-    /// others elect one and their clients find it.
+    /// Returns the range of the partition's duration. A partition that should depose a leader without its
+    /// knowledge lasts long enough for the other nodes to elect a new one and for clients to find it.
     pub fn duration_range_ms(&self, election_max_ms: u64) -> (u64, u64) {
         match self.kind {
-            "two worlds" | "leader alone" | "leader speaks to nobody" => {
+            "leader isolated with clients" | "leader isolated" | "leader cannot send" => {
                 (2 * election_max_ms, 2 * election_max_ms + 8_000)
             }
             _ => (100, 6_000),
         }
     }
 
-    /// The nodes that it touches.
+    /// Returns the nodes at either end of a blocked link, excluding clients.
     pub fn nodes(&self) -> Vec<HostId> {
         let endpoints = self.links.iter().flat_map(|(from, to)| [*from, *to]);
         endpoints.filter(|host| *host < FIRST_CLIENT_HOST).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
-/// Draws a partition.
+/// Draws a random partition.
 pub fn random(rng: &Rng, views: &[NodeView], plan: &SimPlan, clients: &[HostId]) -> Partition {
     let mut nodes: Vec<HostId> = (1..=plan.nodes).collect();
     rng.shuffle(&mut nodes);
@@ -53,39 +53,39 @@ pub fn random(rng: &Rng, views: &[NodeView], plan: &SimPlan, clients: &[HostId])
             let middle = nodes.len() / 2;
             ("halves", both_ways(&nodes[..middle], &nodes[middle..]))
         }
-        1 => ("leader alone", both_ways(&[leader_node], &others(leader_node))),
+        1 => ("leader isolated", both_ways(&[leader_node], &others(leader_node))),
         2 => {
-            // One node reaches everybody, the two sides do not reach each other.
+            // One node reaches both sides, which cannot reach each other.
             let rest = others(nodes[0]);
             let middle = rest.len() / 2;
             ("bridge", both_ways(&rest[..middle], &rest[middle..]))
         }
         3 => ("ring", ring(&nodes)),
-        4 => ("leader speaks to nobody", one_way(&[leader_node], &others(leader_node))),
-        5 => ("nobody speaks to the leader", one_way(&others(leader_node), &[leader_node])),
+        4 => ("leader cannot send", one_way(&[leader_node], &others(leader_node))),
+        5 => ("leader cannot receive", one_way(&others(leader_node), &[leader_node])),
         6 => {
             let other = rng.one_of(&gids);
             let (a, b) = (replica_hosts(views, gid), replica_hosts(views, other));
             let b: Vec<_> = b.into_iter().filter(|node| !a.contains(node)).collect();
-            ("two groups apart", both_ways(&a, &b))
+            ("between two groups", both_ways(&a, &b))
         }
         7 => {
             let isolated: Vec<_> = clients.iter().copied().filter(|_| rng.permille(500)).collect();
-            ("clients from a leader", both_ways(&isolated, &[leader_node]))
+            ("clients cannot reach a leader", both_ways(&isolated, &[leader_node]))
         }
-        8 => ("clients from everybody but one", both_ways(clients, &others(leader_node))),
+        8 => ("clients reach only a leader", both_ways(clients, &others(leader_node))),
         _ => {
-            // The world falls into two: a leader goes on with some of its clients and learns nothing of its successor, to
-            // whom the others write.
+            // The old leader keeps some clients and does not learn of its successor, to which the other
+            // clients write.
             let (mut leader_side, mut other_side): (Vec<HostId>, Vec<HostId>) =
                 (vec![leader_node], others(leader_node));
             for client in clients {
                 if rng.permille(500) { leader_side.push(*client) } else { other_side.push(*client) }
             }
-            ("two worlds", both_ways(&leader_side, &other_side))
+            ("leader isolated with clients", both_ways(&leader_side, &other_side))
         }
     };
-    let may_be_late = matches!(kind, "two worlds" | "leader alone");
+    let may_be_late = matches!(kind, "leader isolated with clients" | "leader isolated");
     let late = may_be_late && (rng.permille(500) || plan.late_replies);
     let early_links = if late { one_way(&others(leader_node), &[leader_node]) } else { Vec::new() };
     Partition { kind, links, early_links }
@@ -101,7 +101,7 @@ fn both_ways(a: &[HostId], b: &[HostId]) -> Vec<(HostId, HostId)> {
     links
 }
 
-/// Everybody reaches only the two beside them.
+/// Returns the links to block so that each node reaches only its two neighbours.
 fn ring(nodes: &[HostId]) -> Vec<(HostId, HostId)> {
     let count = nodes.len();
     let is_adjacent = |a: usize, b: usize| (a + 1) % count == b || (b + 1) % count == a;

@@ -1,4 +1,4 @@
-//! A paused leader does nothing at all. Once it goes on, it finds that another one leads, and follows.
+//! Tests that a paused leader does nothing, and becomes a follower of the new leader when it resumes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::world::World;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who leads the controller, and in which term, once that is not `excluded`.
+/// Waits for a controller leader other than `excluded`, and returns its host and term.
 async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {
     let elected = async {
         loop {
@@ -25,10 +25,10 @@ async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {
             }
         }
     };
-    timeout(WAIT_TIMEOUT, elected).await.expect("somebody leads")
+    timeout(WAIT_TIMEOUT, elected).await.expect("a leader is elected")
 }
 
-/// What a node believes to be in the controller's group, and the term.
+/// Returns the role and term of a node's controller replica.
 fn role_and_term(world: &World, id: HostId) -> Option<(String, u64)> {
     let view = observe::poll_nodes(world, false).into_iter().find(|view| view.node == id)?;
     let replica = view.replicas?.into_iter().find(|replica| replica.gid == 0)?;
@@ -37,7 +37,7 @@ fn role_and_term(world: &World, id: HostId) -> Option<(String, u64)> {
 
 async fn pause_a_leader() {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let trace = Arc::new(Trace::new(None).expect("no file"));
+    let trace = Arc::new(Trace::new(None).expect("no trace file to create"));
     let world = World::new(plan, trace.clone(), PathBuf::from("/sim"));
     tokio::spawn(world.net.clone().keep_alive());
     world.host_ids().into_iter().for_each(|id| world.start(id));
@@ -49,15 +49,19 @@ async fn pause_a_leader() {
     let (new, new_term) = wait_for_leader(&world, old).await;
     sleep(Duration::from_secs(2)).await;
     assert!(new_term > term, "term {new_term} after {term}");
-    assert_eq!(role_and_term(&world, old), Some(("leader".to_owned(), term)), "it has gone on");
+    assert_eq!(
+        role_and_term(&world, old),
+        Some(("leader".to_owned(), term)),
+        "the paused node changed state"
+    );
 
     let ended = trace.now_ns();
     world.pause(old, false);
-    // What it had sent meanwhile would arrive now.
+    // Any message sent during the pause would be delivered now.
     sleep(Duration::from_millis(500)).await;
     let messages = world.net.messages.up_to(Some(ended - 1)).into_iter();
     let sent: Vec<_> = messages.filter(|message| message.from == old && message.sent_ns > started).collect();
-    assert_eq!(sent, [], "it has spoken");
+    assert_eq!(sent, [], "the paused node sent messages");
     let follows = async {
         while role_and_term(&world, old).is_none_or(|(role, _)| role != "follower") {
             sleep(Duration::from_millis(20)).await;
@@ -65,7 +69,7 @@ async fn pause_a_leader() {
     };
     timeout(WAIT_TIMEOUT, follows).await.expect("the old leader follows");
 
-    // A paused node can be killed, and the next one is not paused.
+    // A paused node can be killed, and its next incarnation is not paused.
     world.pause(new, true);
     assert!(world.crash(new, true));
     world.start(new);

@@ -1,7 +1,8 @@
-//! What a seed stands for: every choice of a run, drawn before it begins.
+//! The plan of a run: all parameters that are drawn from the seed before it starts.
 //!
-//! A fifth of the seeds have no faults at all, a fifth have one class only, the rest a random mix: a fault that is always
-//! there hides what happens without it.
+//! A fifth of the seeds have no faults, a fifth have one fault class, and the others have a random subset.
+//! This is swarm testing (Groce et al., ISSTA 2012): a fault that is always enabled can mask bugs that appear
+//! only without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,32 +18,32 @@ use crate::net::LinkFaults;
 use crate::objstore::StoreFaults;
 use flotilla_env::Rng;
 
-/// A class of faults. A run uses some of them, or none.
+/// A class of faults. Each run enables a subset of the classes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
 pub enum FaultClass {
-    /// Machines die and come back: one, a group's, all.
+    /// Kills, power cuts and rolling restarts of one node, a group's nodes or all nodes.
     Crash,
-    /// Machines hold their breath.
+    /// Nodes are paused, as with SIGSTOP.
     Pause,
-    /// Links are cut: halves, bridges, rings, one way, two groups apart, a client from a leader.
+    /// Network partitions: halves, bridges, rings, one-way, between groups, and between clients and a leader.
     Partition,
-    /// Messages are late, lost, doubled; connections break.
+    /// Messages are delayed, lost or duplicated, and connections are reset.
     Network,
-    /// Disks are slow, full, or fail.
+    /// Disks are slow, stalled or full, or return I/O errors.
     Disk,
-    /// What lies on a disk rots while its machine is down.
+    /// A file is corrupted while its node is down.
     Corruption,
-    /// A machine comes back with an empty disk.
+    /// A node restarts with an empty disk.
     Wipe,
-    /// Clocks are off, drift and jump.
+    /// Clocks are skewed, drift and jump.
     Clock,
-    /// The code itself does the unusual: its fault sites.
+    /// Failpoints force rare code paths.
     Failpoints,
-    /// The object store is out, slow, loses answers, refuses.
+    /// The object store is unavailable or slow, loses responses, or returns errors.
     Store,
 }
 
-/// Every class.
+/// All fault classes. The order determines what recorded seeds draw.
 pub const FAULT_CLASSES: [FaultClass; 10] = [
     FaultClass::Crash,
     FaultClass::Pause,
@@ -56,122 +57,128 @@ pub const FAULT_CLASSES: [FaultClass; 10] = [
     FaultClass::Store,
 ];
 
-/// Those that every seed draws from. What came later is drawn apart, so that a seed stays what it was.
+/// The number of leading `FAULT_CLASSES` that are drawn from the plan's main RNG. Classes added later use a
+/// forked RNG, so that recorded seeds keep their plans.
 const BASE_CLASS_COUNT: usize = 9;
 
-/// Every choice of one run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct SimPlan {
-    /// Where everything comes from.
+    /// The seed that determines the run.
     pub seed: u64,
-    /// How many nodes.
+    /// The number of nodes, with ids starting at 1.
     pub nodes: u64,
-    /// How many of them, the first ones, run the controller.
+    /// The number of nodes, starting from node 1, that host the controller.
     pub controllers: u64,
-    /// The shard groups that may join, with their nodes.
+    /// The shard groups that may join, as gids with their nodes.
     pub groups: Vec<(u64, Vec<u64>)>,
-    /// How many of them join at the start.
+    /// The number of groups that join at bootstrap.
     pub initial_groups: usize,
-    /// How many shards.
+    /// The number of shards.
     pub shards: u32,
-    /// What every node is told.
+    /// The node settings, which are the same for all nodes.
     pub settings: NodeSettings,
-    /// The faults of this run.
+    /// The enabled fault classes.
     pub classes: BTreeSet<FaultClass>,
-    /// The fault sites that fire every other time while there are faults.
+    /// The failpoints that fire on half of their calls during the fault phase.
     pub forced_failpoints: Vec<&'static str>,
-    /// The network, while there are faults.
+    /// The network's latency and loss during the fault phase.
     pub link_faults: LinkFaults,
-    /// When a leader was cut off, the answers to what it had sent come first, and news of its successor a second later.
+    /// Whether an isolated leader receives the replies to its earlier requests a second before it can learn
+    /// of its successor.
     pub late_replies: bool,
-    /// How long there are faults.
+    /// The length of the fault phase.
     pub fault_duration: Duration,
-    /// Between two faults.
+    /// The minimum and maximum interval between the starts of two faults.
     pub fault_interval_ms: (u64, u64),
-    /// How many clients.
+    /// The number of workload clients.
     pub clients: usize,
-    /// How many administrators.
+    /// The number of admin clients.
     pub admins: usize,
-    /// The load, apart from its clients.
+    /// The workload options. Their client count is replaced by `clients`.
     pub workload: workload::WorkloadOptions,
-    /// How long a sync takes on a disk that works, in milliseconds from and to.
+    /// The minimum and maximum fsync latency of a healthy disk.
     pub sync_ms: (u64, u64),
-    /// Disks say that they synced and did not.
+    /// Whether fsync reports success without doing anything.
     pub fake_fsync: bool,
-    /// Whether the disks hold RocksDB.
+    /// Whether the nodes use RocksDB instead of the in-memory engines.
     pub rocksdb: bool,
-    /// The one machine whose disk may be lost or rot.
+    /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
-    /// Whether the cluster is carried to the object store meanwhile, again and again.
+    /// Whether cloud migrations run alongside the workload.
     pub migrates: bool,
-    /// What the object store is like, while there are faults.
+    /// The object store's faults during the fault phase.
     pub store_faults: StoreFaults,
-    /// Whether files go in many parts, so that one may die between two of them.
+    /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
     pub small_parts: bool,
-    /// Whether, in the end, everything is lost and the last dump restored into a fresh cluster.
+    /// Whether the run ends by wiping all hosts and restoring the last dump into a new cluster.
     pub restores: bool,
-    /// Between two changes of an administrator.
+    /// The interval between two operations of an admin client.
     pub admin_interval: std::ops::Range<Duration>,
-    /// How often an administrator joins, leaves, moves, and changes replicas and leaders.
+    /// The relative frequencies of Join, Leave, Move, and replica or leader changes.
     pub admin_weights: [u32; 4],
 }
 
-/// What is asked otherwise than the seed would have it: to shrink a failure, or to look for one.
+/// Command-line overrides of the seed's plan, used to shrink a failure or to target a scenario.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Overrides {
-    /// Only these classes of faults, as far as the seed has them.
+    /// Keep only these of the seed's fault classes.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub classes: Option<Vec<FaultClass>>,
-    /// Without these classes of faults.
+    /// Disable these fault classes.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub without: Vec<FaultClass>,
-    /// No faults at all.
+    /// Disable all faults.
     #[arg(long)]
     pub no_faults: bool,
-    /// With these classes of faults, whatever the seed says.
+    /// Enable these fault classes in addition to the seed's.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub with: Vec<FaultClass>,
-    /// On the wire instead: a smaller cluster with real HTTP/2 over a simulated TCP. But for the time with faults, all else follows
-    /// from the seed there.
+    /// Run the TCP simulation instead: a smaller cluster with real HTTP/2 over simulated TCP. The only
+    /// override that applies to it is --faults-ms.
     #[arg(
         long,
-        conflicts_with_all = ["classes", "without", "calm", "with", "favour", "late_answers", "clients", "admins", "migrates", "restores", "lying", "cell"]
+        conflicts_with_all = [
+            "classes", "without", "no_faults", "with", "failpoints", "late_replies", "clients", "admins",
+            "migrates", "restores", "fake_fsync", "case",
+        ]
     )]
     pub tcp: bool,
-    /// These fault sites of the code fire every other time, as long as there are faults.
+    /// Make these failpoints fire on half of their calls during the fault phase.
     #[arg(long, value_delimiter = ',', value_parser = failpoint_parser())]
     pub failpoints: Vec<&'static str>,
-    /// When a partition that cut off a leader ends, the answers to what it had sent come first, and all else a second later.
+    /// When a partition that isolated a leader ends, deliver the replies to its earlier requests a second
+    /// before all other traffic.
     #[arg(long)]
     pub late_replies: bool,
-    /// How many simulated milliseconds there are faults.
+    /// The length of the fault phase in simulated milliseconds.
     #[arg(long)]
     pub faults_ms: Option<u64>,
-    /// How many clients.
+    /// The number of workload clients.
     #[arg(long)]
     pub clients: Option<usize>,
-    /// How many administrators.
+    /// The number of admin clients, which join, leave and move shards and replicas.
     #[arg(long)]
     pub admins: Option<usize>,
-    /// Whether the cluster is carried to the object store meanwhile.
+    /// Whether to run cloud migrations alongside the workload.
     #[arg(long)]
     pub migrates: Option<bool>,
-    /// Whether the last dump is restored into a fresh cluster in the end. Says nothing where nothing is carried.
+    /// Whether to end by restoring the last dump into a new cluster. Has no effect without migrations.
     #[arg(long)]
     pub restores: Option<bool>,
-    /// Disks say that they synced and did not: the harness must find out.
+    /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
-    /// On RocksDB in temporary directories. Power cuts are kills there, and nothing rots.
-    #[arg(long, conflicts_with_all = ["lying", "wire"])]
+    /// Use RocksDB in temporary directories. Power cuts become kills, and corruption is disabled.
+    #[arg(long, conflicts_with_all = ["fake_fsync", "tcp"])]
     pub rocksdb: bool,
-    /// One cell of the table of trouble during a move, as `source-leader:seal:kill`.
+    /// Run one case of the fault matrix, such as `source-leader:seal:kill`.
     #[arg(long)]
     pub case: Option<String>,
 }
 
 impl Overrides {
-    /// The options that say the same on a command line.
+    /// Formats the overrides as command-line flags, each preceded by a space.
     pub fn to_flags(&self) -> String {
         let mut args = String::new();
         if let Some(classes) = &self.classes {
@@ -184,20 +191,20 @@ impl Overrides {
             args += &format!(" --with {}", class_names(&self.with));
         }
         if !self.failpoints.is_empty() {
-            args += &format!(" --favour {}", self.failpoints.join(","));
+            args += &format!(" --failpoints {}", self.failpoints.join(","));
         }
         let flags = [
-            ("late-answers", self.late_replies),
-            ("calm", self.no_faults),
-            ("wire", self.tcp),
-            ("lying", self.fake_fsync),
-            ("rocks", self.rocksdb),
+            ("late-replies", self.late_replies),
+            ("no-faults", self.no_faults),
+            ("tcp", self.tcp),
+            ("fake-fsync", self.fake_fsync),
+            ("rocksdb", self.rocksdb),
         ];
         for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
             args += &format!(" --{name}");
         }
         if let Some(case) = &self.case {
-            args += &format!(" --cell {case}");
+            args += &format!(" --case {case}");
         }
         let numbers = [
             ("faults-ms", self.faults_ms),
@@ -230,11 +237,11 @@ impl Overrides {
     }
 }
 
-/// Reads the name of a fault site.
+/// Returns a parser that accepts the name of any failpoint.
 fn failpoint_parser() -> impl TypedValueParser<Value = &'static str> {
     let find_failpoint = |name: String| failpoint::ALL.iter().copied().find(|known| *known == name);
     let names = PossibleValuesParser::new(failpoint::ALL.iter().copied());
-    names.try_map(move |name| find_failpoint(name).ok_or("no such site"))
+    names.try_map(move |name| find_failpoint(name).ok_or("unknown failpoint"))
 }
 
 fn class_names(classes: &[FaultClass]) -> String {
@@ -243,7 +250,7 @@ fn class_names(classes: &[FaultClass]) -> String {
 }
 
 impl SimPlan {
-    /// The plan of a seed.
+    /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
         let rng = Rng::new(seed).fork("plan", 0);
         let nodes = rng.range(3, 5);
@@ -263,7 +270,8 @@ impl SimPlan {
             true => random_store_faults(&migration_rng),
             false => StoreFaults::default(),
         };
-        // What is asked otherwise changes nothing else of the seed.
+        // Draw from the main RNG only if the seed itself has network faults, so that overriding the classes
+        // does not shift later draws.
         let link_faults = if has_network_faults {
             random_link_faults(&rng)
         } else {
@@ -306,16 +314,16 @@ impl SimPlan {
         }
     }
 
-    /// The choices, for the record.
+    /// Returns the main parameters as text, for the header of the history.
     pub fn describe(&self) -> BTreeMap<String, String> {
         let entry = |name: &str, value: String| (name.to_owned(), value);
         BTreeMap::from([
             entry("nodes", self.nodes.to_string()),
-            entry("groups", format!("{:?}, {} at first", self.groups, self.initial_groups)),
+            entry("groups", format!("{:?}, {} joined at bootstrap", self.groups, self.initial_groups)),
             entry("shards", self.shards.to_string()),
             entry("settings", format!("{:?}", self.settings)),
             entry("faults", format!("{:?} for {:?}", self.classes, self.fault_duration)),
-            entry("weather", format!("{:?}", self.link_faults)),
+            entry("link faults", format!("{:?}", self.link_faults)),
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.store_faults)),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
@@ -323,12 +331,12 @@ impl SimPlan {
     }
 }
 
-/// How often administrators do what; replicas change in a third of the seeds.
+/// Draws the weights of the admin operations. Replica and leader changes are enabled in a third of the seeds.
 pub(crate) fn random_admin_weights(rng: &Rng) -> [u32; 4] {
     [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
 }
 
-/// Three nodes of these many; now and then one or two would do as well, but only three survive a crash.
+/// Draws three nodes for a group, the smallest size that tolerates a crash.
 fn random_members(rng: &Rng, nodes: u64) -> Vec<u64> {
     let mut all: Vec<u64> = (1..=nodes).collect();
     rng.shuffle(&mut all);
@@ -342,7 +350,7 @@ fn random_classes(rng: &Rng) -> BTreeSet<FaultClass> {
         0 => BTreeSet::new(),
         1 => rng.pick(&FAULT_CLASSES[..BASE_CLASS_COUNT]).copied().into_iter().collect(),
         _ => {
-            // Each with the same chance, which differs from run to run.
+            // All classes have the same probability, which varies between seeds.
             let permille = rng.range(200, 800);
             FAULT_CLASSES[..BASE_CLASS_COUNT].iter().copied().filter(|_| rng.permille(permille)).collect()
         }
@@ -366,12 +374,12 @@ fn random_settings(rng: &Rng) -> NodeSettings {
     }
 }
 
-/// Every piece of rows is a table, most are, or none.
+/// Draws a threshold at which all, most or none of a move's row chunks are sent as SSTs.
 pub(crate) fn random_bulk_bytes_min(rng: &Rng) -> usize {
     usize::try_from(rng.fork("bulk", 0).one_of(&[1, 100, 1 << 20])).unwrap_or(100)
 }
 
-/// In a fifth of the seeds shards forget retries within a run: by age, or for want of room.
+/// Draws the shard limits. In a fifth of the seeds, sessions expire during the run, by age or by count.
 fn random_kv_limits(rng: &Rng) -> KvLimits {
     let rng = rng.fork("sessions", 0);
     match rng.below(10) {
@@ -424,7 +432,7 @@ fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
     if !rng.fork("hot", 0).permille(100) {
         return base;
     }
-    // Everybody at two keys, with large values and hardly a pause.
+    // High contention: two hot keys, large values and almost no think time.
     let think_time = Duration::ZERO..Duration::from_millis(5);
     workload::WorkloadOptions { append_keys: 1, shared_keys: 1, value_bytes: 8..5_000, think_time, ..base }
 }
@@ -433,21 +441,21 @@ fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
 mod tests {
     use super::*;
 
-    /// One more draw from the plan's own rng shifts all later ones, and every seed of the corpus is another world. What is new takes a
-    /// [`Rng::fork`].
+    /// An additional draw from the plan's main RNG would shift all later draws and change every recorded
+    /// seed. New parameters must use [`Rng::fork`].
     #[test]
     fn seeds_map_to_stable_plans() {
         let describe_seed = |seed| {
             let SimPlan { nodes, classes, fault_duration, disk_loss_host, admin_interval, .. } =
                 SimPlan::from_seed(seed, &Overrides::default());
             format!(
-                "{nodes} nodes, {classes:?} for {fault_duration:?}, {disk_loss_host} is weak, {admin_interval:?}"
+                "{nodes} nodes, {classes:?} for {fault_duration:?}, disk loss on {disk_loss_host}, {admin_interval:?}"
             )
         };
         let expected = [
-            "5 nodes, {} for 11.006s, 5 is weak, 50ms..300ms",
-            "4 nodes, {Wipe} for 17.528s, 2 is weak, 50ms..300ms",
-            "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Sites} for 11.104s, 3 is weak, 50ms..1.5s",
+            "5 nodes, {} for 11.006s, disk loss on 5, 50ms..300ms",
+            "4 nodes, {Wipe} for 17.528s, disk loss on 2, 50ms..300ms",
+            "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Failpoints} for 11.104s, disk loss on 3, 50ms..1.5s",
         ];
         assert_eq!([1058, 900_000_076, 1_795_178_933_096].map(describe_seed), expected);
     }

@@ -1,5 +1,5 @@
-//! What is judged when all is quiet: what is left of tasks and files (I13), how much the files hold (I10), and whether shards at rest
-//! were ever silent (I8).
+//! Checks that run once the cluster is idle: leaked tasks and files, disk usage, and unexplained gaps in a
+//! shard's availability.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,37 +15,37 @@ use crate::observe;
 use crate::plan::{FaultClass, SimPlan};
 use crate::world::World;
 
-/// Silences of shards at rest that are longer than this are counted.
+/// Availability gaps longer than this are counted. Only those above `gap_ms_max` are violations.
 const GAP_THRESHOLD_NS: u64 = 1_000_000_000;
 
-/// So long after a machine has lost its power, calls may hang on connections to its old life (`SimNet::fence`).
+/// How long calls to a host may hang after it loses power (see `SimNet::fence`).
 const DEAD_CONNECTION_TIMEOUT_NS: u64 = 8_000_000_000;
 
 /// An upper bound on the client's backoff (`BACKOFF` in `client/src/lib.rs`).
 const CLIENT_BACKOFF_MS_MAX: u64 = 500;
 
-/// What a cluster at rest may have. Found by counting: seeds of all kinds have about half of it.
+/// The tasks and files that an idle cluster may have. The bounds are about twice the measured values.
 const LEAK_BOUNDS: LeakBounds =
     LeakBounds { node_tasks: 60, replica_tasks: 24, client_tasks: 4, node_files: 16, replica_files: 16 };
 
-/// What the logs of each node may hold. Where snapshots are rare, a seed of large values writes some tens of megabytes.
+/// The Raft log size allowed per node. A seed with large values and rare snapshots writes tens of megabytes.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-/// What the other files of each node may hold besides rows.
+/// The size allowed per node for files other than the log and the replicas' data.
 const NODE_OVERHEAD_BYTES_MAX: u64 = 1 << 20;
-/// How many times the rows that there are those files may hold: six tables that repeat each other, in the database and again in its
-/// snapshot, and the same in three groups that have had the rows.
+/// The allowed ratio of file size to live data: 2 copies (database and snapshot) of 6 overlapping SSTs in
+/// each of 3 groups that have owned the data.
 const SPACE_AMPLIFICATION_MAX: u64 = 2 * 6 * 3;
-/// How many snapshots a replica may have: the newest, one that somebody still reads, and one to spare.
+/// The snapshots allowed per replica: the newest, one that is still being read, and one spare.
 const SNAPSHOTS_MAX: usize = 3;
 
-/// Judges how much the disks hold. Memory is not looked at.
+/// Checks the number of snapshots and the total size of the files. Memory usage is not checked.
 fn check_disk_usage(world: &World) {
     for (id, host) in world.hosts() {
         let files = host.disk.paths();
         if let Some((replica, count)) = most_snapshots(&files).filter(|(_, count)| *count > SNAPSHOTS_MAX) {
             world.record_violation(
                 "resource-bounds",
-                format!("{count} snapshots are in {replica} of node {id}"),
+                format!("{replica} on node {id} has {count} snapshots; the limit is {SNAPSHOTS_MAX}"),
             );
         }
     }
@@ -68,13 +68,13 @@ fn disk_usage_violation(nodes: u64, data_bytes: u64, log_bytes: u64, other_bytes
         (nodes * LOG_BYTES_MAX, nodes * NODE_OVERHEAD_BYTES_MAX + SPACE_AMPLIFICATION_MAX * data_bytes);
     (log_bytes > logs_max || other_bytes > others_max).then(|| {
         format!(
-            "the logs of {nodes} nodes hold {log_bytes} bytes and their other files {other_bytes} for {data_bytes} of rows, \
-             more than {logs_max} or {others_max}"
+            "{nodes} nodes have {log_bytes} bytes of Raft logs (limit {logs_max}) and {other_bytes} bytes \
+             of other files (limit {others_max}) for {data_bytes} bytes of live data"
         )
     })
 }
 
-/// The directory of the replica with the most snapshots among these files, and how many it has.
+/// Returns the replica directory with the most snapshots among `files`, and their number.
 fn most_snapshots(files: &[String]) -> Option<(&str, usize)> {
     let mut replicas: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (replica, path) in files.iter().filter_map(|path| path.split_once("/snapshot-")) {
@@ -84,7 +84,7 @@ fn most_snapshots(files: &[String]) -> Option<(&str, usize)> {
     counts.max_by_key(|(_, count)| *count)
 }
 
-/// Judges what is left once the cluster has converged.
+/// Checks a converged cluster for leaked tasks and files, and for excessive disk usage.
 pub fn check_leaks(world: &World) {
     let views = observe::poll_nodes(world, false);
     let replicas = views.iter().flat_map(|view| &view.replicas).flatten().count() as u64;
@@ -107,15 +107,15 @@ pub fn check_leaks(world: &World) {
     check_disk_usage(world);
 }
 
-/// Judges whether a shard answered nobody for too long without a reason in the record. Not asked where the trouble is no fault that
-/// has a beginning and an end.
+/// Checks that no shard was unavailable for too long unless the history has a fault or a transition to
+/// explain it. Skipped for runs with continuous faults, which have no start and end in the history.
 pub fn check_availability(world: &World, lines: &[HistoryLine]) {
     if world.plan.fake_fsync || has_continuous_faults(&world.plan) {
         return;
     }
     let bound_ns = gap_ms_max(&world.plan.settings) * 1_000_000;
     let mut gaps = availability::find(lines, GAP_THRESHOLD_NS);
-    // Most runs have none, and copying a record takes long.
+    // Copying the history is slow, so do it only if there are gaps. Most runs have none.
     if !gaps.is_empty() {
         gaps = availability::find(
             &lines.iter().map(extend_fault_duration).collect::<Vec<_>>(),
@@ -129,7 +129,7 @@ pub fn check_availability(world: &World, lines: &[HistoryLine]) {
     world.count("gaps_above_second", gaps.len() as u64);
 }
 
-/// A fault with its whole consequences.
+/// Extends a power loss or wipe to cover the time that calls to the crashed node may hang.
 fn extend_fault_duration(line: &HistoryLine) -> HistoryLine {
     match line {
         HistoryLine::Fault(fault) if ["power_loss", "wipe"].contains(&&fault.kind[..]) => {
@@ -141,16 +141,17 @@ fn extend_fault_duration(line: &HistoryLine) -> HistoryLine {
     }
 }
 
-/// How long a shard at rest may answer nobody while no fault is near.
+/// Returns the longest time that a stable shard may be unavailable without a nearby fault.
 ///
-/// What the views show to stir is excused already, elections too: so the shard's leader is the same all the while. A leader that is
-/// silent for longer than this would have been replaced, and clients would have found the next one:
+/// Elections and other transitions that appear in the node views are already excused, so the shard had the
+/// same leader throughout the gap. A leader that is unresponsive for longer than this sum would have been
+/// replaced, and clients would have found its successor:
 ///
 /// ```text
-///   its lease               election_max_ms   until it is over, nobody votes for another one
-///   an election             election_max_ms   the longest timeout
-///   another election        election_max_ms   the votes of the first one were split
-///   two pauses of a client  2 * 500 ms        whom it asks after the first may not know the new leader yet
+///   leader lease         election_max_ms   followers do not vote until it expires
+///   first election       election_max_ms   the longest election timeout
+///   second election      election_max_ms   after a split vote
+///   two client backoffs  2 * 500 ms        the first node tried may not know the new leader yet
 /// ```
 fn gap_ms_max(settings: &NodeSettings) -> u64 {
     3 * settings.election_max_ms + 2 * CLIENT_BACKOFF_MS_MAX

@@ -1,15 +1,18 @@
-//! The way back: the machines lose everything, another cluster is born on them, and the last dump is restored into it, under
-//! faults of the network, the object store and the nodes that drive it. What the cluster then holds must be the dump.
+//! The restore phase. All hosts are wiped, a new cluster is bootstrapped on them, and the last dump is
+//! restored into it under network, object store and node faults. The new cluster must then hold exactly the
+//! dump's rows.
 //!
 //! ```text
-//!   the dump of the last migration --> begin_anew: bare machines, another cluster, other shards and groups
-//!      --> faults: ask a node for the restore, kill it on the way, ask another one --> heal --> it must arrive
-//!      --> every row of every leader's export, against the dump's (I11) --> the cluster takes writes
+//!   last dump --> World::reset_cluster: empty disks, a new cluster id, new shard and group counts
+//!      --> with faults: request the restore from a node, kill that node, try another
+//!      --> heal; the restore must complete
+//!      --> compare every leader's rows with the dump --> write to every shard
 //! ```
 //!
-//! The first cluster's history is over by then: nothing of the second goes into it.
+//! Operations on the new cluster are not added to the history, which describes only the first cluster.
 //!
-//! Does not check: sessions (they may be in several shards here), a cluster in use that refuses, a restore that nobody finishes.
+//! Not checked: sessions (one may be restored into several shards), the refusal to restore into a non-empty
+//! cluster, and abandoned restores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,19 +37,19 @@ use crate::world::World;
 use crate::{observe, run_status};
 use flotilla_env::Rng;
 
-/// The number of the client that asks.
+/// The client number of this workload.
 const CLIENT_NUMBER: u64 = 960;
-/// How long the healed cluster may take to hold the dump.
+/// How long the healed cluster may take to complete the restore.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a node may be silent before another one is asked.
+/// How long to wait for progress from one node before trying another.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two nodes that are asked.
+/// The delay before trying another node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The rows of a cluster: the number of the write that left each, and its value.
+/// The version and value of every key.
 type Rows = BTreeMap<ByteString, (u64, ByteString)>;
 
-/// Everything is lost, and the last dump comes back. Nothing happens where there is none.
+/// Wipes all hosts and restores the last dump. Does nothing if there is no dump.
 pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> Result<(), RunError> {
     let Some((url, dump)) = last_dump(world) else { return Ok(()) };
     run_status::enter_phase("restore");
@@ -75,16 +78,16 @@ pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> 
     wait_for_convergence(world, &client).await
 }
 
-/// The dump of the last migration that was done, and where it is.
+/// Returns the URL and contents of the last successful migration's dump.
 fn last_dump(world: &World) -> Option<(String, DumpContents)> {
     let migrations = world.migrations.lock().clone();
     let last = migrations.iter().rev().find(|migration| migration.done_ns.is_some())?;
-    // What cannot be read back is a violation of its own, later.
+    // `final_checks` reports an unreadable dump.
     let dump = read_dump(world, last, world.stopwatch.now_ns())?.ok()?;
     Some((migration_workload::url(&last.prefix), dump))
 }
 
-/// Whoever asks for the restore.
+/// The client that requests the restore.
 struct RestoreWorkload {
     world: Arc<World>,
     env: Environment,
@@ -92,16 +95,16 @@ struct RestoreWorkload {
     url: String,
 }
 
-/// What became of a restore at one node.
+/// The result of one restore attempt.
 enum RestoreOutcome {
-    /// It is there.
+    /// The restore completed.
     Done,
-    /// It failed there, or broke off.
+    /// The restore failed or was interrupted, for the given reason.
     Failed(String),
 }
 
 impl RestoreWorkload {
-    /// Asks one node after the other; those that drive are killed on the way, some times.
+    /// Makes one to three attempts under faults, killing the coordinating node after a random delay.
     async fn run_with_faults(&mut self) {
         let plan = &self.world.plan;
         self.world.net.set_link_faults(plan.link_faults.clone());
@@ -119,7 +122,7 @@ impl RestoreWorkload {
     }
 
     async fn kill(&self, node: HostId) {
-        // In the middle of whatever is being written.
+        // Crash in the middle of a sequence of disk operations.
         if self.rng.permille(300) {
             self.world.host(node).disk.fence_after(self.rng.range(0, 40));
             sleep(self.rng.millis(1, 100)).await;
@@ -131,7 +134,7 @@ impl RestoreWorkload {
         self.world.start(node);
     }
 
-    /// In a healed world it must arrive.
+    /// Retries the restore on random nodes until it completes or `RESTORE_TIMEOUT` expires.
     async fn run_to_completion(&self) -> Result<(), String> {
         let deadline = Instant::now() + RESTORE_TIMEOUT;
         loop {
@@ -140,9 +143,9 @@ impl RestoreWorkload {
                 RestoreOutcome::Done => return Ok(()),
                 RestoreOutcome::Failed(reason) => reason,
             };
-            self.world.record_event("restore_not_yet", Some(node), &reason);
+            self.world.record_event("restore_attempt_failed", Some(node), &reason);
             if Instant::now() > deadline {
-                return Err(format!("the restore does not arrive: {reason}"));
+                return Err(format!("the restore did not complete within {RESTORE_TIMEOUT:?}: {reason}"));
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -152,7 +155,7 @@ impl RestoreWorkload {
         self.rng.one_of(&self.world.host_ids())
     }
 
-    /// Asks one node, and hears it out.
+    /// Requests the restore from `node` and reads its progress stream to the end.
     async fn restore_via(&self, node: HostId) -> RestoreOutcome {
         let request = RunRequest { url: self.url.clone(), ..RunRequest::default() };
         let service = match self.env.network.connect(&address(node), ConnectionClass::Client) {
@@ -163,7 +166,7 @@ impl RestoreWorkload {
         let mut stream = match timeout(PROGRESS_TIMEOUT, grpc.run(request)).await {
             Ok(Ok(opened)) => opened.into_inner(),
             Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-            Err(_) => return RestoreOutcome::Failed("no answer".to_owned()),
+            Err(_) => return RestoreOutcome::Failed("the request timed out".to_owned()),
         };
         let mut last = RestoreProgress::default();
         loop {
@@ -171,30 +174,30 @@ impl RestoreWorkload {
                 Ok(Ok(Some(step))) => last = step,
                 Ok(Ok(None)) if last.done => return RestoreOutcome::Done,
                 Ok(Ok(None)) if !last.failure.is_empty() => return RestoreOutcome::Failed(last.failure),
-                Ok(Ok(None)) => return RestoreOutcome::Failed("it broke off".to_owned()),
+                Ok(Ok(None)) => return RestoreOutcome::Failed("the stream ended early".to_owned()),
                 Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-                Err(_) => return RestoreOutcome::Failed(format!("silent in {}", last.phase)),
+                Err(_) => return RestoreOutcome::Failed(format!("no progress in phase {}", last.phase)),
             }
         }
     }
 }
 
-/// What the cluster holds that the dump does not, or the other way round.
+/// Describes the first difference between the cluster's rows and the dump's.
 fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
     let views = observe::poll_nodes(world, false);
     let actual = match read_all_rows(world, &views) {
         Ok(actual) => actual,
         Err(reason) => return Some(reason),
     };
-    // What had only a short time to live may have expired since.
+    // Rows with a short TTL may have expired since the dump.
     let mut long_lived = dump.rows.iter().filter(|(_, (_, value))| !has_short_ttl(value));
     let lost = long_lived.find(|(key, row)| actual.get(*key) != Some(row));
-    let lost = lost.map(|(key, row)| format!("{key} is {:?} and not {row:?}", actual.get(key)));
+    let lost = lost.map(|(key, row)| format!("{key} is {:?} instead of {row:?}", actual.get(key)));
     let extra = || actual.keys().find(|key| !dump.rows.contains_key(*key));
-    lost.or_else(|| extra().map(|key| format!("{key} is there, and not in the dump")))
+    lost.or_else(|| extra().map(|key| format!("{key} is in the cluster but not in the dump")))
 }
 
-/// Every row of every shard, as a dump would have it, from the leaders.
+/// Exports the rows of every shard from the group leaders.
 fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     let mut rows = Rows::new();
     let mut shards = 0;
@@ -208,7 +211,7 @@ fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     }
     match shards == world.shards() {
         true => Ok(rows),
-        false => Err(format!("{shards} of {} shards are served", world.shards())),
+        false => Err(format!("only {shards} of {} shards are served", world.shards())),
     }
 }
 

@@ -1,4 +1,4 @@
-//! One run: birth, safety under faults, healing, liveness, verdicts.
+//! Runs one seed through its phases: bootstrap, faults, healing, convergence and the final checks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,58 +28,61 @@ use crate::{
     fault_matrix, final_checks, liveness, nemesis, observe, quiescence, restore_workload, run_status,
 };
 
-/// How to run a seed.
+/// The options of one run.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
     /// The seed.
     pub seed: u64,
-    /// What is asked otherwise than it would have it.
+    /// The overrides of the seed's plan.
     pub overrides: Overrides,
-    /// Where the lines behind the hash go.
+    /// The file to write the trace to, if any.
     pub trace: Option<PathBuf>,
 }
 
-/// What became of a run.
+/// The result of one run.
 #[derive(Debug)]
 pub struct RunOutcome {
-    /// The record.
+    /// The history.
     pub lines: Vec<HistoryLine>,
-    /// What was wrong.
+    /// The violations found. Empty if the run passed.
     pub violations: Vec<Violation>,
-    /// The trace's hash and length.
+    /// The hash of the trace and its number of events.
     pub hash: (u64, u64),
-    /// How long it took in the simulated world.
+    /// The simulated duration.
     pub simulated: Duration,
-    /// How many operations were acknowledged.
+    /// The number of acknowledged operations.
     pub acked: u64,
-    /// How often what happened.
+    /// The counters, by name.
     pub counts: BTreeMap<String, u64>,
 }
 
-/// How long birth may take.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the healed cluster may take to acknowledge something, and to converge.
+/// How long the healed cluster may take to serve requests again, and to converge.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the healed cluster may take to be carried to the object store, with what was on its way before.
+/// How long the healed cluster may take to finish earlier migrations and a final one.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long the tasks of a dead node may go on.
+/// How long the tasks of a crashed node may take to exit.
 const TASK_EXIT_DELAY: Duration = Duration::from_secs(10);
-/// How many acknowledgements prove that the healed cluster works.
+/// The number of acknowledgements that show that the healed cluster serves requests.
 const RECOVERED_ACKS: u64 = 20;
-/// For so long the healed cluster bears the full load. Then it is so many operations a second while earlier migrations end: one that was
-/// given a low rate may take a minute, and a full load in a world without faults costs most and shows least. The last one has it all again.
+/// How long the healed cluster runs under full load. The load then drops to `THROTTLED_RATE` operations per
+/// second while earlier migrations finish: a rate-limited one may take a minute, and full load without faults
+/// is expensive and finds few bugs. The final migration runs under full load again.
 const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
 const THROTTLED_RATE: u32 = 20;
-/// The client of the run itself, and the last readers.
+/// The client numbers of the run's own client and of the first client that does the final reads.
 const DRIVER_CLIENT: u64 = 900;
 const FIRST_READER_CLIENT: u64 = 910;
 
-/// Runs one seed in a runtime of its own.
+/// Runs one seed on a new single-threaded runtime. Violations are returned in the outcome.
+///
+/// # Errors
+/// Fails if the matrix case is unknown, or if the runtime or the trace file cannot be created.
 pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     let mut plan = SimPlan::from_seed(options.seed, &options.overrides);
     let case = match &options.overrides.case {
         Some(name) => {
-            Some(MatrixCase::from_name(name).with_context(|| format!("the table has no cell {name:?}"))?)
+            Some(MatrixCase::from_name(name).with_context(|| format!("unknown fault matrix case {name:?}"))?)
         }
         None => None,
     };
@@ -113,8 +116,8 @@ pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     outcome
 }
 
-/// Ends every node, and waits until nothing holds its databases any more: a process must not end while RocksDB is open, whose
-/// threads would outlive what they use.
+/// Kills every node and waits for its databases to close. The process must not exit while RocksDB is open,
+/// because its background threads would use destroyed statics.
 async fn shut_down_nodes(world: &World) {
     for id in world.host_ids() {
         world.crash(id, true);
@@ -140,7 +143,7 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
     finish(&world, healed_ns)
 }
 
-/// A run that cannot go on.
+/// A violation that aborts the run.
 pub(crate) struct RunError {
     pub checker: &'static str,
     pub message: String,
@@ -159,7 +162,7 @@ async fn run_phases(
 ) -> Result<u64, RunError> {
     let plan = &world.plan;
     let restores = plan.restores && case.is_none();
-    run_status::enter_phase("birth");
+    run_status::enter_phase("bootstrap");
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = bootstrap(world, context, plan.initial_groups).await?;
 
@@ -186,13 +189,13 @@ async fn run_phases(
     workload.throttle_after(FULL_LOAD_DURATION, THROTTLED_RATE);
     let healed_ns = world.stopwatch.now_ns();
     let changes = timeout(RECOVERY_TIMEOUT, admins.stop()).await;
-    let changes = changes.map_err(|_| RunError::new("liveness", "an administrator's call does not end"))?;
+    let changes = changes.map_err(|_| RunError::new("liveness", "an admin call hung after healing"))?;
     changes.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
     stop.cancel();
     if let Some(migrations) = migrations {
         let migrations = timeout(RECOVERY_TIMEOUT, migrations).await.ok().and_then(Result::ok);
         let migrations =
-            migrations.ok_or_else(|| RunError::new("liveness", "a courier's call does not end"))?;
+            migrations.ok_or_else(|| RunError::new("liveness", "a migration call hung after healing"))?;
         migrations
             .run_final_migration(MIGRATION_TIMEOUT, || workload.unthrottle())
             .await
@@ -203,7 +206,7 @@ async fn run_phases(
         .await
         .map_err(|stalled| RunError::new("liveness", stalled))?;
     let stats = timeout(RECOVERY_TIMEOUT, workload.stop()).await;
-    let stats = stats.map_err(|_| RunError::new("liveness", "a client's call does not end"))?;
+    let stats = stats.map_err(|_| RunError::new("liveness", "a client call hung after healing"))?;
     world.count("acked", stats.ok);
     world.count("failed", stats.failed);
     world.count("unknown", stats.unknown);
@@ -211,12 +214,12 @@ async fn run_phases(
 
     run_status::enter_phase("convergence");
     wait_for_convergence(world, &client).await?;
-    run_status::enter_phase("last writes");
+    run_status::enter_phase("final writes");
     write_to_every_shard(world, &client).await?;
-    run_status::enter_phase("last reads");
+    run_status::enter_phase("final reads");
     let read = final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
-    run_status::enter_phase("last convergence");
+    run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
     quiescence::check_leaks(world);
     if restores {
@@ -226,14 +229,16 @@ async fn run_phases(
     Ok(healed_ns)
 }
 
-/// Waits for a cluster with these many of the plan's groups.
+/// Waits for the cluster to form and joins the plan's first `groups` groups.
 pub(crate) async fn bootstrap(
     world: &Arc<World>,
     context: &WorkloadContext,
     groups: usize,
 ) -> Result<Client, RunError> {
     let result = timeout(BOOTSTRAP_TIMEOUT, join_initial_groups(world, context, groups)).await;
-    result.map_err(|_| RunError::new("birth", format!("no cluster after {BOOTSTRAP_TIMEOUT:?}")))
+    result.map_err(|_| {
+        RunError::new("bootstrap", format!("the cluster did not form within {BOOTSTRAP_TIMEOUT:?}"))
+    })
 }
 
 fn admin_options(plan: &SimPlan) -> AdminOptions {
@@ -248,7 +253,7 @@ fn admin_options(plan: &SimPlan) -> AdminOptions {
     }
 }
 
-/// Waits until the cluster knows all its nodes, and lets the first groups join.
+/// Waits until all nodes have registered, then joins the first `groups` groups.
 async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
     let pause = Duration::from_millis(100);
     let client = loop {
@@ -271,7 +276,7 @@ async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, grou
     client
 }
 
-/// No faults any more.
+/// Removes all faults and starts every node that is down.
 pub(crate) fn heal(world: &Arc<World>) {
     world.net.set_link_faults(LinkFaults::none());
     world.net.heal_all();
@@ -287,7 +292,7 @@ pub(crate) fn heal(world: &Arc<World>) {
     world.record_event("healed", None, "");
 }
 
-/// Waits until nothing is missing.
+/// Waits until the cluster has converged, for at most `RECOVERY_TIMEOUT`.
 pub(crate) async fn wait_for_convergence(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
@@ -310,32 +315,32 @@ async fn convergence_problem(world: &Arc<World>, client: &Client) -> Option<Stri
     let admin = client.admin();
     let config = match admin.query(None).await {
         Ok(response) => response.config.unwrap_or_default(),
-        Err(error) => return Some(format!("the controller does not answer: {error}")),
+        Err(error) => return Some(format!("the controller is unavailable: {error}")),
     };
     let registry = match admin.registry().await {
         Ok(registry) => registry,
-        Err(error) => return Some(format!("the controller does not answer: {error}")),
+        Err(error) => return Some(format!("the controller is unavailable: {error}")),
     };
     let views = observe::poll_nodes(world, true);
     liveness::convergence_problems(&views, &config, &registry)
         .or_else(|| liveness::unfinished_migration(&views))
 }
 
-/// A write to every shard succeeds.
+/// Checks that every shard accepts a write.
 pub(crate) async fn write_to_every_shard(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     for shard in 0..world.shards() {
         let key = liveness::key_in_shard(shard, world.shards());
         let client = client.with_timeout(Duration::from_secs(20));
         let written = client.put(key, "last").await;
         written.map_err(|error| {
-            RunError::new("liveness", format!("the last write to shard {shard}: {error}"))
+            RunError::new("liveness", format!("the final write to shard {shard} failed: {error}"))
         })?;
     }
     Ok(())
 }
 
 fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
-    run_status::enter_phase("verdict");
+    run_status::enter_phase("checks");
     let mut lines = world.history.take();
     let history: Vec<Operation> = lines.iter().filter_map(as_operation).collect();
     let faults: Vec<Fault> = lines.iter().filter_map(as_fault).collect();
@@ -352,7 +357,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
         .into_iter()
         .for_each(|panic| world.report_violation(panic));
     lines.extend(world.history.take());
-    // What is wrong with the whole run has no moment.
+    // A violation that concerns the whole run has time 0.
     let timestamps =
         lines.iter().filter_map(as_violation).map(|found| found.at_ns).filter(|at_ns| *at_ns > 0);
     let first = timestamps.min();
@@ -369,21 +374,22 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
     RunOutcome { lines, violations, hash: world.trace.hash(), simulated, acked, counts }
 }
 
-/// How the migrations ended that the controller remembers.
+/// Counts the controller's migration jobs by state and error code.
 fn count_jobs(world: &World) {
     let views = observe::poll_nodes(world, false);
     let jobs = views.iter().flat_map(|view| view.replicas.iter().flatten()).map(|replica| &replica.jobs);
-    // Judged from the record of most migrations: one that was started again may know fewer.
+    // Use the replica with the most jobs, because a restarted one may be behind.
     for job in jobs.max_by_key(|jobs| jobs.len()).into_iter().flatten() {
         world.count(&format!("job_{}", job.state), 1);
         if !job.code.is_empty() {
             world.count(&format!("job_{}", job.code), 1);
         }
         if job.code == "freeze_broken" {
-            // Nobody thaws by hand here, and no run lasts long enough for a lease to end.
+            // The simulation never thaws a group manually, and no run is long enough for a freeze lease to
+            // expire.
             world.record_violation(
                 "dump-consistency",
-                format!("migration {} says that a group was written to while frozen", job.id),
+                format!("migration {} reports that a group was written to while frozen", job.id),
             );
         }
         if job.epoch > 1 {

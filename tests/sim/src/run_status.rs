@@ -1,5 +1,5 @@
-//! Where the run of this process stands: for the panic hook, and for the watchdog that dumps what a stuck run waits for.
-//! A process runs one seed, so this is the process's own.
+//! The current phase of the run, for the panic hook and the watchdog. The state is global because a process
+//! runs only one seed.
 
 use std::panic::PanicHookInfo;
 use std::sync::Weak;
@@ -17,17 +17,17 @@ static RUN_STATUS: Mutex<RunStatus> =
 struct RunStatus {
     phase: &'static str,
     waiting_for: String,
-    /// Each with its moment, if that is known.
+    /// The panic messages, each with its simulated time if that is known.
     panics: Vec<(Option<u64>, String)>,
     world: Option<Weak<World>>,
 }
 
-/// The run is this world's.
+/// Registers the world of the current run.
 pub fn set_world(world: &std::sync::Arc<World>) {
     RUN_STATUS.lock().world = Some(std::sync::Arc::downgrade(world));
 }
 
-/// The run enters a phase.
+/// Records the start of a phase.
 pub fn enter_phase(name: &'static str) {
     let mut status = RUN_STATUS.lock();
     status.phase = name;
@@ -39,18 +39,18 @@ pub fn enter_phase(name: &'static str) {
     }
 }
 
-/// What the phase waits for.
+/// Records the condition that the current phase is waiting for.
 pub fn set_waiting_for(message: &str) {
     message.clone_into(&mut RUN_STATUS.lock().waiting_for);
 }
 
-/// Notes every panic of the process: each one is a violation.
+/// Installs a hook that records every panic, including those that are caught. Each one is a violation.
 pub fn catch_panics() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         previous_hook(info);
         let mut status = RUN_STATUS.lock();
-        // Only tasks know the simulated time.
+        // Simulated time is available only inside the runtime.
         let world = status.world.as_ref().and_then(Weak::upgrade).filter(|_| Handle::try_current().is_ok());
         let at_ns = world.map(|world| world.trace.now_ns());
         status.panics.push((at_ns, describe_panic(info)));
@@ -63,7 +63,7 @@ fn describe_panic(info: &PanicHookInfo<'_>) -> String {
     format!("panicked at {location}: {message}")
 }
 
-/// The panics so far, as violations; those of which the moment is not known are of `now_ns`.
+/// Returns the recorded panics as violations. Those without a time get `now_ns`.
 pub fn panic_violations(now_ns: u64) -> Vec<Violation> {
     let to_violation = |(at_ns, message): &(Option<u64>, String)| {
         let (at_ns, message) = (at_ns.unwrap_or(now_ns), message.clone());
@@ -72,16 +72,16 @@ pub fn panic_violations(now_ns: u64) -> Vec<Violation> {
     RUN_STATUS.lock().panics.iter().map(to_violation).collect()
 }
 
-/// Where the run stands, in words.
+/// Describes the current phase, what it is waiting for, and the state of each node.
 pub fn describe() -> String {
     let status = RUN_STATUS.lock();
     let (name, waiting_for) = (status.phase, status.waiting_for.clone());
     let world = status.world.as_ref().and_then(Weak::upgrade);
     drop(status);
-    let mut text = format!("in {name}: {waiting_for}\n");
+    let mut text = format!("in phase {name}: {waiting_for}\n");
     if let Some(world) = world {
         text += &format!("  at {} ms of simulated time\n", world.trace.now_ns() / 1_000_000);
-        // The run's own thread may hold a lock for ever; then there is nothing to see.
+        // The simulation thread may be deadlocked while holding a lock, so this must not block.
         for view in observe::try_describe_nodes(&world) {
             text += &format!("  {view}\n");
         }
@@ -95,7 +95,7 @@ pub struct SimulatedTimer;
 
 impl tracing_subscriber::fmt::time::FormatTime for SimulatedTimer {
     fn format_time(&self, to: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-        // Not through the world: whoever logs may hold what it needs.
+        // The code that is logging may already hold the lock.
         let now = RUN_STATUS.try_lock().and_then(|status| status.world.as_ref().and_then(Weak::upgrade));
         match now {
             Some(world) => write!(to, "{:>12.3}", world.trace.now_ns() as f64 / 1e6),

@@ -1,5 +1,10 @@
-//! Many seeds, each in a process of its own: a seed run as the fourth in a process would differ from the same seed in a fresh
-//! one, and a run that hangs or dies takes no other with it.
+//! Runs a batch of seeds and checks their combined coverage.
+//!
+//! Each seed runs in its own process. Process-global state would otherwise make a seed's course depend on the
+//! seeds before it, and one run that hangs or aborts would take the others with it.
+//!
+//! A batch fails if a seed fails, or if an event that should happen sometimes never does. Coverage is
+//! required only of batches that are large enough and have no overrides.
 
 mod html_report;
 
@@ -17,25 +22,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::plan::Overrides;
 
-/// What a child says of its run in one line, after [`SUMMARY_PREFIX`].
+/// The result of one seed, which the child process prints as JSON after [`SUMMARY_PREFIX`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SeedSummary {
     /// The seed.
     pub seed: u64,
-    /// What was wrong: who said so, and what.
+    /// The violations, as pairs of checker name and message.
     pub violations: Vec<(String, String)>,
-    /// The trace's hash.
+    /// The hash of the trace. Empty if the run did not finish.
     pub hash: String,
-    /// How long the run took in the simulated world.
+    /// The simulated duration.
     pub simulated_ms: u64,
-    /// How often what happened.
+    /// The counters, by name.
     pub counts: BTreeMap<String, u64>,
-    /// How it is run again.
+    /// The command that reproduces the run.
     pub repro_command: String,
 }
 
 impl SeedSummary {
-    /// The kinds of what was wrong, each once.
+    /// Returns the names of the failed checkers, sorted and without duplicates.
     pub fn failed_checkers(&self) -> Vec<String> {
         let mut failed_checkers: Vec<_> =
             self.violations.iter().map(|(checker, _)| checker.clone()).collect();
@@ -45,28 +50,32 @@ impl SeedSummary {
     }
 }
 
-/// After so many seeds a mark that never happened makes the run red. That is ten times as many as it takes on average to see it
-/// once: chance alone then misses it once in 22 000 runs (e to the tenth). Chosen by 134 seeds, in which most marks were counted
-/// 166 times and more: that is taken for at least one seed of ten. In 83 later ones each kind of fault was met in eleven at least, but
-/// for the three that are below.
+/// The batch size from which every sometimes-assertion must have been hit.
+///
+/// It is ten times the mean number of seeds per hit, so a batch misses an event by chance once in e^10, or
+/// 22,000, runs. The mean is assumed to be at most 10 seeds: in a sample of 134 seeds most events were
+/// counted at least 166 times, and in another of 83 every kind of fault took effect in at least 11, except
+/// for the three in `RARE_EVENT_SEEDS_MIN`.
 const COVERAGE_SEEDS_MIN: u64 = 100;
 
-/// Marks that take more seeds. The first five were counted 24 to 41 times in the same seeds, at times more than once in a seed:
-/// taken for one seed of thirty. So are the next: of these faults most meet nobody. The last was counted eight times in 2 043 seeds.
+/// The minimum batch sizes for rarer events. The first five were counted 24 to 41 times in 134 seeds,
+/// sometimes repeatedly in one seed, and are assumed to occur in one seed of 30. The same is assumed for the
+/// three faults, which usually have no effect. The last was counted 8 times in 2,043 seeds.
 const RARE_EVENT_SEEDS_MIN: [(&str, u64); 9] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
     ("restored", 300),
-    ("restores_broken_off", 300),
+    ("restores_interrupted", 300),
     ("resumed_uploads", 300),
-    ("fault_store_out", 300),
+    ("fault_store_outage", 300),
     ("fault_failing_writes", 300),
     ("fault_failing_syncs", 300),
     ("freeze_timeouts", 3_000),
 ];
 
-/// What seeds on the wire must show, and after how many of them. Each has about four faults: half of them cut a link, a fifth hold one, a
-/// tenth each kill a node, cut its power and stop it politely. Chance alone misses each once in 500 000 runs, or less often.
+/// The events that a `--tcp` batch must cover, with the minimum batch size for each. A seed has about four
+/// faults: half are partitions, a fifth are held links, and a tenth each are kills, power cuts and graceful
+/// stops. A batch misses an event by chance at most once in 500,000 runs.
 const TCP_EVENT_SEEDS_MIN: [(&str, u64); 8] = [
     ("elections", 5),
     ("partitions", 5),
@@ -78,67 +87,69 @@ const TCP_EVENT_SEEDS_MIN: [(&str, u64); 8] = [
     ("fault_stop", 40),
 ];
 
-/// After so many seeds every fault site must have fired. One seed of twelve uses a site, and passes some of them a few times only,
-/// where each time has one chance in twenty: taken for one seed of three hundred.
+/// The batch size from which every failpoint must have fired. One seed in 12 enables a given failpoint, some
+/// failpoints are reached only a few times per run, and each call fires with probability 1/20. The rarest is
+/// assumed to fire in one seed of 300.
 const FAILPOINT_SEEDS_MIN: u64 = 3_000;
 
-/// After so many seeds more than half of them must have had traffic before they were healed. About one in twenty has next to none.
+/// The batch size from which at least half of the seeds must have had traffic before healing. Normally about
+/// one seed in 20 is idle.
 const IDLE_CHECK_SEEDS_MIN: u64 = 30;
 
-/// A long run says how far it is after every so many seeds.
+/// The number of seeds between progress lines.
 const PROGRESS_INTERVAL_SEEDS: u64 = 1_000;
 
-/// What a child's summary line begins with.
+/// The prefix of a child process's summary line.
 pub const SUMMARY_PREFIX: &str = "summary ";
 
-/// A first seed that nobody has run yet: drawn from the time of day, and so to be printed.
+/// Returns a fresh first seed derived from the current time. Print it, so that the batch can be repeated.
 pub fn seed_from_clock() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     now.as_secs() * 1_000
 }
 
-/// Which seeds to run, and how.
+/// The configuration of a batch of seeds.
 #[derive(Clone, Debug)]
 pub struct SeedRunner {
-    /// The first seed; the others follow it.
+    /// The first seed. The others are consecutive.
     pub first_seed: u64,
-    /// How many; none: as many as there is time for.
+    /// The number of seeds, or `None` to run until `deadline`.
     pub seeds: Option<u64>,
-    /// When no further seed is begun.
+    /// The time after which no more seeds are started.
     pub deadline: Option<Instant>,
-    /// How many run at a time.
+    /// The number of seeds to run in parallel.
     pub jobs: usize,
-    /// What is asked otherwise than the seeds would have it.
+    /// The overrides applied to every seed.
     pub overrides: Overrides,
-    /// Where the records of failures go.
+    /// The directory for the histories of failed seeds.
     pub failures_dir: PathBuf,
-    /// How one is run.
+    /// The child process that runs a seed.
     pub child: SeedProcess,
 }
 
-/// What became of many seeds.
+/// The results of a batch of seeds.
 #[derive(Clone, Debug, Default)]
 pub struct RunnerResults {
-    /// How many were run.
+    /// The number of seeds run.
     pub seeds: u64,
-    /// Whether the seeds alone decided what happens: only then everything must happen sometimes.
+    /// Whether the batch had no overrides. Only then is full coverage required.
     pub is_default_run: bool,
-    /// The same, for seeds on the wire.
+    /// Whether `--tcp` was the only override. Only then is TCP coverage required.
     pub is_tcp_run: bool,
-    /// How long that took.
+    /// The real time taken.
     pub elapsed: Duration,
-    /// How much time passed in their worlds.
+    /// The total simulated time.
     pub simulated: Duration,
-    /// Everything counted.
+    /// The counters, summed over all seeds.
     pub counts: BTreeMap<String, u64>,
-    /// Those that failed.
+    /// The failed seeds, in order.
     pub failed: Vec<SeedSummary>,
-    /// All of them in short, by seed.
+    /// The HTML index entry of each seed.
     pub runs: BTreeMap<u64, report::RunSummary>,
 }
 
 impl SeedRunner {
-    /// Runs the seeds; says each failure as it comes.
+    /// Runs the batch, printing each failure as it occurs.
     pub fn run(&self) -> RunnerResults {
         let (started, next) = (Instant::now(), AtomicU64::new(0));
         let is_default_run = self.overrides == Overrides::default();
@@ -176,22 +187,22 @@ impl SeedRunner {
     }
 }
 
-/// How one seed is run in a process of its own.
+/// Runs single seeds in child processes.
 #[derive(Clone, Debug)]
 pub struct SeedProcess {
-    /// The program: `flotilla-sim`.
+    /// The path of the `flotilla-sim` executable.
     pub program: PathBuf,
-    /// How long one seed may take.
+    /// The real-time limit for one seed.
     pub timeout: Duration,
 }
 
 impl SeedProcess {
-    /// Runs a seed.
+    /// Runs a seed. A child that fails to start or prints no summary is reported as a `process` violation.
     pub fn run(&self, seed: u64, overrides: &Overrides, failures_dir: &Path) -> SeedSummary {
         self.run_with_report(seed, overrides, failures_dir, None)
     }
 
-    /// Runs a seed, and has its page written if one is asked for.
+    /// Runs a seed and, if `report_path` is given, writes its HTML report there.
     fn run_with_report(
         &self,
         seed: u64,
@@ -202,8 +213,8 @@ impl SeedProcess {
         let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
         let mut command = Command::new(&self.program);
         command.args(["--seed", &seed.to_string(), "--summary"]);
-        command.args(["--patience", &self.timeout.as_secs().to_string()]);
-        // It lives for a second: memory that it gave back it would only ask for again.
+        command.args(["--timeout", &self.timeout.as_secs().to_string()]);
+        // The child runs for about a second, so returning memory to the OS only costs time.
         command.env("MIMALLOC_PURGE_DELAY", "-1");
         command.arg("--failures").arg(failures_dir);
         command.args(overrides.to_flags().split_whitespace());
@@ -231,7 +242,7 @@ impl SeedProcess {
             let errors = String::from_utf8_lossy(&output.stderr);
             let mut last: Vec<&str> = text.lines().chain(errors.lines()).rev().take(12).collect();
             last.reverse();
-            fail(format!("ended with {}: {}", output.status, last.join(" | ")))
+            fail(format!("exited without a summary ({}): {}", output.status, last.join(" | ")))
         })
     }
 }
@@ -257,18 +268,18 @@ impl RunnerResults {
         }
     }
 
-    /// Whether no seed failed, and everything that must happen sometimes did, as far as these were enough seeds to ask.
+    /// Returns whether all seeds passed and the batch has the coverage required for its size.
     pub fn passed(&self) -> bool {
         self.failed.is_empty() && self.missing_coverage().is_empty()
     }
 
-    /// What should have happened by now and never did, with what it means.
+    /// Returns the name and description of each required event that never happened.
     fn missing_coverage(&self) -> Vec<(String, &'static str)> {
         let events = sometimes::missing(&self.counts).into_iter().filter(|event| self.is_due(event));
         let events = events.map(|event| (event.name.to_owned(), event.description));
         let failpoints =
             failpoint::ALL.iter().filter(|_| self.is_default_run && self.seeds >= FAILPOINT_SEEDS_MIN);
-        let failpoints = failpoints.map(|name| (format!("site_{name}"), "this fault site fired"));
+        let failpoints = failpoints.map(|name| (format!("failpoint_{name}"), "this failpoint fired"));
         let failpoints = failpoints.filter(|(name, _)| !self.counts.contains_key(name));
         let description = "most runs had traffic before they were healed";
         let idle = self.is_idle().then(|| ("traffic_under_faults".to_owned(), description));
@@ -279,10 +290,10 @@ impl RunnerResults {
         let due =
             TCP_EVENT_SEEDS_MIN.into_iter().filter(|(_, seeds)| self.is_tcp_run && self.seeds >= *seeds);
         let never = due.filter(|(name, _)| self.counts.get(*name).is_none_or(|count| *count == 0));
-        never.map(|(name, _)| (name.to_owned(), "this happened on the wire")).collect()
+        never.map(|(name, _)| (name.to_owned(), "this happened in the TCP simulation")).collect()
     }
 
-    /// Whether too many runs say nothing of their faults.
+    /// Returns whether more than half of the seeds had almost no traffic during their faults.
     fn is_idle(&self) -> bool {
         let idle = self.counts.get("idle_runs").copied().unwrap_or(0);
         self.is_default_run && self.seeds >= IDLE_CHECK_SEEDS_MIN && idle * 2 > self.seeds
@@ -305,7 +316,7 @@ impl RunnerResults {
         )
     }
 
-    /// All of it, for people.
+    /// Formats the totals, counters, missing coverage and failures as text.
     pub fn format_report(&self) -> String {
         let mut text = self.headline() + "\n";
         for (name, count) in &self.counts {
@@ -327,7 +338,7 @@ mod tests {
 
     fn results_without(name: &str, seeds: u64) -> RunnerResults {
         let events = sometimes::ALL.iter().map(|event| event.name.to_owned());
-        let all = events.chain(failpoint::ALL.iter().map(|name| format!("site_{name}")));
+        let all = events.chain(failpoint::ALL.iter().map(|name| format!("failpoint_{name}")));
         let counts = all.filter(|event| event != name).map(|event| (event, 1)).collect();
         RunnerResults { seeds, is_default_run: true, counts, ..RunnerResults::default() }
     }
@@ -339,13 +350,13 @@ mod tests {
         assert!(!results_without("moves", COVERAGE_SEEDS_MIN).passed());
         assert!(
             RunnerResults { is_default_run: false, ..results_without("moves", COVERAGE_SEEDS_MIN) }.passed(),
-            "it was ruled out"
+            "overrides disable the coverage check"
         );
         for (name, seeds) in
-            RARE_EVENT_SEEDS_MIN.into_iter().chain([("site_tiny_entry", FAILPOINT_SEEDS_MIN)])
+            RARE_EVENT_SEEDS_MIN.into_iter().chain([("failpoint_tiny_entry", FAILPOINT_SEEDS_MIN)])
         {
-            assert!(results_without(name, seeds - 1).passed(), "{name} is asked for too early");
-            assert!(!results_without(name, seeds).passed(), "{name} is no mark");
+            assert!(results_without(name, seeds - 1).passed(), "{name} is required too early");
+            assert!(!results_without(name, seeds).passed(), "{name} is never required");
         }
     }
 

@@ -1,5 +1,6 @@
-//! What the writers of a whole cluster notice of moves, restarts and slow disks, with the default settings. Time is simulated, so bounds on it
-//! can be asserted: they count round trips, syncs and timers, and neither processors nor neighbours.
+//! Tests of the write latency that clients see during moves, restarts and slow fsyncs, with default node
+//! settings. Simulated time counts only round trips, fsyncs and timers, so tight bounds can be asserted
+//! regardless of the test host's load.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,15 +25,15 @@ use crate::{fault_matrix, observe, run};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: usize = 4;
-/// The nodes of groups 1 and 2, as in the table of trouble.
+/// The nodes of groups 1 and 2, as in the fault matrix.
 const SOURCE: [HostId; 3] = [4, 5, 6];
 const TARGET: [HostId; 3] = [7, 8, 9];
 
-/// Two groups apart from each other, each with one shard and its writers.
+/// Two groups on disjoint nodes, each with one shard under a constant write load.
 struct Fixture {
     world: Arc<World>,
     client: Client,
-    /// The shards that groups 1 and 2 had at first.
+    /// The writers of the shards that groups 1 and 2 own initially.
     shards: [Writers; 2],
 }
 
@@ -61,7 +62,8 @@ impl Writers {
         Self { shard, acks }
     }
 
-    /// The longest time without an acknowledgement since the last call. No write may have failed.
+    /// Returns the longest time without an acknowledgement since the last call. Panics if any write has
+    /// failed.
     fn gap_ms(&self) -> u128 {
         let mut acks = self.acks.lock();
         assert_eq!(acks.failures, Vec::<String>::new());
@@ -81,7 +83,7 @@ async fn write_loop(client: Client, keys: Vec<String>, acks: Arc<Mutex<AckStats>
 }
 
 impl Fixture {
-    /// A message takes up to a millisecond, a sync so many.
+    /// Starts a cluster with up to 1 ms of network latency and `sync_ms` of fsync latency.
     async fn start(sync_ms: u64, settings: NodeSettings) -> Self {
         let mut plan = fault_matrix::matrix_plan(SimPlan::from_seed(
             1,
@@ -89,13 +91,14 @@ impl Fixture {
         ));
         (plan.sync_ms, plan.controllers) = ((sync_ms, sync_ms), 3);
         plan.settings = NodeSettings { block_cache_bytes: 1 << 20, balance_leaders_after_ms: 0, ..settings };
-        let world = World::new(plan, Arc::new(Trace::new(None).expect("no file")), PathBuf::from("/sim"));
+        let world =
+            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
         tokio::spawn(world.net.clone().keep_alive());
         world.host_ids().into_iter().for_each(|id| world.start(id));
         let client = run::bootstrap(&world, &world.workload_context(), 2)
             .await
             .map_err(|failed| failed.message)
-            .expect("born");
+            .expect("the cluster bootstraps");
         sleep(Duration::from_secs(8)).await;
         let fixture = Self { shards: [1, 2].map(|gid| Writers::start(&client, gid)), world, client };
         sleep(Duration::from_secs(1)).await;
@@ -111,22 +114,22 @@ impl Fixture {
         observe::find_leader(&observe::poll_nodes(&self.world, false), gid).map(|(node, _)| node)
     }
 
-    /// What group 2's leader says of itself.
+    /// Returns the replica status of group 2's leader.
     fn target_status(&self) -> Option<ReplicaStatus> {
         let report = self.world.host(self.leader(2)?).with_node(|node| node.status())?;
         report.replicas.into_iter().find(|replica| replica.gid == 2)
     }
 
-    /// Waits until group 2's leader tells of such a move.
+    /// Waits until group 2's leader reports a move that matches `predicate`.
     async fn wait_for_move(&self, message: &str, predicate: impl Fn(&MoveProgress) -> bool) -> MoveProgress {
         wait_until(message, || self.target_status()?.moves.into_iter().find(&predicate)).await
     }
 
     async fn start_move(&self) {
-        self.client.admin().move_shard(self.shards[0].shard, GroupId(2)).await.expect("it is ordered");
+        self.client.admin().move_shard(self.shards[0].shard, GroupId(2)).await.expect("Move is accepted");
     }
 
-    /// Group 2's nodes and those of group 1 lose each other, and nobody else, when a move passes this step.
+    /// Partitions group 1's nodes from group 2's when a move first hits the probe `step`.
     fn partition_at(&self, step: &'static str) {
         let (net, fired) = (self.world.net.clone(), Mutex::new(false));
         self.world.failpoints.on_probe(move |probe| {
@@ -141,11 +144,11 @@ impl Fixture {
         });
     }
 
-    /// Stops a node politely, starts it again, and waits for a while.
+    /// Gracefully stops a node, restarts it, and gives it time to catch up.
     async fn restart(&self, node: HostId) {
         assert!(self.world.stop(node));
         let is_down = || matches!(self.world.host(node).state.lock().status, NodeStatus::Down);
-        wait_until("it has stopped", || is_down().then_some(())).await;
+        wait_until("the node stops", || is_down().then_some(())).await;
         self.world.start(node);
         sleep(Duration::from_secs(3)).await;
     }
@@ -160,7 +163,7 @@ async fn wait_until<T>(message: &str, condition: impl Fn() -> Option<T>) -> T {
             }
         }
     };
-    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("not in time: {message}"))
+    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {message}"))
 }
 
 fn small_chunks() -> NodeSettings {
@@ -171,7 +174,7 @@ fn small_chunks() -> NodeSettings {
 async fn move_briefly_pauses_only_the_moving_shard() {
     let fixture = Fixture::start(1, small_chunks()).await;
     fixture.start_move().await;
-    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
+    fixture.wait_for_move("the shard arrives", |progress| progress.step == "arrived").await;
     sleep(Duration::from_secs(1)).await;
     let [moving, other] = fixture.gaps_ms();
     assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
@@ -180,7 +183,7 @@ async fn move_briefly_pauses_only_the_moving_shard() {
 #[tokio::test(start_paused = true)]
 async fn staggered_writes_are_batched_into_shared_entries() {
     let fixture = Fixture::start(1, NodeSettings::default()).await;
-    let applied = || fixture.target_status().expect("somebody leads").applied;
+    let applied = || fixture.target_status().expect("the group has a leader").applied;
     let keys = (0..).map(|number| format!("single-{number}"));
     let keys = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == fixture.shards[1].shard);
     let (before, started, mut writes) = (applied(), Instant::now(), JoinSet::new());
@@ -189,11 +192,11 @@ async fn staggered_writes_are_batched_into_shared_entries() {
         let (client, sent) = (fixture.client.clone(), Instant::now());
         writes.spawn(async move { client.put(key, "x").await.map(|_| sent.elapsed()).expect("a write") });
     }
-    let slowest = writes.join_all().await.into_iter().max().expect("there were some").as_millis();
+    let slowest = writes.join_all().await.into_iter().max().expect("at least one write").as_millis();
     let entries = applied() - before;
     assert!(entries <= 400 && slowest <= 15, "{entries} entries in a second, and a write of {slowest} ms");
     sleep(Duration::from_secs(2)).await;
-    assert!(fixture.gaps_ms()[1] <= 15, "the few that stay do not wait for those that have gone");
+    assert!(fixture.gaps_ms()[1] <= 15, "the remaining writers must not linger for the burst that has ended");
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,12 +204,12 @@ async fn groups_partitioned_mid_move_keep_serving_and_resume() {
     let fixture = Fixture::start(1, small_chunks()).await;
     fixture.partition_at(probe::MOVE_MID_COPY);
     fixture.start_move().await;
-    let stuck = fixture.wait_for_move("it fails, and says so", |progress| progress.retries >= 2).await;
+    let stuck = fixture.wait_for_move("the move reports an error", |progress| progress.retries >= 2).await;
     assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
     let gaps = fixture.gaps_ms();
     assert!(gaps.iter().all(|gap| *gap <= 15), "gaps of {gaps:?} ms");
     fixture.world.net.heal_all();
-    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
+    fixture.wait_for_move("the shard arrives", |progress| progress.step == "arrived").await;
     let [moving, other] = fixture.gaps_ms();
     assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
 }
@@ -216,18 +219,23 @@ async fn stuck_source_deletion_reports_source_and_error() {
     let fixture = Fixture::start(1, small_chunks()).await;
     fixture.partition_at(probe::MOVE_INSTALLED);
     fixture.start_move().await;
-    let stuck = fixture.wait_for_move("it fails, and says so", |progress| progress.step == "deleting").await;
+    let stuck =
+        fixture.wait_for_move("the move reports an error", |progress| progress.step == "deleting").await;
     assert!(stuck.from == 1 && !stuck.finished && stuck.last_error.contains("group 1"), "{stuck:?}");
-    let shards = fixture.target_status().and_then(|target| target.group).expect("its shards").shards;
+    let shards =
+        fixture.target_status().and_then(|target| target.group).expect("the target's group status").shards;
     let pending_gc: Vec<_> = shards
         .into_iter()
         .filter_map(|shard| shard.moving)
         .map(|progress| (progress.peer, progress.config))
         .collect();
     assert_eq!(pending_gc, [(1, stuck.config)]);
-    assert!(fixture.gaps_ms().iter().all(|gap| *gap <= 50), "its new owner serves meanwhile");
+    assert!(
+        fixture.gaps_ms().iter().all(|gap| *gap <= 50),
+        "the target must serve while the deletion is stuck"
+    );
     fixture.world.net.heal_all();
-    wait_until("nothing is owed", || {
+    wait_until("all moves finish", || {
         fixture.target_status()?.moves.iter().all(|progress| progress.finished).then_some(())
     })
     .await;
@@ -241,7 +249,7 @@ async fn failover_takes_100ms_on_graceful_stop_and_under_1s_on_kill() {
         let [gap, _] = fixture.gaps_ms();
         assert!(gap <= 100, "a gap of {gap} ms in a restart");
     }
-    assert!(fixture.world.crash(fixture.leader(1).expect("somebody leads"), true));
+    assert!(fixture.world.crash(fixture.leader(1).expect("the group has a leader"), true));
     sleep(Duration::from_secs(2)).await;
     let [gap, _] = fixture.gaps_ms();
     assert!(gap < 1000, "a gap of {gap} ms after a kill");
@@ -256,11 +264,11 @@ async fn slow_fsync_causes_no_elections_or_failed_writes() {
     };
     let before = terms();
     fixture.start_move().await;
-    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
+    fixture.wait_for_move("the shard arrives", |progress| progress.step == "arrived").await;
     sleep(Duration::from_secs(60)).await;
     assert!(before.values().all(Option::is_some) && terms() == before, "{before:?}, then {:?}", terms());
     fixture.gaps_ms();
-    fixture.restart(fixture.leader(2).expect("somebody leads")).await;
+    fixture.restart(fixture.leader(2).expect("the group has a leader")).await;
     let gaps = fixture.gaps_ms();
     assert!(gaps.iter().all(|gap| *gap < 1000), "gaps of {gaps:?} ms");
 }

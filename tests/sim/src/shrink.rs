@@ -1,5 +1,7 @@
-//! Makes a failure smaller: without a restore or cloud migrations, without this class of faults, with fewer clients, for a
-//! shorter time, as long as the same kind of violation shows. On the wire there is only the time.
+//! Minimizes a failing run, like shrinking in QuickCheck.
+//!
+//! The shrinker greedily removes migrations, the restore, fault classes, admins and clients, and shortens the
+//! fault phase, as long as the same checker still fails. For `--tcp` it can only shorten the fault phase.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,10 +10,10 @@ use crate::plan::{Overrides, SimPlan};
 use crate::runner::{RunnerResults, SeedProcess, SeedRunner, SeedSummary};
 use crate::tcp;
 
-/// How long the first failure of many seeds is made smaller.
+/// The time limit for shrinking the first failure of a batch.
 pub const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Tries to make the failure of a seed smaller; gives the smallest run that still fails the same way.
+/// Returns the smallest variant of `seed` found that fails the same checker, or `None` if the seed passes.
 pub fn shrink(
     child: &SeedProcess,
     seed: u64,
@@ -21,7 +23,8 @@ pub fn shrink(
     minimize(child, child.run(seed, overrides, failures_dir), overrides, failures_dir, None)
 }
 
-/// The same for the first failure of many seeds, for so long at most. None: there is none, or it is as small as it gets.
+/// Shrinks the first failure of a batch for at most `time_limit`. Returns `None` if no seed failed, or for a
+/// fault matrix case, which cannot be shrunk.
 pub fn shrink_first(
     runner: &SeedRunner,
     results: &RunnerResults,
@@ -29,12 +32,12 @@ pub fn shrink_first(
 ) -> Option<SeedSummary> {
     let SeedRunner { child, overrides, failures_dir, .. } = runner;
     let failed = results.failed.first().filter(|_| overrides.case.is_none())?;
-    // Records are named by their seeds: that of the whole run stays.
-    let failures_dir = failures_dir.join("smaller");
+    // History files are named by seed. Use a subdirectory to keep that of the original run.
+    let failures_dir = failures_dir.join("shrunk");
     minimize(child, failed.clone(), overrides, &failures_dir, Some(Instant::now() + time_limit))
 }
 
-/// A run that takes longer than there is time is cut short, and says nothing.
+/// Runs the shrinking loop. A candidate that is still running at `deadline` is discarded.
 fn minimize(
     child: &SeedProcess,
     failed: SeedSummary,
@@ -51,7 +54,7 @@ fn minimize(
     };
     let target_checker = best.failed_checkers().into_iter().next()?;
     crate::output::line(format_args!(
-        "{} fails by {target_checker}: {}",
+        "{} fails {target_checker}: {}",
         best.repro_command,
         first_message(&best, &target_checker)
     ));
@@ -80,7 +83,7 @@ fn first_message<'a>(summary: &'a SeedSummary, kind: &str) -> &'a str {
     candidates.map_or("", |(_, message)| message)
 }
 
-/// Runs that are a little smaller than this one, the largest steps first.
+/// Returns the overrides that are one step smaller than `current`, largest reductions first.
 fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     if current.tcp {
         return shorter_candidates(current.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), current);
@@ -110,7 +113,7 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     candidates
 }
 
-/// The same with faults for half of this time, and for three quarters.
+/// Returns candidates with half and three quarters of the fault phase, but at least one second.
 fn shorter_candidates(faults_ms: u64, current: &Overrides) -> Vec<Overrides> {
     let times = [faults_ms / 2, faults_ms * 3 / 4].into_iter().filter(|faults_ms| *faults_ms >= 1_000);
     times.map(|faults_ms| Overrides { faults_ms: Some(faults_ms), ..current.clone() }).collect()
@@ -149,6 +152,6 @@ mod tests {
             current = step;
         }
         assert!(times.len() > 2 && times.is_sorted_by(|before, after| after < before), "{times:?}");
-        assert!(current.to_flags().starts_with(" --wire --faults-ms 1"), "{}", current.to_flags());
+        assert!(current.to_flags().starts_with(" --tcp --faults-ms 1"), "{}", current.to_flags());
     }
 }

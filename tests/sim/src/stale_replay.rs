@@ -1,7 +1,8 @@
-//! What was said before and arrives late.
+//! Replays old requests, as if the network had delayed them for seconds.
 //!
-//! What a machine said before its disk was replaced must not last once the new disk has been announced: the directory would name a disk
-//! that is gone. And a write that was done must not be done again.
+//! * A node's registration from before its disk was wiped must not override the registration of the new disk.
+//!   Otherwise the registry would name a disk that no longer exists.
+//! * An acknowledged write must not be applied a second time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +20,15 @@ use crate::observe;
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
 
-/// How long somebody may take to answer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of the client that stands for the network's memory.
+/// The client number that replays registrations.
 const REGISTRATION_REPLAY_CLIENT: u64 = 960;
-/// The number of the client that sends again what others wrote.
+/// The client number that replays writes.
 const WRITE_REPLAY_CLIENT: u64 = 961;
-/// How long a node may work on that, in milliseconds.
+/// The server-side timeout of a replayed write.
 const SERVER_TIMEOUT_MS: u32 = 1_000;
 
-/// What the directory says of a machine now, as far as any controller here knows.
+/// Returns the node's record from the most up-to-date controller replica.
 pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
     let lookup = |controller: HostId| {
         world.host(controller).with_node(|node| {
@@ -41,7 +41,7 @@ pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
     all.max_by_key(|(revision, _)| *revision).and_then(|(_, record)| record)
 }
 
-/// The registration behind this record arrives once more, at every controller.
+/// Sends the registration that produced `record` to every controller node again.
 pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     let NodeRecord { node, address: node_address, zone, disk, .. } = record;
     let register = Register { cluster: CLUSTER.to_string(), node, disk, address: node_address, zone };
@@ -52,17 +52,18 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
         };
         let request = RegisterRequest { register: Some(register.clone()) };
         let mut grpc = ShardCtrlerServiceClient::new(service);
-        // Whether anybody took it does not matter.
+        // The result is irrelevant; the convergence check detects any lasting effect.
         let _ = timeout(RPC_TIMEOUT, grpc.register(with_identity(request, Some(CLUSTER)))).await;
     }
     world.count("late_registrations", 1);
 }
 
-/// Until a moment, writes that their clients know to be done arrive once more: up to seconds later, from elsewhere, at whoever leads by
-/// then. As if a process went on with what another one began (F23). That none acts twice, the histories must show.
+/// Replays acknowledged writes until `deadline`, from another client, seconds later, to the current leaders.
+/// This models a process that resumes the session of another. The history checkers detect a write that is
+/// applied twice.
 pub async fn replay_writes(world: Arc<World>, rng: Rng, deadline: Instant) {
     world.net.writes.enable();
-    // What is under way then is given up.
+    // A replay that is in flight at the deadline is abandoned.
     let _ = timeout_at(deadline, replay_loop(&world, &rng)).await;
 }
 
@@ -79,7 +80,7 @@ async fn replay_loop(world: &Arc<World>, rng: &Rng) {
 async fn replay_write(world: &Arc<World>, write: CommandRequest) {
     let views = observe::poll_nodes(world, false);
     let env = world.client_env(WRITE_REPLAY_CLIENT);
-    // Its shard may have moved. Who does not serve it refuses.
+    // The shard may have moved, so try every group. Those that do not own it refuse.
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::find_leader(&views, *gid) else { continue };
         let Ok(service) = env.network.connect(&address(node), ConnectionClass::Client) else { continue };
@@ -88,7 +89,7 @@ async fn replay_write(world: &Arc<World>, write: CommandRequest) {
         let response = timeout(RPC_TIMEOUT, grpc.command(with_identity(request, Some(CLUSTER)))).await;
         let response = response.ok().and_then(Result::ok);
         let code = response.and_then(|response| response.into_inner().reply).map(|reply| reply.code());
-        // Answered as before, or too old for that: it reached those who must remember it.
+        // These codes mean that the write reached the owner's session table.
         if matches!(code, Some(Code::Ok | Code::SessionExpired)) {
             world.count("late_writes", 1);
         }

@@ -1,5 +1,6 @@
-//! A running hash over everything that happens, in the order in which it happens: equal seeds must give equal hashes.
-//! Written to a file as well, two traces show the first thing that differed.
+//! The trace: a running hash over all events of a run, in order. Two runs of a seed must have the same hash.
+//!
+//! With `--trace` the events are also written to a file, so that a diff shows where two runs diverge.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3Default;
 
-/// What happened so far, as a hash.
+/// The running hash of a run's events.
 pub struct Trace {
     started: Instant,
     state: Mutex<TraceState>,
@@ -24,24 +25,28 @@ struct TraceState {
 }
 
 impl Trace {
-    /// Nothing yet; with `file`, the lines are kept there.
+    /// Creates an empty trace, which is also written to `file` if one is given.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be created.
     pub fn new(file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?.map(BufWriter::new);
         let state = TraceState { hash: Xxh3Default::new(), lines: 0, file };
         Ok(Self { started: Instant::now(), state: Mutex::new(state) })
     }
 
-    /// When the world began.
+    /// Returns the instant at which the run started.
     pub fn started(&self) -> Instant {
         self.started
     }
 
-    /// Nanoseconds since the world began.
+    /// Returns the simulated time since the start of the run.
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Something happened now. It is put into words only for the file: that would take longer than most of what happens.
+    /// Adds an event at the current time. It is formatted only if there is a trace file, because formatting
+    /// costs more than simulating most events.
     pub fn record(&self, event: &(impl Hash + Debug)) {
         let at = self.now_ns();
         let mut state = self.state.lock();
@@ -53,7 +58,7 @@ impl Trace {
         }
     }
 
-    /// The hash and how many lines it is of.
+    /// Returns the hash and the number of events, and flushes the trace file.
     pub fn hash(&self) -> (u64, u64) {
         let mut state = self.state.lock();
         if let Some(file) = &mut state.file {

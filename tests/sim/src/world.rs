@@ -1,4 +1,7 @@
-//! The simulated world: machines, each with a disk, a clock and a port, and what is written down of them.
+//! The simulated world: the hosts, network and object store of a run, with its history and counters.
+//!
+//! `World` also controls the lifecycle of the nodes. Each start creates a new incarnation. A crash fences
+//! that incarnation's network and disk at once, so its remaining tasks have no effect while they shut down.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,35 +29,43 @@ use crate::migration_workload::StartedMigration;
 use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address};
 use crate::objstore::SimObjectStore;
 use crate::plan::{FaultClass, SimPlan};
-use crate::reset::ClusterReset;
 use crate::trace::Trace;
 use flotilla_env::Rng;
 
-/// How many looks in a row an operator finds a node unwell before restarting it.
+/// The number of consecutive unhealthy polls after which the operator restarts a node.
 const UNHEALTHY_POLLS_MAX: u32 = 6;
 
-/// The cluster's name.
+/// The id of the initial cluster.
 pub const CLUSTER: ClusterId = ClusterId(0x51);
 
-/// The world of one run.
+/// The new cluster that replaces the initial one for a restore.
+#[derive(Clone, Debug)]
+struct ClusterReset {
+    cluster: ClusterId,
+    shards: u32,
+    /// The last incarnation of each node that belonged to the initial cluster.
+    last_incarnations: BTreeMap<HostId, u64>,
+}
+
+/// The state of one run.
 pub struct World {
-    /// What was drawn.
+    /// The parameters of the run.
     pub plan: SimPlan,
-    /// Its randomness.
+    /// The root RNG, from which the components fork their own.
     pub rng: Rng,
-    /// Its network.
+    /// The network.
     pub net: Arc<SimNet>,
-    /// Its object store.
+    /// The object store.
     pub store: Arc<SimObjectStore>,
-    /// The migrations that were asked for.
+    /// The migrations that the controller accepted.
     pub migrations: Mutex<Vec<StartedMigration>>,
-    /// What happened, as a hash.
+    /// The hash over all events.
     pub trace: Arc<Trace>,
-    /// The record.
+    /// The history that the checkers examine.
     pub history: Arc<MemorySink>,
-    /// The record's clock.
+    /// The source of the history's timestamps.
     pub stopwatch: Stopwatch,
-    /// Fault sites and marks, shared by all nodes.
+    /// The failpoints and probes, shared by all nodes.
     pub failpoints: Failpoints,
     hosts: BTreeMap<HostId, Host>,
     polls: AtomicU64,
@@ -64,7 +75,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world in which nothing runs yet.
+    /// Creates a world whose nodes are all down.
     pub fn new(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork("world", 0);
         let net = SimNet::new(rng.fork("net", 0), trace.clone());
@@ -99,22 +110,22 @@ impl World {
         })
     }
 
-    /// One machine.
+    /// Returns a host. Panics if `id` is not a node of the plan.
     pub fn host(&self, id: HostId) -> &Host {
         &self.hosts[&id]
     }
 
-    /// Every machine.
+    /// Returns all hosts, ordered by id.
     pub fn hosts(&self) -> impl Iterator<Item = (HostId, &Host)> {
         self.hosts.iter().map(|(id, host)| (*id, host))
     }
 
-    /// Every machine's id.
+    /// Returns the ids of all hosts, in order.
     pub fn host_ids(&self) -> Vec<HostId> {
         self.hosts.keys().copied().collect()
     }
 
-    /// Where clients find the cluster.
+    /// Returns the context from which workloads create clients and record operations.
     pub fn workload_context(self: &Arc<Self>) -> WorkloadContext {
         let endpoints: Vec<String> = self.hosts.keys().map(|id| address(*id)).collect();
         let world = self.clone();
@@ -127,11 +138,11 @@ impl World {
         )
     }
 
-    /// The environment of a client. Its clock is a little off, like anybody's.
+    /// Returns the environment of client `number`. Its clock is off by up to 100 ms.
     pub fn client_env(&self, number: u64) -> Environment {
         let rng = self.rng.fork("client", number);
         let offset = i64::try_from(rng.range(0, 200)).unwrap_or(0) - 100;
-        // One client of the library after the other may have the same number; each is a session of its own.
+        // Successive clients may reuse a number. Forking by time gives each one its own session id.
         let now_ns = self.trace.now_ns();
         Environment {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
@@ -146,7 +157,7 @@ impl World {
         }
     }
 
-    /// Starts a machine's node, in the background.
+    /// Starts a host's node in the background. Does nothing unless the node is down.
     pub fn start(self: &Arc<Self>, id: HostId) {
         let host = self.host(id);
         let (incarnation, handle) = {
@@ -160,7 +171,7 @@ impl World {
             (state.incarnation, handle)
         };
         self.invariants.lock().on_restart(id);
-        self.record_event("started", Some(id), &format!("life {incarnation}"));
+        self.record_event("started", Some(id), &format!("incarnation {incarnation}"));
         let (options, disk) = (self.node_options(id, incarnation), host.disk.open());
         let world = self.clone();
         host.process.spawn(async move {
@@ -198,8 +209,10 @@ impl World {
         }
     }
 
-    /// Ends a machine's life without a word: like a killed process (its peers' connections break, the operating system keeps
-    /// what was written) or a lost power supply (they fall silent, and what was not synced is gone).
+    /// Crashes a node, and returns `false` if it was already down.
+    ///
+    /// If `killed` is set, the process is killed: its connections are reset and the page cache survives.
+    /// Otherwise the host loses power: its connections hang and unsynced writes may be lost.
     pub fn crash(&self, id: HostId, killed: bool) -> bool {
         let host = self.host(id);
         let status = std::mem::replace(&mut host.state.lock().status, NodeStatus::Down);
@@ -209,7 +222,7 @@ impl World {
                 handle.clone()
             }
         };
-        // Also a paused process can be killed, and the next one is not paused.
+        // A paused node can be killed. Its next incarnation must not be paused.
         self.pause(id, false);
         self.net.fence(id, killed);
         handle.token.cancel();
@@ -221,7 +234,7 @@ impl World {
         true
     }
 
-    /// Ends a machine's life politely, in the background.
+    /// Stops a node gracefully in the background. Returns `false` if it is not up.
     pub fn stop(self: &Arc<Self>, id: HostId) -> bool {
         let host = self.host(id);
         let (node, handle, incarnation) = {
@@ -261,39 +274,43 @@ impl World {
         true
     }
 
-    /// Stops a machine's node as SIGSTOP does, or lets it go on: none of its tasks runs, and messages from and to it wait.
+    /// Pauses or resumes a node, like `SIGSTOP` and `SIGCONT`. While it is paused, its tasks do not run and
+    /// its messages are held back.
     pub fn pause(&self, id: HostId, paused: bool) {
         self.net.pause(id, paused);
         self.host(id).process.set_paused(paused);
     }
 
-    /// Trouble for a machine's disk: its class and what it is.
+    /// Injects a random fault into a host's disk and returns its kind and a description.
     pub fn inject_disk_fault(&self, id: HostId, rng: &Rng) -> (&'static str, String) {
         self.host(id).disk.inject_fault(rng)
     }
 
-    /// A machine's disk works again.
+    /// Removes the fault from a host's disk.
     pub fn heal_disk(&self, id: HostId) {
         self.host(id).disk.heal();
     }
 
-    /// Everything on the disk of a machine that is down is gone.
+    /// Erases the disk of a host whose node is down, and returns a description.
     pub fn wipe_disk(&self, id: HostId) -> String {
         self.host(id).disk.wipe()
     }
 
-    /// Something on the disk of a machine that is down rots.
+    /// Corrupts a file on a host whose node is down, and returns a description.
     pub fn corrupt_disk(&self, id: HostId, rng: &Rng) -> String {
         self.host(id).disk.corrupt(rng)
     }
 
-    /// What somebody who looks after the cluster does: starts again what gave up, and replaces a disk that a node cannot start
-    /// from if it is the one that may be lost.
+    /// Acts as the operator of one host: restarts its node if it has exited, failed to start or has failed
+    /// replicas.
+    ///
+    /// On the one host that may lose its disk, the operator also replaces the disk after two failed starts,
+    /// or if the error message contains "corrupt".
     pub fn supervise(self: &Arc<Self>, id: HostId) {
         let host = self.host(id);
         if let Some(reason) = host.exit_result() {
             let reason = reason.err().map(|error| error_chain(&error)).unwrap_or_default();
-            self.record_event("gave_up", Some(id), &reason);
+            self.record_event("exited", Some(id), &reason);
             self.crash(id, true);
             host.state.lock().start_failures += 1;
             if reason.contains("corrupt") && self.can_lose_disk(id) {
@@ -317,7 +334,8 @@ impl World {
         self.start(id);
     }
 
-    /// A replica has stopped and its node goes on: restarting the node helps unless what it has is corrupt.
+    /// Restarts a node that has a failed replica. A restart does not repair corruption, so the disk is then
+    /// replaced first.
     fn restart_unhealthy(self: &Arc<Self>, id: HostId) {
         let problems = self.host(id).problems(self.can_lose_disk(id));
         self.record_event("restarted_by_operator", Some(id), &problems);
@@ -328,7 +346,7 @@ impl World {
         self.start(id);
     }
 
-    /// Whether this is the machine whose disk may be lost, in a run in which disks are lost.
+    /// Returns whether the run has corruption or wipe faults and `id` is the host that they target.
     fn can_lose_disk(&self, id: HostId) -> bool {
         let has_disk_loss =
             [FaultClass::Corruption, FaultClass::Wipe].iter().any(|class| self.plan.classes.contains(class));
@@ -353,7 +371,8 @@ impl World {
         NodeIncarnation { token, env }
     }
 
-    /// Everything is lost, and the machines are bare: what is started now is another cluster, with as many shards as this.
+    /// Kills all nodes and wipes their disks. Nodes started afterwards form a new cluster with `shards`
+    /// shards.
     pub fn reset_cluster(&self, shards: u32) {
         for (id, host) in self.hosts() {
             self.crash(id, true);
@@ -363,15 +382,15 @@ impl World {
         *self.reset.lock() =
             Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards, last_incarnations: incarnations });
         *self.invariants.lock() = Invariants::default();
-        self.record_event("begun_anew", None, &format!("{shards} shards"));
+        self.record_event("cluster_reset", None, &format!("{shards} shards"));
     }
 
-    /// How many shards the cluster has.
+    /// Returns the number of shards of the current cluster.
     pub fn shards(&self) -> u32 {
         self.reset.lock().as_ref().map_or(self.plan.shards, |reset| reset.shards)
     }
 
-    /// Whether this is the cluster that a dump is restored into.
+    /// Returns whether [`World::reset_cluster`] has been called.
     pub fn was_reset(&self) -> bool {
         self.reset.lock().is_some()
     }
@@ -384,7 +403,7 @@ impl World {
             node: NodeId(id),
             cluster: reset.map_or(CLUSTER, |reset| reset.cluster),
             dir: self.host(id).disk.dir().to_owned(),
-            listen: address(id).parse().expect("addresses of nodes are made well"),
+            listen: address(id).parse().expect("a node's address is a valid socket address"),
             advertise: None,
             http: None,
             controllers: controllers.clone().map(|node| (NodeId(node), address(node))).collect(),
@@ -395,7 +414,7 @@ impl World {
         }
     }
 
-    /// Writes an event down.
+    /// Records an event in the history, the trace and the counters.
     pub fn record_event(&self, name: &str, node: Option<u64>, detail: &str) {
         self.count(&format!("event_{name}"), 1);
         let at_ns = self.stopwatch.now_ns();
@@ -404,14 +423,14 @@ impl World {
         self.history.put(HistoryLine::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
     }
 
-    /// Writes a fault down.
+    /// Records a fault in the history, the trace and the counters.
     pub fn record_fault(&self, fault: Fault) {
         self.count(&format!("fault_{}", fault.kind), 1);
         self.trace.record(&("fault", &fault.kind, &fault.nodes, &fault.detail));
         self.history.put(HistoryLine::Fault(fault));
     }
 
-    /// Something is wrong.
+    /// Records a violation of `checker` at the current time.
     pub fn record_violation(&self, checker: &str, message: String) {
         self.report_violation(Violation {
             at_ns: self.stopwatch.now_ns(),
@@ -421,25 +440,25 @@ impl World {
         });
     }
 
-    /// Something is wrong, as a checker says it.
+    /// Records a violation that a checker has produced.
     pub fn report_violation(&self, violation: Violation) {
         self.trace.record(&("violation", &violation.check, &violation.message));
         self.history.put(HistoryLine::Violation(violation));
     }
 
-    /// Judges what a node says of itself.
+    /// Checks the invariants on a node's view.
     pub fn check_view(&self, view: &NodeView) {
         self.polls.fetch_add(1, Ordering::Relaxed);
         let found = self.invariants.lock().observe(view);
         found.into_iter().for_each(|violation| self.report_violation(violation));
     }
 
-    /// Adds to a count of the run.
+    /// Adds `amount` to a counter.
     pub fn count(&self, name: &str, amount: u64) {
         *self.counts.lock().entry(name.to_owned()).or_default() += amount;
     }
 
-    /// How often what happened, all together.
+    /// Returns all counters, including those of the network, object store, failpoints, probes and disks.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         let mut counts = self.counts.lock().clone();
         let mut add = |prefix: &str, more: BTreeMap<&'static str, u64>| {
@@ -447,20 +466,20 @@ impl World {
         };
         add("net_", self.net.counts());
         add("", self.store.counts());
-        add("site_", self.failpoints.fired());
+        add("failpoint_", self.failpoints.fired());
         add("", self.failpoints.probes());
         let torn = self.hosts.values().map(|host| host.disk.stats().torn_writes).sum();
         counts.insert("torn_changes".to_owned(), torn);
         with_aliases(counts)
     }
 
-    /// How many looks at nodes were judged.
+    /// Returns the number of node views checked.
     pub fn polls(&self) -> u64 {
         self.polls.load(Ordering::Relaxed)
     }
 }
 
-/// Lets go of a node whose life is over: its tasks end, nothing of it acts any more.
+/// Shuts down the tasks of a node that has already been fenced.
 fn spawn_crash(node: Node) {
     tokio::spawn(node.crash());
 }

@@ -1,7 +1,7 @@
-//! Whole clusters from seeds: fresh ones as far as time allows, those that once found something, and one seed twice.
+//! Runs the simulator on fresh seeds, regression seeds and the fault matrix, and tests the simulator itself.
 //!
-//! Cargo runs these tests side by side. The fresh seeds take every core for as long as they may. On a machine of two cores all the
-//! others run beside them, one after the other, and are meant to be done first.
+//! Cargo runs these tests in parallel. `random_seeds_pass` uses every core for its whole time budget. On a
+//! two-core host the other tests run one at a time beside it, and are sized to finish first.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use flotilla_sim::plan::{FaultClass, Overrides};
 use flotilla_sim::runner::{self, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSummary};
 use flotilla_sim::{fault_matrix, shrink};
 
-/// How long fresh seeds are run if nobody says otherwise.
+/// How long fresh seeds run, unless `FLOTILLA_SIM_SECONDS` is set.
 const DEFAULT_RUN_SECONDS: u64 = 150;
-/// How many seeds run on the wire, and how long further ones are begun.
+/// The maximum number of TCP seeds, and the time after which no more are started.
 const TCP_BUDGET: (u64, Duration) = (10, Duration::from_secs(20));
-/// How long seeds are begun on RocksDB: some three to a dozen.
+/// The time after which no more RocksDB seeds are started. It allows about 3 to 12.
 const ROCKSDB_BUDGET: Duration = Duration::from_secs(12);
-/// How many of the newest seeds of the corpus are run.
+/// The number of most recent corpus seeds to run.
 const REGRESSION_SEEDS_MAX: usize = 50;
 
 fn seed_process() -> SeedProcess {
@@ -30,7 +30,7 @@ fn failures_dir() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("sim-failures")
 }
 
-/// Seeds that nobody has run yet, for so long.
+/// Returns a runner that starts fresh seeds for `time`.
 fn new_seed_runner(time: Duration) -> SeedRunner {
     SeedRunner {
         first_seed: first_seed(),
@@ -48,9 +48,13 @@ fn assert_passes(runner: &SeedRunner) {
     let results = runner.run();
     println!("{}", results.format_report());
     if let Some(smallest) = shrink::shrink_first(runner, &results, shrink::SHRINK_TIME_LIMIT) {
-        println!("the smallest: {}", smallest.repro_command);
+        println!("minimal failing run: {}", smallest.repro_command);
     }
-    assert!(results.passed(), "see FAILED and NEVER above; records are in {}", runner.failures_dir.display());
+    assert!(
+        results.passed(),
+        "see FAILED and NEVER above; histories are in {}",
+        runner.failures_dir.display()
+    );
 }
 
 #[test]
@@ -59,13 +63,13 @@ fn random_seeds_pass() {
     assert_passes(&new_seed_runner(Duration::from_secs(seconds.unwrap_or(DEFAULT_RUN_SECONDS))));
 }
 
-/// Real HTTP/2 over a simulated TCP.
+/// Runs real HTTP/2 over simulated TCP.
 #[test]
 fn random_seeds_pass_over_tcp() {
     let (seeds, time) = TCP_BUDGET;
     let overrides = Overrides { tcp: true, ..Overrides::default() };
-    // A record is named by its seed alone, and these are the seeds of the other test.
-    let failures_dir = failures_dir().join("wire");
+    // History files are named by seed, and `random_seeds_pass` uses the same seeds.
+    let failures_dir = failures_dir().join("tcp");
     assert_passes(&SeedRunner {
         seeds: Some(seeds),
         jobs: 1,
@@ -75,15 +79,15 @@ fn random_seeds_pass_over_tcp() {
     });
 }
 
-/// Production's databases, in temporary directories.
+/// Runs on real RocksDB in temporary directories.
 #[test]
 fn random_seeds_pass_on_rocksdb() {
     let overrides = Overrides { rocksdb: true, ..Overrides::default() };
-    let failures_dir = failures_dir().join("rocks");
+    let failures_dir = failures_dir().join("rocksdb");
     assert_passes(&SeedRunner { jobs: 1, overrides, failures_dir, ..new_seed_runner(ROCKSDB_BUDGET) });
 }
 
-/// Each participant of a move killed and paused at each of its steps (B17).
+/// Kills and pauses each participant of a move at each of its steps.
 #[test]
 fn move_survives_fault_at_every_step() {
     let (table, passed) =
@@ -92,7 +96,7 @@ fn move_survives_fault_at_every_step() {
     assert!(passed, "see FAILED above");
 }
 
-/// Whoever runs seeds gets something to look at, and is told where.
+/// A batch writes an HTML report and prints its path.
 #[test]
 fn runner_writes_html_report() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -105,13 +109,13 @@ fn runner_writes_html_report() {
     assert!(output.status.success(), "{text}");
     let index = text.lines().last().and_then(|line| line.strip_prefix("pages: ")).expect("a path");
     let index = std::fs::read_to_string(index).expect("an index");
-    for part in ["2 of 2 runs held", "href=\"run.html\"", "Bugs found", "Planted bugs"] {
+    for part in ["2 of 2 runs passed", "href=\"run.html\"", "Bugs found", "<h2>Mutants"] {
         assert!(index.contains(part), "{part} is missing");
     }
     assert!(pages.join("run.html").exists());
 }
 
-/// As in `flotilla-sim | head`.
+/// Covers `flotilla-sim | head`.
 #[test]
 fn closed_stdout_exits_silently_with_code_2() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -121,13 +125,13 @@ fn closed_stdout_exits_silently_with_code_2() {
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr)), (Some(2), "".into()));
 }
 
-/// Each commit has seeds of its own, which nobody has run before it; a second run of the same commit runs the same, so that a
-/// failure can be looked at. `make sim` runs seeds of the day.
+/// Derives the first seed from the commit, so that every commit tests new seeds and a rerun reproduces a
+/// failure. `make sim` derives its seeds from the time instead.
 fn first_seed() -> u64 {
     seed_from_commit().unwrap_or_else(runner::seed_from_clock)
 }
 
-/// None: there is no git, or no commit.
+/// Returns `None` if git or the commit is unavailable.
 fn seed_from_commit() -> Option<u64> {
     let args = ["rev-parse", "--verify", "HEAD"];
     let output = Command::new("git").args(args).current_dir(env!("CARGO_MANIFEST_DIR")).output().ok()?;
@@ -163,25 +167,25 @@ fn run_seed<'a>(
     serde_json::from_str(line).expect("a summary is JSON")
 }
 
-/// Another process, with other variables, in another directory: the same to the last message.
+/// The trace must not depend on the process, its environment variables or its working directory.
 #[test]
 fn equal_seeds_give_equal_traces() {
-    let fault_flags = "--with crash,partition,network,sites,disk --faults-ms 6000";
-    for (seed, extra_flags) in [(11, fault_flags), (12, fault_flags), (13, fault_flags), (11, "--wire")] {
+    let fault_flags = "--with crash,partition,network,failpoints,disk --faults-ms 6000";
+    for (seed, extra_flags) in [(11, fault_flags), (12, fault_flags), (13, fault_flags), (11, "--tcp")] {
         let options = format!("--seed {seed} {extra_flags}");
         let first = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         let variables =
             BTreeMap::from([("HOME", "/nowhere"), ("RUST_BACKTRACE", "1"), ("SOME_LONGER_VARIABLE", "x")]);
         let second = run_seed(options.split_whitespace(), &variables, &std::env::temp_dir());
-        assert_eq!(first.hash, second.hash, "{options} is not one world");
+        assert_eq!(first.hash, second.hash, "{options} is not deterministic");
     }
     let other = run_seed(["--seed", "14"].into_iter(), &BTreeMap::new(), Path::new("."));
     let another = run_seed(["--seed", "15"].into_iter(), &BTreeMap::new(), Path::new("."));
-    assert_ne!(other.hash, another.hash, "a hash that never differs says nothing");
+    assert_ne!(other.hash, another.hash, "different seeds must have different traces");
 }
 
-/// The harness itself: disks that say they synced and did not lose what was promised, and that must be found. What failed is made smaller,
-/// and fails the same way.
+/// Tests the harness itself. A no-op fsync loses acknowledged writes, which the checkers must detect, and the
+/// shrunk run must fail the same checker.
 #[test]
 fn fake_fsync_is_detected_and_shrunk() {
     let crash = vec![FaultClass::Crash];
@@ -198,18 +202,18 @@ fn fake_fsync_is_detected_and_shrunk() {
         deadline: None,
         jobs: 1,
         overrides: overrides.clone(),
-        failures_dir: failures_dir().join("lying"),
+        failures_dir: failures_dir().join("fake-fsync"),
         child: seed_process(),
     };
     let mut runs = (1..=12).map(runner).map(|runner| (runner.run(), runner));
-    // One that did not run has found nothing.
+    // A child process that failed to run does not count as a detection.
     let found = runs
         .find(|(results, _)| results.failed.iter().any(|summary| summary.failed_checkers() != ["process"]));
-    let (results, runner) = found.expect("disks lied in twelve runs and nobody noticed");
+    let (results, runner) = found.expect("none of 12 seeds detected the fake fsync");
     println!("found by {}", results.failed[0].repro_command);
     let smallest = shrink::shrink_first(&runner, &results, Duration::from_secs(10));
-    let smallest = smallest.expect("what failed can be made smaller");
-    println!("the smallest: {}", smallest.repro_command);
+    let smallest = smallest.expect("a failed seed can be shrunk");
+    println!("minimal failing run: {}", smallest.repro_command);
     assert_eq!(smallest.seed, runner.first_seed);
     assert!(
         smallest.failed_checkers().contains(&results.failed[0].failed_checkers()[0]),

@@ -9,20 +9,21 @@ use std::sync::Mutex;
 
 use rand::Rng;
 
-/// Linux takes outgoing ports from 32768 on.
+/// Ends below Linux's ephemeral port range, which starts at 32768.
 const PORT_RANGE: std::ops::Range<u16> = 10_000..32_000;
 
-/// What this process has handed out; another process may still take one between the probe and its use.
+/// The ports that this process has allocated. Another process can still bind one between the check and its
+/// use.
 static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// A port on which nobody listens now, and which this process has not handed out.
+/// Returns a port that is currently free and that this process has not allocated before.
 pub fn allocate() -> u16 {
     allocate_with_offsets(0, &[0])
 }
 
-/// A number such that its sums with all `offsets`, below `span`, are free.
+/// Allocates the ports `base + offset` for all `offsets` and returns `base`. No offset may exceed `span`.
 pub fn allocate_with_offsets(span: u16, offsets: &[u16]) -> u16 {
-    let mut allocated = ALLOCATED.lock().expect("nobody panics while holding the ports");
+    let mut allocated = ALLOCATED.lock().expect("the lock is not poisoned");
     for _ in 0..10_000 {
         let base = rand::rng().random_range(PORT_RANGE.start..PORT_RANGE.end - span);
         let ports = offsets.iter().map(|offset| base + offset);
@@ -31,7 +32,7 @@ pub fn allocate_with_offsets(span: u16, offsets: &[u16]) -> u16 {
             return base;
         }
     }
-    panic!("no free ports between {} and {} on this machine", PORT_RANGE.start, PORT_RANGE.end);
+    panic!("no free ports between {} and {}", PORT_RANGE.start, PORT_RANGE.end);
 }
 
 fn is_free(port: u16) -> bool {

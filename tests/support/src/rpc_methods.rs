@@ -3,22 +3,22 @@
 use std::fs;
 use std::path::Path;
 
-/// A method.
+/// A gRPC method.
 #[derive(Debug)]
 pub struct Method {
-    /// `/package.Service/Method`.
+    /// The request path: `/package.Service/Method`.
     pub path: String,
-    /// What it takes and what it answers, as the generated types are called: `kv_v1::ScanRequest`.
+    /// The generated request and response types, such as `kv_v1::ScanRequest`.
     pub messages: [String; 2],
 }
 
-/// Every method of every service.
+/// Returns all methods of all services.
 pub fn methods() -> Vec<Method> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
     let files = fs::read_dir(dir).expect("the directory of the .proto files");
     let texts = files.map(|file| fs::read_to_string(file.expect("a file").path()).expect("a .proto file"));
     let found: Vec<Method> = texts.flat_map(|text| parse_methods(&text)).collect();
-    assert!(!found.is_empty(), "the .proto files offer nothing: are they written in another way now?");
+    assert!(!found.is_empty(), "found no methods in the .proto files; has their format changed?");
     found
 }
 
@@ -36,7 +36,7 @@ fn parse_methods(text: &str) -> Vec<Method> {
                 let messages = [request, response].map(|message| format!("{module}::{message}"));
                 found.push(Method { path: format!("/{package}.{service}/{method}"), messages });
             }
-            ["rpc", ..] => panic!("a method over several lines: {line}"),
+            ["rpc", ..] => panic!("an rpc declaration must fit on one line: {line}"),
             _ => {}
         }
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::ports;
 
-/// SeaweedFS serves gRPC this far above each of its HTTP ports.
+/// The offset of each SeaweedFS gRPC port from the corresponding HTTP port.
 const GRPC_OFFSET: u16 = 10_000;
 
 /// The access key that the server accepts.
@@ -23,12 +23,12 @@ pub struct Seaweed {
     child: Child,
     weed: PathBuf,
     dir: tempfile::TempDir,
-    /// master, volume, filer, s3; each with a gRPC port 10 000 above.
+    /// The HTTP ports of the master, volume, filer and S3 servers.
     ports: [u16; 4],
     _permit: ServerPermit,
 }
 
-/// One server that is somebody's own at a time in a test process, and one that is shared: the machine may be small.
+/// Limits a test process to one exclusive and one shared server at a time, because the host may be small.
 struct ServerPermit(&'static (Mutex<bool>, Condvar));
 
 static EXCLUSIVE_SERVER_LOCK: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
@@ -54,7 +54,7 @@ impl Drop for ServerPermit {
     }
 }
 
-/// The program. None: it cannot be had here, and the test says that it did not run.
+/// Returns the path of the `weed` binary, installing it if necessary. Returns `None` if it is unavailable.
 fn weed_binary() -> Option<&'static Path> {
     static WEED: OnceLock<Option<PathBuf>> = OnceLock::new();
     let found = WEED.get_or_init(|| {
@@ -66,13 +66,17 @@ fn weed_binary() -> Option<&'static Path> {
 }
 
 impl Seaweed {
-    /// Starts a server with an empty bucket. None, with a word on stderr: this machine cannot have one.
+    /// Starts a server with an empty bucket. If SeaweedFS is unavailable, reports the test as skipped on
+    /// stderr and returns `None`.
     pub fn start(bucket: &str) -> Option<Self> {
         Self::start_with_lock(bucket, &EXCLUSIVE_SERVER_LOCK)
     }
 
-    /// The server that all tests share which do nothing to it, started by the first and gone with the last: starting one takes
-    /// longer than many a test. Whoever shares it keeps to a prefix of its own.
+    /// Returns a server shared by all tests that do not kill or restart it, since starting one takes longer
+    /// than many tests.
+    ///
+    /// The first caller starts the server, and it stops when the last reference is dropped. Each test must
+    /// use its own key prefix. Returns `None` in the same case as [`Self::start`].
     pub fn shared(bucket: &str) -> Option<Arc<Self>> {
         static SHARED: Mutex<Weak<Seaweed>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -86,9 +90,10 @@ impl Seaweed {
 
     fn start_with_lock(bucket: &str, lock: &'static (Mutex<bool>, Condvar)) -> Option<Self> {
         let Some(weed) = weed_binary() else {
-            // Not `eprintln!`, which nobody sees of a test that passes.
+            // Write to stderr directly, because the test runner captures `eprintln!` and hides it for passing
+            // tests.
             let test = std::thread::current().name().unwrap_or_default().to_owned();
-            let line = format!("\nDID NOT RUN: {test}: there is no SeaweedFS here\n");
+            let line = format!("\nDID NOT RUN: {test}: SeaweedFS is not available\n");
             std::io::stderr().write_all(line.as_bytes()).unwrap();
             return None;
         };
@@ -105,45 +110,50 @@ impl Seaweed {
         Some(server)
     }
 
-    /// `http://127.0.0.1:port`.
+    /// Returns the S3 endpoint: `http://127.0.0.1:port`.
     pub fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.ports[3])
     }
 
-    /// Kills it, as a power cut would its processes.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Starts it again on what it had.
+    /// Restarts a killed server with the same data and ports.
     pub fn restart(&mut self, bucket: &str) {
         self.child = spawn_server(&self.weed, self.dir.path(), self.ports);
         self.wait_until_ready(bucket);
     }
 
-    /// An object's bytes, read behind the back of S3.
+    /// Reads an object through the filer API, bypassing S3. Returns `None` if the request fails.
     pub fn read_object(&self, bucket: &str, key: &str) -> Option<Vec<u8>> {
         let response = request_bytes(self.ports[2], &format!("GET /buckets/{bucket}/{key}"), b"")?;
         let head = response.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
         response.starts_with(b"HTTP/1.1 200").then(|| response[head..].to_vec())
     }
 
-    /// Replaces an object's bytes, behind the back of S3.
+    /// Overwrites an object through the filer API, bypassing S3. Returns whether the request succeeded.
     pub fn write_object(&self, bucket: &str, key: &str, bytes: &[u8]) -> bool {
         self.filer_request(&format!("PUT /buckets/{bucket}/{key}"), bytes)
     }
 
-    /// Up when a bucket can be made and an object written: the S3 port answers long before.
+    /// Waits until the bucket exists and an object can be written. The S3 port starts responding long before
+    /// that.
     fn wait_until_ready(&self, bucket: &str) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            // Again and again: "409, it exists" is a no, and as good as a yes.
+            // Ignore the result: once the bucket exists, creating it again fails with 409.
             self.filer_request(&format!("POST /buckets/{bucket}/"), b"");
             if self.filer_request(&format!("PUT /buckets/{bucket}/.up"), b"up") && self.is_s3_responding() {
                 return;
             }
-            assert!(Instant::now() < deadline, "SeaweedFS does not come up:\n{}", self.log_tail());
+            assert!(
+                Instant::now() < deadline,
+                "SeaweedFS did not become ready within 60 s:\n{}",
+                self.log_tail()
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -1,4 +1,4 @@
-//! What administrators change: what fits a situation, how it is asked for, and how it is recorded.
+//! Random admin operations: choosing one that fits the topology, executing it and recording it.
 
 use std::cmp::Ordering;
 
@@ -10,36 +10,37 @@ use flotilla_types::{GroupId, ShardId};
 use crate::admins::AdminOptions;
 use flotilla_env::Rng;
 
-/// No replica is taken from a group that has no more than these: faults may destroy a disk, and the rest must be a majority.
+/// A replica is removed only from a group that has more than this many. A fault may destroy one disk, and the
+/// remaining replicas must still form a quorum.
 const REPLICAS_MIN: usize = 3;
 
-/// One change.
+/// An operation that changes the cluster's topology or leadership.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum AdminOp {
-    /// A group comes, on these nodes.
+    /// Adds a group: (gid, nodes).
     Join(u64, Vec<u64>),
-    /// A group goes.
+    /// Removes the group with this gid.
     Leave(u64),
-    /// A shard goes to a group.
+    /// Moves a shard: (shard, target gid).
     Move(u32, u64),
-    /// The same, taken back at once.
+    /// Starts a move and cancels it immediately: (shard, target gid).
     CancelMove(u32, u64),
-    /// A group gets a replica on a node.
+    /// Adds a replica: (gid, node).
     AddReplica(u64, u64),
-    /// A group loses its replica on a node.
+    /// Removes a replica: (gid, node).
     RemoveReplica(u64, u64),
-    /// A replica of a group goes from one node to another.
+    /// Moves a replica to another node: (gid, old node, new node).
     ReplaceReplica(u64, u64, u64),
-    /// A group is led from a node.
+    /// Transfers a group's leadership: (gid, node).
     TransferLeader(u64, u64),
-    /// A node is to host nothing.
+    /// Drains all replicas from this node.
     Drain(u64),
-    /// It may host again.
+    /// Lets this node host replicas again.
     Undrain(u64),
 }
 
 impl AdminOp {
-    /// Its name, in records and counts.
+    /// Returns the name used in history events and counters.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Join(..) => "join",
@@ -55,7 +56,10 @@ impl AdminOp {
         }
     }
 
-    /// Asks for it; gives the latest configuration after it.
+    /// Executes the operation and returns the latest config number after it.
+    ///
+    /// # Errors
+    /// Returns the client's error if the request is refused or times out.
     pub async fn execute(&self, admin: &Admin) -> Result<u64, ClientError> {
         let result = match self {
             Self::Join(gid, nodes) => admin.join(vec![NewGroup { gid: *gid, nodes: nodes.clone() }]).await,
@@ -63,7 +67,8 @@ impl AdminOp {
             Self::Move(shard, gid) => admin.move_shard(ShardId(*shard), GroupId(*gid)).await,
             Self::CancelMove(shard, gid) => {
                 let moved = admin.move_shard(ShardId(*shard), GroupId(*gid)).await?;
-                // A small shard may have arrived already; then there is nothing to take back, and the move stands.
+                // Cancelling fails if a small shard has already finished moving. The move then remains in
+                // effect.
                 Ok(admin.cancel_move(ShardId(*shard)).await.unwrap_or(moved))
             }
             Self::AddReplica(gid, node) => admin.change_replicas(GroupId(*gid), *node, 0).await,
@@ -76,7 +81,7 @@ impl AdminOp {
         result.map(|result| result.config)
     }
 
-    /// For the record, with what became of it.
+    /// Returns the history event for this operation and its `outcome`. The caller sets the timestamp.
     pub fn to_event(&self, outcome: String) -> Event {
         let (node, gid, shard) = match *self {
             Self::Join(gid, _) | Self::Leave(gid) => (None, Some(gid), None),
@@ -91,7 +96,7 @@ impl AdminOp {
     }
 }
 
-/// What to do in this situation; none: nothing of what was drawn fits it.
+/// Draws a random operation. Returns `None` if the drawn kind is not applicable to the current topology.
 pub(crate) fn random_op(
     options: &AdminOptions,
     config: &ShardConfig,
@@ -120,7 +125,7 @@ pub(crate) fn random_op(
     }
 }
 
-/// The groups that are there to stay, the controller (0) included, by gid.
+/// Returns the groups that have not left, in gid order, including the controller (gid 0).
 fn live_groups(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
     registry.groups.iter().filter(|group| group.state() == GroupState::Live)
 }
@@ -132,7 +137,8 @@ fn random_cancel_move(config: &ShardConfig, live: &[u64], rng: &Rng) -> Option<A
     rng.pick(&others).map(|gid| AdminOp::CancelMove(shard, *gid))
 }
 
-/// One node at a time, as far as this administrator knows.
+/// Undrains the drained node if there is one, and otherwise drains a random node. At most one node is
+/// therefore drained at a time, unless admins race or `registry` is stale.
 fn random_drain(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
     match registry.nodes.iter().find(|record| record.drained) {
         Some(drained) => Some(AdminOp::Undrain(drained.node)),
@@ -146,7 +152,7 @@ fn random_leader_transfer(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
     rng.pick(&group.replicas).map(|replica| AdminOp::TransferLeader(group.gid, replica.node))
 }
 
-/// One replica more, one less, or one elsewhere.
+/// Draws an operation that adds, removes or replaces one replica.
 fn random_replica_change(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
     let groups: Vec<_> = live_groups(registry).collect();
     let group = rng.pick(&groups)?;
@@ -157,7 +163,7 @@ fn random_replica_change(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
         (Ordering::Less, _) | (Ordering::Equal, 0) => {
             rng.pick(&free).map(|node| AdminOp::AddReplica(gid, *node))
         }
-        // The newest, so that two administrators who see the same take one away, and not two.
+        // Always choose the newest replica, so that two admins with the same view do not remove one each.
         (Ordering::Greater, 0 | 1) => {
             let newest = group.replicas.iter().max_by_key(|replica| replica.member);
             newest.map(|replica| AdminOp::RemoveReplica(gid, replica.node))
@@ -176,7 +182,7 @@ mod tests {
     use super::*;
     use flotilla_proto::ctrl_v1::{NodeRecord, Replica};
 
-    /// Groups with replicas on so many of five nodes, the first ones.
+    /// Returns a registry of five nodes. Each `(gid, count)` is a group with replicas on nodes 1 to `count`.
     fn test_registry(groups: &[(u64, u64)]) -> Registry {
         let replica = |node| Replica { node, member: 10 + node, ..Replica::default() };
         let group = |(gid, count): &(u64, u64)| GroupRecord {

@@ -1,4 +1,4 @@
-//! Administrators who change groups, shards, replicas and leaders, all the time.
+//! The admin workload: concurrent clients that keep changing groups, shard assignments, replicas and leaders.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,24 +14,24 @@ use crate::admin_ops::random_op;
 use crate::context::WorkloadContext;
 use flotilla_env::Rng;
 
-/// What administrators do.
+/// The options of an [`AdminWorkload`].
 #[derive(Clone, Debug)]
 pub struct AdminOptions {
-    /// Everything random comes from it.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// How many administrators, each with a client of its own.
+    /// The number of concurrent admins, each with its own client.
     pub admins: usize,
-    /// The number of the first one's client: apart from the load's workers.
+    /// The client number of the first admin. The admins' numbers must not overlap those of other workloads.
     pub first_client: u64,
-    /// Groups that may join, with their nodes.
+    /// The groups that may join, as (gid, nodes).
     pub groups: Vec<(u64, Vec<u64>)>,
-    /// How many groups must stay; at least 1. An administrator goes by what it knows: two at once may go below, and
-    /// the cluster itself refuses to lose its last group.
+    /// The minimum number of groups to keep, at least 1. Each admin checks its own cached topology, so
+    /// concurrent leaves may go below this. The controller refuses to remove the last group.
     pub groups_min: usize,
-    /// How long an administrator rests between two changes.
+    /// The range of the random delay before each operation of an admin.
     pub interval: Range<Duration>,
-    /// How often joins, leaves and moves are drawn, as weights; and changes of where things are: replicas, leaders, drained
-    /// nodes, moves that are taken back.
+    /// The relative weights of joins, leaves, moves and other operations, in that order. The others are
+    /// replica changes, leader transfers, drains and cancelled moves.
     pub weights: [u32; 4],
 }
 
@@ -49,10 +49,10 @@ impl Default for AdminOptions {
     }
 }
 
-/// How many changes were committed, by name: `join`, `add_replica` and so on.
+/// The number of successful admin operations by name, such as `join` or `add_replica`.
 pub type AdminOpCounts = BTreeMap<&'static str, u64>;
 
-/// Administrators at work.
+/// A handle to the running admins.
 #[derive(Debug)]
 pub struct AdminWorkload {
     stop: CancellationToken,
@@ -60,7 +60,7 @@ pub struct AdminWorkload {
 }
 
 impl AdminWorkload {
-    /// Starts them.
+    /// Spawns one task per admin.
     pub fn start(options: AdminOptions, context: &WorkloadContext) -> Self {
         let (options, stop) = (Arc::new(options), CancellationToken::new());
         let mut tasks = JoinSet::new();
@@ -75,7 +75,8 @@ impl AdminWorkload {
         Self { stop, tasks }
     }
 
-    /// Stops them after the changes in flight. What they changed stays as it is: a node may be drained still.
+    /// Waits for the operations in flight, stops the admins and returns their counts. Their changes are not
+    /// undone, so a node may remain drained.
     pub async fn stop(self) -> AdminOpCounts {
         self.stop.cancel();
         let mut totals = AdminOpCounts::new();
@@ -111,12 +112,12 @@ impl AdminWorker {
         }
     }
 
-    /// Makes one change; gives its name if it was committed.
+    /// Executes one random operation, and returns its name if it succeeded.
     async fn run_one_op(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
         let op = random_op(&self.options, &client.config(), &client.registry(), rng)?;
         let result = op.execute(&client.admin()).await;
         let outcome = match &result {
-            Ok(config) => format!("configuration {config}"),
+            Ok(config) => format!("config {config}"),
             Err(error) => error.to_string(),
         };
         self.context.record_event(op.to_event(outcome));

@@ -1,7 +1,8 @@
-//! Several operations in one batch, each written down as an operation on its key.
+//! Executes a batch and records it as one history operation per key.
 //!
-//! A batch is done together or not at all (`wiki/Architecture.md`, "what is absent"; [`Batch`]). Its operations have client and
-//! stamps in common; by that a checker knows them. If a compare fails, that is an answer, and all the rest was certainly not done.
+//! A [`Batch`] is atomic (see `wiki/Consistency.md`). Its operations share a client id and timestamps, which
+//! is how the checkers recognize a batch. If a compare fails, it is recorded as a completed operation and the
+//! rest of the batch as definitely not applied.
 
 use flotilla_checker::history::{Action, OpOutcome, OpReply, Operation};
 use flotilla_client::{Batch, BatchResult, Client, OpResult};
@@ -10,7 +11,7 @@ use crate::execute::{error_outcome, from_versioned, history_operation, to_client
 use crate::keys::Key;
 use crate::stopwatch::Stopwatch;
 
-/// Does all of it, or nothing. No key may be there twice.
+/// Executes `actions` as one atomic batch and returns their history operations. The keys must be distinct.
 pub(crate) async fn execute_batch(
     client: &Client,
     stopwatch: &Stopwatch,
@@ -49,7 +50,7 @@ fn add_to_batch(batch: Batch, key: &str, action: &Action) -> Batch {
 fn success_outcome(result: OpResult) -> OpOutcome {
     OpOutcome::Ok(match result {
         OpResult::Read(Some(row)) => from_versioned(row),
-        // Inside a batch nobody says at which version there was nothing.
+        // A batch reports no version for a read of an absent key.
         OpResult::Read(None) => OpReply { done: true, ..OpReply::default() },
         OpResult::Written(write) => written(write),
         OpResult::NoKey => OpReply::default(),
@@ -73,7 +74,7 @@ mod tests {
         let outcomes = failed_compare_outcomes(1, 7, 3);
         let is_fail = |outcome: &OpOutcome| matches!(outcome, OpOutcome::Fail { .. });
         assert!(is_fail(&outcomes[0]) && is_fail(&outcomes[2]));
-        let OpOutcome::Ok(answer) = &outcomes[1] else { panic!("the compare was answered") };
-        assert_eq!((answer.done, answer.version), (false, Some(7)));
+        let OpOutcome::Ok(reply) = &outcomes[1] else { panic!("the failed compare must have a reply") };
+        assert_eq!((reply.done, reply.version), (false, Some(7)));
     }
 }

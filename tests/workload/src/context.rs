@@ -1,4 +1,4 @@
-//! Where load is put: a cluster, and the world that clients reach it from.
+//! The state shared by all workloads of a run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,10 +10,10 @@ use flotilla_env::Environment;
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
 
-/// Makes the environment of the client with this number.
+/// Creates the environment for a client number.
 type EnvFactory = Arc<dyn Fn(u64) -> Environment + Send + Sync>;
 
-/// A cluster to put load on, and where to write down what became of it. Cheap to clone.
+/// The connection options, clock and history sink of a run. Cheap to clone.
 #[derive(Clone)]
 pub struct WorkloadContext {
     options: ClientOptions,
@@ -24,8 +24,9 @@ pub struct WorkloadContext {
 }
 
 impl WorkloadContext {
-    /// A cluster behind these options. `env_factory` gives each client of the library, by number from 0, an environment of its own;
-    /// all that is recorded goes to `sink` with the stopwatch's stamps.
+    /// Creates a context for the cluster that `options` point to. `env_factory` returns a separate
+    /// environment for each client number. History lines are timestamped by `stopwatch` and written to
+    /// `sink`.
     pub fn new(
         options: ClientOptions,
         env_factory: impl Fn(u64) -> Environment + Send + Sync + 'static,
@@ -41,27 +42,30 @@ impl WorkloadContext {
         }
     }
 
-    /// The run's clock.
+    /// Returns the run's clock.
     pub fn stopwatch(&self) -> &Stopwatch {
         &self.stopwatch
     }
 
-    /// Where lines go.
+    /// Returns the history sink.
     pub fn sink(&self) -> &Arc<dyn HistorySink> {
         &self.sink
     }
 
-    /// Connects the client with this number.
+    /// Connects a client, using the environment for client `number`.
+    ///
+    /// # Errors
+    /// Returns the error of [`Client::connect_with`], for example if no node is reachable.
     pub async fn connect(&self, number: u64) -> Result<Client, ClientError> {
         Client::connect_with(self.options.clone(), &(self.env_factory)(number)).await
     }
 
-    /// The id of a new logical client: never given twice.
+    /// Allocates a unique id for a logical client in the history.
     pub(crate) fn new_client_id(&self) -> u64 {
         self.next_client_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Writes an event down, stamped now.
+    /// Records `event` with the current timestamp.
     pub(crate) fn record_event(&self, event: Event) {
         self.sink.put(HistoryLine::Event(Event { at_ns: self.stopwatch.now_ns(), ..event }));
     }
@@ -69,6 +73,6 @@ impl WorkloadContext {
 
 impl std::fmt::Debug for WorkloadContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Site").field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("WorkloadContext").field("options", &self.options).finish_non_exhaustive()
     }
 }

@@ -1,13 +1,13 @@
-//! One operation through the client library, and how answers are written down.
+//! Executes single-key operations and converts the client's results into history operations.
 
 use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
 use flotilla_client::{
-    CasResult, Client, ClientError, Expected as Want, ReadResult, VersionedValue, WriteResult,
+    CasResult, Client, ClientError, Expected as ClientExpected, ReadResult, VersionedValue, WriteResult,
 };
 
 use crate::stopwatch::Stopwatch;
 
-/// Does it, with the stamps taken right before and right after.
+/// Executes `action` on `key` and returns it as a history operation.
 pub(crate) async fn execute(
     client: &Client,
     stopwatch: &Stopwatch,
@@ -27,7 +27,8 @@ pub(crate) async fn execute(
     )
 }
 
-/// What there is to write down: `timestamps` were taken right before the call and right after it.
+/// Builds a history operation. The timestamps must be taken immediately before and after the call. An
+/// operation with an unknown outcome has no return time, because it may still take effect later.
 pub(crate) fn history_operation(
     client_id: u64,
     key: &str,
@@ -39,7 +40,7 @@ pub(crate) fn history_operation(
     Operation { client: client_id, key: key.to_owned().into(), action, called_ns, returned_ns, outcome }
 }
 
-/// What became of a call that was not answered.
+/// Classifies a client error as an unknown outcome or a definite failure.
 pub(crate) fn error_outcome(error: &ClientError) -> OpOutcome {
     let reason = error.to_string();
     if error.is_indeterminate() { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } }
@@ -62,15 +63,15 @@ async fn call_client(client: &Client, key: &str, action: &Action) -> Result<OpRe
     })
 }
 
-pub(crate) fn to_client_expected(expected: &Expected) -> Want {
+pub(crate) fn to_client_expected(expected: &Expected) -> ClientExpected {
     match expected {
-        Expected::Absent => Want::Absent,
-        Expected::Value(value) => Want::Value(value.0.clone()),
-        Expected::Version(version) => Want::Version(*version),
+        Expected::Absent => ClientExpected::Absent,
+        Expected::Value(value) => ClientExpected::Value(value.0.clone()),
+        Expected::Version(version) => ClientExpected::Version(*version),
     }
 }
 
-/// A row that a batch or a scan found.
+/// Converts a row returned by a batch or a scan into the reply of a read.
 pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
     let VersionedValue { value, version, config, gid } = row;
     read(ReadResult { value: Some(value), version, config, gid })

@@ -1,4 +1,5 @@
-//! The last reads: every key once more, when all is over. What had only a short time to live must be gone then.
+//! Reads every key once more at the end of a run, so that the checkers can detect lost writes. Values with a
+//! short TTL must have expired by then.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,24 +12,28 @@ use crate::context::WorkloadContext;
 use crate::execute::execute;
 use crate::ttl::has_short_ttl;
 
-/// How many keys are read at a time.
+/// The number of concurrent readers.
 const READERS: usize = 8;
-/// Between two attempts.
+/// The delay between attempts to connect or to read a key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Keys that could not be read in time: a healed cluster must answer for every key.
+/// The error returned when some keys cannot be read in time. A healed cluster must serve every key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} keys could not be read within {:.1} s, among them {}: {reason}", keys.len(), timeout.as_secs_f64(), keys[0])]
+#[error("{} keys could not be read within {:.1} s, including {}: {reason}", keys.len(), timeout.as_secs_f64(), keys[0])]
 pub struct FinalReadError {
-    /// Which; at least one.
+    /// The keys that were not read. Never empty.
     pub keys: Vec<String>,
-    /// How long it was tried.
+    /// The timeout that expired.
     pub timeout: Duration,
-    /// What was heard last.
+    /// The last failure for the first of `keys`, or a note that no reader could connect.
     pub reason: String,
 }
 
-/// Reads each key until it answers, and until what must expire has; `first_client` is the number of the first client to connect.
+/// Reads each key until a read succeeds and returns no value with a short TTL, and records every attempt. The
+/// readers use client numbers from `first_client` on.
+///
+/// # Errors
+/// Returns a [`FinalReadError`] if a key is still unreadable, or its value has not expired, after `timeout`.
 pub async fn final_reads(
     context: &WorkloadContext,
     first_client: u64,
@@ -48,13 +53,13 @@ pub async fn final_reads(
         return Ok(());
     }
     let reason =
-        failed.into_iter().next().map_or_else(|| "nobody could connect".to_owned(), |(_, reason)| reason);
+        failed.into_iter().next().map_or_else(|| "no client could connect".to_owned(), |(_, reason)| reason);
     Err(Box::new(FinalReadError { keys: unread, timeout, reason }))
 }
 
 fn failure_reason(outcome: OpOutcome) -> String {
     match outcome {
-        OpOutcome::Ok(_) => "it should have expired, and is still there".to_owned(),
+        OpOutcome::Ok(_) => "the value has a short TTL but did not expire".to_owned(),
         OpOutcome::Fail { reason } | OpOutcome::Unknown { reason } => reason,
     }
 }
@@ -81,7 +86,7 @@ async fn read_all(
             let outcome = operation.outcome.clone();
             context.sink().put(HistoryLine::Op(operation));
             match outcome {
-                OpOutcome::Ok(answer) if !answer.value.as_ref().is_some_and(has_short_ttl) => break,
+                OpOutcome::Ok(reply) if !reply.value.as_ref().is_some_and(has_short_ttl) => break,
                 outcome if Instant::now() >= deadline => return Some((key, failure_reason(outcome))),
                 _ => sleep(RETRY_INTERVAL).await,
             }

@@ -1,4 +1,4 @@
-//! What a worker does next.
+//! Generates a worker's random operations and values.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +10,25 @@ use crate::options::{OpMix, WorkloadOptions};
 use crate::ttl::has_short_ttl;
 use flotilla_env::Rng;
 
-/// How many keys a worker remembers what it saw of.
+/// The maximum number of keys in [`LastValues`].
 const CACHED_KEYS_MAX: usize = 64;
 
-/// What a worker last saw of keys, so that some of its swaps fit.
+/// The value and version that a worker last saw for each key. They let some of its compare-and-sets succeed.
 #[derive(Debug, Default)]
 pub(crate) struct LastValues {
     keys: BTreeMap<Bytes, OpReply>,
 }
 
 impl LastValues {
-    /// Remembers what an operation told of its key.
+    /// Updates the entry for the operation's key from its reply.
     pub fn observe(&mut self, operation: &Operation) {
-        let OpOutcome::Ok(answer) = &operation.outcome else { return };
+        let OpOutcome::Ok(reply) = &operation.outcome else { return };
         let key = operation.key.0.clone();
         let last = match &operation.action {
-            Action::Get => answer.clone(),
-            Action::Put { value } => OpReply { value: Some(value.clone()), ..answer.clone() },
-            Action::Swap { new, .. } if answer.done => OpReply { value: new.clone(), ..answer.clone() },
-            // The value is not known now, or there is none.
+            Action::Get => reply.clone(),
+            Action::Put { value } => OpReply { value: Some(value.clone()), ..reply.clone() },
+            Action::Swap { new, .. } if reply.done => OpReply { value: new.clone(), ..reply.clone() },
+            // After an append, a delete or a failed compare the value is unknown or absent.
             _ => {
                 self.keys.remove(&key);
                 return;
@@ -40,14 +40,16 @@ impl LastValues {
         self.keys.insert(key, last);
     }
 
-    /// Whether a value with a short life was here, and now nothing is.
+    /// Returns whether `operation` is a read that found nothing where this worker last saw a value with a
+    /// short TTL.
     pub fn is_expired(&self, operation: &Operation) -> bool {
         let OpOutcome::Ok(OpReply { value: None, .. }) = &operation.outcome else { return false };
         let before = self.keys.get(&operation.key.0).and_then(|last| last.value.as_ref());
         operation.action == Action::Get && before.is_some_and(has_short_ttl)
     }
 
-    /// What a swap may expect: mostly what was last seen, by value or by version.
+    /// Returns the condition for a compare-and-set: the last seen value or version, or absence if there is
+    /// none.
     fn cas_expectation(&self, key: &str, rng: &Rng) -> Expected {
         match self.keys.get(key.as_bytes()) {
             Some(OpReply { value: Some(value), version, .. }) => match version {
@@ -59,7 +61,8 @@ impl LastValues {
     }
 }
 
-/// What to do with this key. `token` is unique in the run.
+/// Draws an action for `key`. `token` must be unique in the run, so that each written value identifies its
+/// write.
 pub(crate) fn random_action(
     options: &WorkloadOptions,
     key: &Key,
@@ -82,7 +85,8 @@ pub(crate) fn random_action(
     }
 }
 
-/// What to do with these keys in one batch. Many batches only read: they see at one moment what others left.
+/// Draws an action for each key of a batch. 40% of batches only read, which tests whether other batches are
+/// observed atomically.
 pub(crate) fn random_batch(
     options: &WorkloadOptions,
     keys: Vec<Key>,
@@ -103,12 +107,12 @@ pub(crate) fn random_batch(
 
 fn random_value(options: &WorkloadOptions, token: &str, rng: &Rng) -> flotilla_checker::history::ByteString {
     let length = usize::try_from(rng.within(options.value_bytes.clone())).unwrap_or(usize::MAX);
-    // The formatter would fill up one by one.
+    // `repeat` is faster than `format!` padding, which writes one character at a time.
     let padding = ".".repeat(length.saturating_sub(token.len() + 1));
     [token, &padding, ";"].concat().into_bytes().into()
 }
 
-/// An index, as often as its weight says; 0 if no weight does.
+/// Draws an index with a probability proportional to its weight. Returns 0 if all weights are 0.
 fn weighted_index(weights: [u32; 5], rng: &Rng) -> usize {
     let mut left = rng.below(weights.iter().map(|weight| u64::from(*weight)).sum());
     for (index, weight) in weights.into_iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The keys that a crew works on.
+//! The pool of keys that a set of workers shares.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -7,19 +7,22 @@ use flotilla_types::shard_of_key;
 use crate::options::{OPS_PER_KEY_MAX, WorkloadOptions};
 use flotilla_env::Rng;
 
-/// How many keys join another one in a batch, at most.
+/// The maximum number of keys in a batch besides the first.
 const EXTRA_BATCH_KEYS_MAX: usize = 2;
-/// Few: each value that expires doubles the work of a search for a linear order.
+/// Kept low because each expiring value doubles the work of the linearizability search.
 const OPS_PER_EXPIRING_KEY: u64 = 20;
 
-/// The keys of one crew. Each place holds one key at a time; a key that has seen enough operations makes room for another.
-/// The last place is for keys whose values expire.
+/// The keys shared by one set of workers.
+///
+/// The pool has a fixed number of entries: append-only keys, then keys for the full operation mix, then one
+/// key for values with a TTL. When a key reaches its operation limit, its entry switches to a fresh key. Keys
+/// are named `{prefix}{kind}{key_group}-{generation}-{index}`.
 #[derive(Debug)]
 pub(crate) struct KeyPool {
     prefix: String,
     key_group: usize,
     append_keys: usize,
-    /// How many places there are before the last one.
+    /// The number of entries, not counting the TTL entry.
     regular_keys: usize,
     ops_max: u64,
     entries: Mutex<Vec<PoolEntry>>,
@@ -27,32 +30,32 @@ pub(crate) struct KeyPool {
 
 #[derive(Clone, Debug, Default)]
 struct PoolEntry {
-    /// How many keys were here before.
+    /// The number of keys that this entry has retired.
     generation: u64,
-    /// How many operations the present one has seen.
+    /// The number of operations on the current key.
     ops: u64,
 }
 
-/// A key to do one operation on.
+/// A key drawn for one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Key {
-    /// Its name.
+    /// The key as sent to the cluster.
     pub name: String,
-    /// Whether it is only appended to and read.
+    /// Whether only appends and reads may use the key.
     pub append_only: bool,
 }
 
-/// Keys that follow one another, to be scanned. Some may never have been used.
+/// A contiguous range of keys to scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct KeyRange {
-    /// What their names begin with, and no others.
+    /// The prefix shared by exactly the keys in `names`.
     pub prefix: String,
-    /// All of them.
+    /// Every key that can exist in the range. Some may never have been written.
     pub names: Vec<String>,
 }
 
 impl KeyPool {
-    /// The keys of a plan's crew.
+    /// Creates the pool for the set of workers numbered `key_group`.
     pub fn new(options: &WorkloadOptions, key_group: usize) -> Self {
         let regular_keys = (options.append_keys + options.shared_keys).max(1);
         Self {
@@ -65,19 +68,20 @@ impl KeyPool {
         }
     }
 
-    /// A key for one operation, which is counted.
+    /// Draws a key and counts one operation against its limit.
     pub fn random_key(&self, rng: &Rng) -> Key {
         let mut entries = self.entries();
         let index = usize::try_from(rng.below(self.regular_keys as u64)).unwrap_or(0);
         self.take(&mut entries, index, self.ops_max)
     }
 
-    /// The key whose values expire, for one operation.
+    /// Returns the key for values with a TTL and counts one operation against its limit.
     pub fn ttl_key(&self) -> Key {
         self.take(&mut self.entries(), self.regular_keys, OPS_PER_EXPIRING_KEY)
     }
 
-    /// Some other keys of the same shard, if there are any, each for one operation.
+    /// Draws up to [`EXTRA_BATCH_KEYS_MAX`] other keys in the same shard as `key`, and counts one operation
+    /// against each.
     pub fn same_shard_keys(&self, key: &Key, shards: u32, rng: &Rng) -> Vec<Key> {
         let shard = |name: &str| shard_of_key(name.as_bytes(), shards);
         let mut entries = self.entries();
@@ -92,7 +96,7 @@ impl KeyPool {
         same_shard_keys.into_iter().map(|index| self.take(&mut entries, index, self.ops_max)).collect()
     }
 
-    /// A present key, and those that stand beside it in the order of keys.
+    /// Draws a current key and returns the range of keys with the same kind and generation.
     pub fn random_range(&self, rng: &Rng) -> KeyRange {
         let entries = self.entries();
         let index = usize::try_from(rng.below(entries.len() as u64)).unwrap_or(0);
@@ -104,7 +108,7 @@ impl KeyPool {
         }
     }
 
-    /// Every key that was drawn so far.
+    /// Returns every key drawn so far, including retired ones.
     pub fn used_keys(&self) -> Vec<String> {
         let entries = self.entries();
         let used = entries.iter().enumerate().filter(|(_, entry)| entry.ops > 0);

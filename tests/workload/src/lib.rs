@@ -1,29 +1,32 @@
-//! Seeded clients that write down what they did and what they were promised.
+//! A seeded client workload that records a history for `flotilla-checker`, as in Jepsen.
 //!
 //! ```text
-//!   Plan --Load::start(plan, site)--> workers, each with a client library of its own
-//!                                       |  one thing at a time, on keys that its crew shares         (keys, choose)
-//!                                       |  an operation, a batch, a scan, a value that expires       (operate, together, scan, expire)
-//!                                       |  stamped before it is sent and after it returned         (stopwatch)
-//!                                       v
-//!                                     Sink: a record's lines                                       (sink)
-//!   Admins::start(plan, site): groups, shards, replicas and leaders change, noted as events   (changes)
-//!   last_reads(site, keys): every key once more, when all is over
+//! Workload::start       workers, each with its own client and one request in flight
+//!                         |  draw keys from a shared pool, and an action     (keys, generator)
+//!                         |  run an operation, batch, scan or put with TTL   (execute, batch, scan, ttl)
+//!                         |  timestamp the call and the return               (stopwatch)
+//!                         v
+//!                       HistorySink                                          (sink)
+//! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
+//! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
 //!
-//! * Everything random comes from the plan's seed; sockets, clock and the library's own randomness from the site's
-//!   [`Environment`](flotilla_env::Environment). Timers are tokio's. So the same code runs in simulated and in real time.
-//! * A logical client ends with an operation of unknown outcome; its worker goes on under a new id, with the same session of the
-//!   client library. What may still travel of the old operation must not harm the next one, and the verdicts would show it.
-//! * `fail` is only noted where the library says that nothing was done.
-//! * A key is used by at most [`WORKERS_PER_KEY_MAX`] workers and for at most [`OPS_PER_KEY_MAX`] operations, then another name takes its
-//!   place: a search for a linear order stays feasible. Scans come on top.
-//! * The record knows operations on one key only. So a batch is written down as several that share client and stamps, a scan as
-//!   reads of all keys that it passed, and the end of a value's time as a removal that nobody knows the moment of.
+//! - The workload's random choices come from the seed in its options. Each client's network, clock and
+//!   randomness come from an [`Environment`](flotilla_env::Environment), and timers are tokio's. The same
+//!   code therefore runs in the simulator and against real processes.
+//! - After an operation with an unknown outcome, the worker continues under a new logical client id, because
+//!   that operation may still take effect. It keeps the same client session, so the checkers would notice if
+//!   a delayed request interfered with a later one.
+//! - An operation is recorded as failed only if the client guarantees that it was not applied.
+//! - To keep the linearizability search tractable, a key is used by at most [`WORKERS_PER_KEY_MAX`] workers
+//!   and retired after at most [`OPS_PER_KEY_MAX`] operations. Scans do not count toward that limit.
+//! - A history holds only single-key operations. A batch is recorded as operations that share a client id
+//!   and timestamps, a scan as a read of each key in its range, and a TTL expiry as a delete that may happen
+//!   at any time.
 //!
-//! [`views`] writes down what nodes say of themselves.
+//! [`views`] converts node status reports for the history.
 //!
-//! Absent: batches that name a key twice, scans of keys alone, swaps with a time to live.
+//! Not generated: batches that repeat a key, keys-only scans and compare-and-sets with a TTL.
 
 mod admin_ops;
 mod admins;

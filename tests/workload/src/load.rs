@@ -1,4 +1,4 @@
-//! Load on a cluster, from its start to its end.
+//! Starts, throttles and stops the workers of a client workload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,10 @@ use crate::options::WorkloadOptions;
 use crate::rate_limit::RateLimiter;
 use crate::worker::Worker;
 
-/// Workers at work. Dropping it ends them at once, and what was in flight is then missing in the record: a record is
-/// only good for a verdict after [`Workload::stop`].
+/// A handle to the running workers.
+///
+/// Dropping it aborts them, and their operations in flight are then missing from the history. Check a history
+/// only after [`Workload::stop`] or [`Workload::join`].
 #[derive(Debug)]
 pub struct Workload {
     keys: Vec<Arc<KeyPool>>,
@@ -26,19 +28,19 @@ pub struct Workload {
     workers: JoinSet<WorkloadStats>,
 }
 
-/// What became of the operations of a load.
+/// The outcomes of a workload's operations. A batch or a scan counts as one operation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkloadStats {
-    /// Acknowledged.
+    /// The number of acknowledged operations.
     pub ok: u64,
-    /// Certainly not done.
+    /// The number of operations that were definitely not applied.
     pub failed: u64,
-    /// Of unknown outcome.
+    /// The number of operations with an unknown outcome.
     pub unknown: u64,
     /// Every key that was used.
     pub keys: Vec<String>,
-    /// What happened how often: `batches_done`, `batches_undone` (a compare failed), `scans`, `expired` (a value was seen, and
-    /// gone later).
+    /// Coverage counters: `batches_done`, `batches_undone` (a compare in the batch failed), `scans` and
+    /// `expired` (a worker saw a value with a short TTL and later found it gone).
     pub counters: BTreeMap<&'static str, u64>,
 }
 
@@ -48,20 +50,20 @@ impl WorkloadStats {
     }
 }
 
-/// Too few operations were acknowledged in time.
+/// The error returned when too few operations are acknowledged in time.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{acked} of {expected} operations were acknowledged within {:.1} s", timeout.as_secs_f64())]
+#[error("only {acked} of {expected} operations were acknowledged within {:.1} s", timeout.as_secs_f64())]
 pub struct StalledError {
-    /// How many were.
+    /// The number of operations acknowledged during the wait.
     pub acked: u64,
-    /// How many were waited for.
+    /// The number of operations waited for.
     pub expected: u64,
-    /// How long.
+    /// The timeout that expired.
     pub timeout: Duration,
 }
 
 impl Workload {
-    /// Starts the plan's workers. They connect by themselves, for as long as it takes.
+    /// Spawns the workers. Each keeps trying to connect until it succeeds or is stopped.
     pub fn start(options: WorkloadOptions, context: &WorkloadContext) -> Self {
         let (options, stop) = (Arc::new(options), CancellationToken::new());
         let rate_limiter = Arc::new(RateLimiter::new(&options));
@@ -85,27 +87,31 @@ impl Workload {
         Self { keys, rate_limiter, stop, acks, workers }
     }
 
-    /// When so much time has passed, all workers together do `rate` operations a second at most, until [`Workload::unthrottle`].
+    /// Limits all workers together to `rate` operations per second, from `after` from now until
+    /// [`Workload::unthrottle`] is called.
     pub fn throttle_after(&self, after: Duration, rate: u32) {
         self.rate_limiter.throttle_from(Instant::now() + after, rate);
     }
 
-    /// Each worker is as fast as planned again, at once.
+    /// Removes the limit set by [`Workload::throttle_after`] and wakes the workers that it delayed.
     pub fn unthrottle(&self) {
         self.rate_limiter.unthrottle();
     }
 
-    /// How many operations have been acknowledged so far.
+    /// Returns the number of operations acknowledged so far.
     pub fn acked(&self) -> u64 {
         *self.acks.borrow()
     }
 
-    /// The same number, to be watched.
+    /// Returns a watch on the number of acknowledged operations.
     pub fn acks(&self) -> watch::Receiver<u64> {
         self.acks.clone()
     }
 
-    /// Waits until so many more operations have been acknowledged: there is traffic, and it gets through.
+    /// Waits until `count` more operations have been acknowledged.
+    ///
+    /// # Errors
+    /// Returns a [`StalledError`] if that takes longer than `max_wait` or all workers exit first.
     pub async fn wait_for_acks(&self, count: u64, max_wait: Duration) -> Result<(), StalledError> {
         let mut acks = self.acks.clone();
         let before = *acks.borrow_and_update();
@@ -116,11 +122,11 @@ impl Workload {
         }
     }
 
-    /// Waits until all workers have done what the plan limits them to.
+    /// Waits until every worker has finished its `ops_per_client` operations, and returns the totals.
     pub async fn join(mut self) -> WorkloadStats {
         let mut total = WorkloadStats::default();
         while let Some(stats) = self.workers.join_next().await {
-            // A worker that panicked must not look like one with nothing to tell.
+            // Propagate a worker's panic instead of reporting it as a worker that did nothing.
             let stats = stats.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
             total.ok += stats.ok;
             total.failed += stats.failed;
@@ -133,7 +139,7 @@ impl Workload {
         total
     }
 
-    /// Lets each worker finish the operation in flight, and no further one.
+    /// Stops the workers after their operations in flight, and returns the totals.
     pub async fn stop(self) -> WorkloadStats {
         self.stop.cancel();
         self.join().await

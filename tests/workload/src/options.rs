@@ -1,57 +1,58 @@
-//! What load to put on a cluster.
+//! The options of the client workload.
 
 use std::ops::Range;
 use std::time::Duration;
 
-/// The most workers that use one key.
+/// The maximum number of workers that share a key.
 pub const WORKERS_PER_KEY_MAX: usize = 10;
-/// The most operations on one key.
+/// The maximum number of operations on one key.
 pub const OPS_PER_KEY_MAX: u64 = 200;
 
-/// What load to put on a cluster.
+/// The options of a [`Workload`](crate::Workload).
 #[derive(Clone, Debug)]
 pub struct WorkloadOptions {
-    /// Everything random comes from it.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// How many workers, each with a client of its own.
+    /// The number of workers, each with its own client.
     pub clients: usize,
-    /// The number of the first one's client: other loads on the same cluster use others.
+    /// The client number of the first worker. Workloads on the same cluster must use disjoint numbers.
     pub first_client: u64,
-    /// How many workers share keys: 1 to [`WORKERS_PER_KEY_MAX`]; more is cut to that.
+    /// The number of workers that share a key pool, clamped to between 1 and [`WORKERS_PER_KEY_MAX`].
     pub workers_per_key: usize,
-    /// How many keys each crew works on at a time that are only appended to and read.
+    /// The number of keys in each pool that are only appended to and read.
     pub append_keys: usize,
-    /// How many keys each crew works on at a time with the whole mix.
+    /// The number of keys in each pool that get the full operation mix.
     pub shared_keys: usize,
-    /// What keys begin with: two loads on one cluster need different ones.
+    /// The prefix of all keys. Workloads on the same cluster must use different prefixes.
     pub prefix: String,
-    /// After so many operations a key gets a new name; at most [`OPS_PER_KEY_MAX`].
+    /// The number of operations after which a key is replaced by a fresh one, at most [`OPS_PER_KEY_MAX`].
     pub ops_per_key: u64,
-    /// What is done with shared keys; on append keys only its gets and appends count.
+    /// The operation mix. Append-only keys use only its `get` and `append` weights.
     pub mix: OpMix,
-    /// How long values of puts and swaps are, in bytes. Each begins with a unique token, however short it should be.
+    /// The size range of the values of puts and compare-and-sets. A value starts with a unique token, even if
+    /// that makes it longer.
     pub value_bytes: Range<u64>,
-    /// How long a worker rests between two operations.
+    /// The range of the random minimum interval between the starts of a worker's operations.
     pub think_time: Range<Duration>,
-    /// At most so many operations a second, all workers together; none: as many as come.
+    /// The limit on operations per second for all workers together, or `None` for no limit.
     pub rate: Option<u32>,
-    /// So many operations in a thousand have others beside them, on keys of the same shard, in one batch.
+    /// The share of operations, per mille, that are sent as a batch with other keys of the same shard.
     pub batch_per_mille: u32,
-    /// Instead of so many operations in a thousand, a row of keys is scanned.
+    /// The share of operations, per mille, that are scans.
     pub scan_per_mille: u32,
-    /// Instead of so many operations in a thousand, one is done on a key whose values expire.
+    /// The share of operations, per mille, that use the key for values with a TTL.
     pub expire_per_mille: u32,
-    /// So many operations in a thousand get next to no time, so that their outcome is often unknown.
+    /// The share of operations, per mille, that get a very short timeout to provoke unknown outcomes.
     pub short_timeout_per_mille: u32,
-    /// How much time those get.
+    /// The range of those short timeouts.
     pub short_timeout: Range<Duration>,
-    /// Before so many operations in a thousand, the worker drops its client and connects a new one.
+    /// The share of operations, per mille, after which the worker replaces its client with a new one.
     pub reconnect_per_mille: u32,
-    /// Each worker stops by itself after so many operations; none: only when it is told to.
+    /// The number of operations after which each worker exits, or `None` to run until stopped.
     pub ops_per_client: Option<u64>,
 }
 
-/// How often what is done, as weights.
+/// The relative weights of the operation kinds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpMix {
     /// Reads.
@@ -99,12 +100,12 @@ impl Default for WorkloadOptions {
 }
 
 impl WorkloadOptions {
-    /// Defaults with this seed.
+    /// Returns the default options with this seed.
     pub fn new(seed: u64) -> Self {
         Self { seed, ..Self::default() }
     }
 
-    /// How many workers share keys.
+    /// Returns `workers_per_key`, clamped to its valid range.
     pub(crate) fn workers_per_key(&self) -> usize {
         self.workers_per_key.clamp(1, WORKERS_PER_KEY_MAX)
     }

@@ -1,4 +1,4 @@
-//! How fast the workers of a load may be.
+//! The rate limit shared by a workload's workers.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::options::WorkloadOptions;
 
-/// The plan's rate, and for a while a lower one.
+/// Enforces the configured rate, or a temporary throttle if that is lower. Each worker gets an equal share.
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
     workers: u32,
@@ -21,18 +21,18 @@ impl RateLimiter {
         Self { workers, rate: options.rate, throttle: watch::Sender::new(None) }
     }
 
-    /// From then on all workers together do so many operations a second at most.
+    /// Limits all workers together to `rate` operations per second, starting at `from`.
     pub fn throttle_from(&self, from: Instant, rate: u32) {
         self.throttle.send_replace(Some((from, rate)));
     }
 
-    /// The plan's rate counts again.
+    /// Removes the throttle. The configured rate still applies.
     pub fn unthrottle(&self) {
         self.throttle.send_replace(None);
     }
 
-    /// Waits until a worker whose last operation `started` then may begin the next: for `think_time` at least, and as long as the rate of that
-    /// moment asks, or until the load resumes.
+    /// Waits until a worker whose last operation began at `started` may begin the next one. The interval is
+    /// the longer of `think_time` and the rate limit's, and is recomputed when the throttle changes.
     pub async fn wait(&self, started: Instant, think_time: Duration) {
         let mut throttle = self.throttle.subscribe();
         loop {
@@ -44,7 +44,7 @@ impl RateLimiter {
         }
     }
 
-    /// How much time must at least pass between an operation that a worker begins now and its next one.
+    /// Returns the minimum interval between an operation that a worker starts at `now` and its next one.
     fn interval(&self, now: Instant) -> Duration {
         let throttle = self.throttle.borrow().filter(|(from, _)| now >= *from).map(|(_, rate)| rate);
         let rate = self.rate.into_iter().chain(throttle).min();
@@ -94,6 +94,6 @@ mod tests {
         };
         assert_eq!(waited_ms(ms(0), ms(900)).await, 500);
         assert_eq!(waited_ms(ms(0), ms(30)).await, 30);
-        assert_eq!(waited_ms(ms(70), ms(30)).await, 70, "it thinks all the same");
+        assert_eq!(waited_ms(ms(70), ms(30)).await, 70, "the think time still applies");
     }
 }

@@ -1,8 +1,9 @@
-//! A scan, written down as a read of each key that it should have passed.
+//! Executes a scan and records it as one read per key in its range.
 //!
-//! Each page of a shard is exact for its moment, and different pages may show different moments
-//! (`wiki/Architecture.md`, "what is absent"; `client/src/scan.rs`). So every key is read by itself, at some time during the scan, by a
-//! client of its own; and a key that the scan passed and did not bring was not there. Keys come in order, none twice.
+//! Each page of a scan is a consistent read of one shard, but different pages may be read at different times
+//! (see `wiki/Consistency.md`). Each key is therefore recorded as an independent read, by its own logical
+//! client, that spans the whole scan. A key that the scan did not return is recorded as absent. The keys must
+//! be returned in order and without duplicates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use crate::context::WorkloadContext;
 use crate::execute;
 use crate::keys::KeyRange;
 
-/// What takes longer is given up. A scan reads all shards: while it waits for one, the others must not look as if they kept somebody
-/// waiting.
+/// The timeout for a whole scan. A scan reads every shard, so one unavailable shard delays the recorded reads
+/// of all the others. The timeout keeps those from appearing unavailable too.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads a row of keys, in pages of so many; nothing if it does not get through.
+/// Scans `range` in pages of `page_size` rows. Returns no operations if the scan fails or times out.
 pub(crate) async fn scan(
     client: &Client,
     context: &WorkloadContext,
@@ -33,24 +34,24 @@ pub(crate) async fn scan(
     let Ok(Ok(found)) = found else { return Vec::new() };
     if !is_strictly_ascending(&found) {
         let keys: Vec<ByteString> = found.iter().map(|(key, _)| ByteString(key.clone())).collect();
-        let message = format!("a scan's keys come out of order, or twice: {keys:?}");
+        let message = format!("scan returned unordered or duplicate keys: {keys:?}");
         let violation = Violation { at_ns: returned_ns, check: "scan".to_owned(), message, key: None };
         context.sink().put(HistoryLine::Violation(violation));
     }
     let present: BTreeSet<Bytes> = found.iter().map(|(key, _)| key.clone()).collect();
     let missing = range.names.into_iter().map(Bytes::from).filter(|name| !present.contains(name));
-    // Of what is not there a scan tells no version.
+    // A scan reports no version for an absent key.
     let missing = missing.map(|key| (key, OpReply { done: true, ..OpReply::default() }));
-    let answers = found.into_iter().map(|(key, row)| (key, execute::from_versioned(row))).chain(missing);
-    let operation = |(key, answer)| Operation {
+    let replies = found.into_iter().map(|(key, row)| (key, execute::from_versioned(row))).chain(missing);
+    let operation = |(key, reply)| Operation {
         client: context.new_client_id(),
         key: ByteString(key),
         action: Action::Get,
         called_ns,
         returned_ns: Some(returned_ns),
-        outcome: OpOutcome::Ok(answer),
+        outcome: OpOutcome::Ok(reply),
     };
-    answers.map(operation).collect()
+    replies.map(operation).collect()
 }
 
 async fn scan_all_pages(
@@ -67,7 +68,7 @@ async fn scan_all_pages(
     Ok(found)
 }
 
-/// Ascending, and none twice.
+/// Returns whether the keys are sorted and distinct.
 fn is_strictly_ascending(rows: &[(Bytes, VersionedValue)]) -> bool {
     rows.is_sorted_by(|previous, next| previous.0 < next.0)
 }

@@ -1,12 +1,12 @@
-//! Where a record's lines go.
+//! Destinations for history lines.
 
 use std::sync::{Mutex, PoisonError};
 
 use flotilla_checker::history::HistoryLine;
 
-/// Takes the lines of a record. Called from many tasks, and never waited for: it must not block for long.
+/// A destination for history lines. Many async tasks call it concurrently, so it must not block for long.
 pub trait HistorySink: Send + Sync + 'static {
-    /// Takes one line.
+    /// Appends one line.
     fn put(&self, line: HistoryLine);
 }
 
@@ -16,14 +16,14 @@ impl<F: Fn(HistoryLine) + Send + Sync + 'static> HistorySink for F {
     }
 }
 
-/// Keeps the lines in memory, in the order in which they came.
+/// A sink that keeps the lines in memory, in arrival order.
 #[derive(Debug, Default)]
 pub struct MemorySink {
     lines: Mutex<Vec<HistoryLine>>,
 }
 
 impl MemorySink {
-    /// What there is so far; it is gone from here.
+    /// Removes and returns the lines collected so far.
     pub fn take(&self) -> Vec<HistoryLine> {
         std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner))
     }

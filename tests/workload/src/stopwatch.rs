@@ -1,14 +1,15 @@
-//! The one clock of a run.
+//! The clock that timestamps a history.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::time::Instant;
 
-/// Nanoseconds since the run began, for everybody who records it. Cheap to clone.
+/// A clock that counts nanoseconds since the start of a run. Clones share the same clock.
 ///
-/// No stamp is given twice, and a later one is greater, also where time stands still as in a simulation between two timers:
-/// whatever returned before something else was called has the smaller stamp.
+/// Timestamps are strictly increasing, even when time does not advance, as between two timers in the
+/// simulator. An operation that returned before another was called therefore always has the smaller
+/// timestamp.
 #[derive(Clone, Debug)]
 pub struct Stopwatch {
     started: Instant,
@@ -22,12 +23,12 @@ impl Default for Stopwatch {
 }
 
 impl Stopwatch {
-    /// Starts now.
+    /// Starts a clock at 0.
     pub fn start() -> Self {
         Self { started: Instant::now(), last: Arc::default() }
     }
 
-    /// A stamp.
+    /// Returns a timestamp that is greater than all earlier ones.
     pub fn now_ns(&self) -> u64 {
         let elapsed = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let next = |last: u64| Some(elapsed.max(last.saturating_add(1)));
@@ -50,7 +51,7 @@ mod tests {
             assert!(before < now);
             before = now;
         }
-        // A stamp from the future, as where time stands still, moves all later ones.
+        // If the last timestamp is ahead of the clock, later timestamps continue from it.
         stopwatch.last.store(u64::MAX / 2, Ordering::SeqCst);
         assert_eq!(stopwatch.now_ns(), u64::MAX / 2 + 1);
     }

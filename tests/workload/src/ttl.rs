@@ -1,9 +1,12 @@
-//! Values with a time to live.
+//! Operations on values with a TTL.
 //!
-//! It counts in the shard's replicated time (`wiki/Glossary.md`). That follows the clocks of leaders, which may be ten seconds off; where
-//! a leader may not stamp it stands still, and nobody is given a time to live (`wiki/decisions/0012-a-leaders-clock.md`). So a value
-//! that has seconds to live may be gone at any moment, and one that has a day must be there as long as a run lasts. The first kind is
-//! marked, so that the last reads can wait until it is gone: it must go once all clocks are right.
+//! A TTL is measured in the shard's replicated time, which follows the leaders' clocks and may be off by ten
+//! seconds. While a leader's clock is not trusted, replicated time stops and writes with a TTL are refused
+//! (see `wiki/decisions/0012-leader-clock-skew-check.md`).
+//!
+//! The workload therefore uses two kinds of TTL. A value with a short TTL may disappear at any time, and a
+//! value with a long TTL must survive the run. The first kind has a marker suffix, so that the final reads
+//! can wait for it to expire, as it must once all clocks are correct.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,19 +20,20 @@ use crate::execute::{error_outcome, execute, history_operation, written};
 use crate::stopwatch::Stopwatch;
 use flotilla_env::Rng;
 
-/// A short life.
+/// The range of short TTLs.
 const SHORT_TTL: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
-/// A life that outlasts any run.
+/// A TTL that outlasts any run.
 const LONG_TTL: Duration = Duration::from_secs(24 * 3600);
-/// At the end of values with a short life, and of no others.
+/// The suffix that marks exactly the values with a short TTL.
 const SHORT_TTL_SUFFIX: &str = "!";
 
-/// Whether a value that the load wrote has only a short time to live.
+/// Returns whether the workload wrote `value` with a short TTL.
 pub fn has_short_ttl(value: &ByteString) -> bool {
     value.bytes().ends_with(SHORT_TTL_SUFFIX.as_bytes())
 }
 
-/// What there is to write down of a value's end when it is written: if it must go soon, it may be gone at any moment.
+/// Returns the history operation that lets a value expire at any time, if `operation` is a put with a short
+/// TTL that may have been applied.
 pub(crate) fn expiry_operation(operation: &Operation, context: &WorkloadContext) -> Option<Operation> {
     let Action::Put { value } = &operation.action else { return None };
     let may_exist = !matches!(operation.outcome, OpOutcome::Fail { .. });
@@ -39,7 +43,7 @@ pub(crate) fn expiry_operation(operation: &Operation, context: &WorkloadContext)
     (may_exist && has_short_ttl(value)).then(expiry_op)
 }
 
-/// Reads the key, or writes it with a short life, a long one, or for ever.
+/// Reads `key`, or writes it with a short TTL, a long TTL or none.
 pub(crate) async fn execute_ttl_op(
     client: &Client,
     stopwatch: &Stopwatch,

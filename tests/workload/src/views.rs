@@ -1,11 +1,14 @@
-//! What nodes say of themselves, in the words of the record.
+//! Converts node status reports into the view types of a history.
 
 use flotilla_checker::history::{FreezeView, JobView, ReplicaView, ShardView};
 use flotilla_proto::kv_v1::{FreezeProof, ReplicaStatus, ShardPhase, ShardStatus};
 use flotilla_proto::migration_v1::Job;
 
-/// A replica. `known_config` is the newest configuration that its node has heard of. The status does not tell migrations ([`job_view`]), nor whether a
-/// freeze was thawed for good: only the machine itself knows.
+/// Converts a replica's status. `known_config` is the newest config that its node knows, and is reported for
+/// controller replicas.
+///
+/// The status contains neither migration jobs (see [`job_view`]) nor thawed freezes. A caller with access to
+/// the state machine can add them.
 pub fn replica_view(status: &ReplicaStatus, known_config: u64) -> ReplicaView {
     let group = status.group.clone().unwrap_or_default();
     ReplicaView {
@@ -29,12 +32,12 @@ pub fn replica_view(status: &ReplicaStatus, known_config: u64) -> ReplicaView {
     }
 }
 
-/// A freeze; `thawed`: it was thawed for good.
+/// Converts a freeze. `thawed` is whether the group has permanently thawed it.
 pub fn freeze_view(proof: &FreezeProof, thawed: bool) -> FreezeView {
     FreezeView { freeze: proof.freeze, migration: proof.migration, writes: proof.writes, thawed }
 }
 
-/// A cloud migration.
+/// Converts a cloud migration job.
 pub fn job_view(job: &Job) -> JobView {
     JobView {
         id: job.id,

@@ -1,4 +1,4 @@
-//! One worker: a client that does one thing after the other.
+//! A worker: one client that issues random operations, one at a time.
 
 use std::sync::Arc;
 
@@ -20,10 +20,10 @@ use crate::scan::scan;
 use crate::ttl::{execute_ttl_op, expiry_operation};
 use flotilla_env::Rng;
 
-/// Between two attempts to connect.
+/// The delay between connection attempts.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A worker at its start.
+/// The parameters and shared handles of one worker.
 pub(crate) struct Worker {
     pub number: u64,
     pub options: Arc<WorkloadOptions>,
@@ -34,7 +34,7 @@ pub(crate) struct Worker {
     pub acks: watch::Sender<u64>,
 }
 
-/// What a worker did.
+/// The kind of request that a worker issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OpKind {
     Single,
@@ -44,7 +44,8 @@ enum OpKind {
 }
 
 impl Worker {
-    /// Works until it is told to stop; the operation in flight is waited for, so that the record holds it.
+    /// Runs until stopped or until `ops_per_client` is reached. The operation in flight is never cancelled,
+    /// so that it is recorded in the history.
     pub async fn run(self) -> WorkloadStats {
         let rng = Rng::new(self.options.seed).fork("worker", self.number);
         let (mut client_id, mut last_values, mut stats) =
@@ -73,7 +74,7 @@ impl Worker {
         stats
     }
 
-    /// Does one thing; gives what there is to write down: one operation for each key that it was about.
+    /// Issues one request and returns its history operations, one per key.
     async fn run_one_op(
         &self,
         client: &Client,
@@ -83,7 +84,7 @@ impl Worker {
         rng: &Rng,
     ) -> (OpKind, Vec<Operation>) {
         let (options, stopwatch) = (&self.options, self.context.stopwatch());
-        // The worker's number, since the ids of logical clients depend on the order of events.
+        // Use the worker's number, because logical client ids depend on the interleaving of workers.
         let token = format!("{}{}.{op_index}", options.prefix, self.number);
         let short_timeout = rng
             .permille(options.short_timeout_per_mille.into())
@@ -114,7 +115,7 @@ impl Worker {
         (OpKind::Single, vec![execute(client, stopwatch, client_id, &key.name, action).await])
     }
 
-    /// Tries until it is told to stop.
+    /// Connects, retrying on errors. Returns `None` if the worker is stopped first.
     async fn connect(&self) -> Option<Client> {
         loop {
             let connecting = Box::pin(self.context.connect(self.options.first_client + self.number));
@@ -129,7 +130,7 @@ impl Worker {
         }
     }
 
-    /// However many keys it was about, it counts once.
+    /// Counts one request, regardless of how many keys it involved.
     fn update_stats(&self, kind: OpKind, operations: &[Operation], stats: &mut WorkloadStats) {
         if !operations.iter().any(is_ok) {
             let count =
@@ -147,7 +148,7 @@ impl Worker {
         }
     }
 
-    /// Writes an operation down, and remembers what it told.
+    /// Writes `operation` and its TTL expiry, if any, to the history, and updates `last_values`.
     fn record(&self, operation: Operation, last_values: &mut LastValues, stats: &mut WorkloadStats) {
         if last_values.is_expired(&operation) {
             stats.increment("expired");

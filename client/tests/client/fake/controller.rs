@@ -1,4 +1,4 @@
-//! The controller's side of a fake node.
+//! The controller service of a fake node.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl ShardCtrlerService for FakeService {
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
         self.0.check_cluster(&request)?;
         if !self.0.cluster.watch_enabled.load(Ordering::SeqCst) {
-            return Err(Status::unavailable("not pushing"));
+            return Err(Status::unavailable("WatchConfig is disabled by the test"));
         }
         let guard = StreamGuard::new(&self.0.watchers);
         let topology = WatchStream::new(self.0.cluster.topology.subscribe());
@@ -84,11 +84,11 @@ impl ShardCtrlerService for FakeService {
     }
 
     async fn register(&self, _: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
-        Err(Status::internal("not a client's business"))
+        Err(Status::internal("clients must not call this RPC"))
     }
 
     async fn report(&self, _: Request<ReportRequest>) -> Result<Response<AdminResponse>, Status> {
-        Err(Status::internal("not a client's business"))
+        Err(Status::internal("clients must not call this RPC"))
     }
 
     async fn cancel_move(
@@ -121,49 +121,49 @@ impl ShardCtrlerService for FakeService {
         &self,
         _: Request<FinishReplicaChangeRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn transfer_leader(
         &self,
         _: Request<TransferLeaderRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn transfer_local_leader(
         &self,
         _: Request<TransferLocalLeaderRequest>,
     ) -> Result<Response<TransferLocalLeaderResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn node_heartbeat(
         &self,
         _: Request<NodeHeartbeatRequest>,
     ) -> Result<Response<NodeHeartbeatResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn get_scheduler_status(
         &self,
         _: Request<GetSchedulerStatusRequest>,
     ) -> Result<Response<GetSchedulerStatusResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn report_loads(
         &self,
         _: Request<ReportLoadsRequest>,
     ) -> Result<Response<ReportLoadsResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn plan_rebalance(
         &self,
         _: Request<PlanRebalanceRequest>,
     ) -> Result<Response<PlanRebalanceResponse>, Status> {
-        Err(Status::internal("no test asks this"))
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
@@ -171,7 +171,7 @@ impl ShardCtrlerService for FakeService {
     }
 }
 
-/// Counts the streams that are open.
+/// Increments a counter of open streams for as long as it is alive.
 struct StreamGuard(Arc<std::sync::atomic::AtomicUsize>);
 
 impl StreamGuard {

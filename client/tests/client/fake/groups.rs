@@ -1,4 +1,4 @@
-//! The shard groups' side of a fake node.
+//! The key-value service of a fake node.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -77,28 +77,28 @@ impl ShardKvService for FakeService {
     }
 
     async fn command(&self, _: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
-        Err(Status::internal("the client uses the stream"))
+        Err(Status::internal("the client must use CommandStream"))
     }
 
     async fn command_batch(
         &self,
         _: Request<CommandBatchRequest>,
     ) -> Result<Response<CommandBatchResponse>, Status> {
-        Err(Status::internal("the client uses the stream"))
+        Err(Status::internal("the client must use CommandStream"))
     }
 
     async fn get_shards_data(
         &self,
         _: Request<GetShardsDataRequest>,
     ) -> Result<Response<Self::GetShardsDataStream>, Status> {
-        Err(Status::internal("not a client's business"))
+        Err(Status::internal("clients must not call this RPC"))
     }
 
     async fn delete_shards_data(
         &self,
         _: Request<DeleteShardsDataRequest>,
     ) -> Result<Response<DeleteShardsDataResponse>, Status> {
-        Err(Status::internal("not a client's business"))
+        Err(Status::internal("clients must not call this RPC"))
     }
 }
 
@@ -110,12 +110,12 @@ async fn serve(state: Arc<FakeNodeState>, mut requests: Streaming<CommandStreamR
     while let Ok(Some(message)) = requests.message().await {
         state.messages.fetch_add(1, Ordering::SeqCst);
         for TaggedCommand { tag, command } in message.commands {
-            let command = command.expect("a command");
+            let command = command.expect("every tag has a command");
             let behavior = decide(&state, command);
             let (state, replies) = (state.clone(), replies.clone());
             match behavior {
                 Behavior::BreakStream => {
-                    return drop(replies.send(Err(Status::unavailable("cut by the test"))).await);
+                    return drop(replies.send(Err(Status::unavailable("stream broken by the test"))).await);
                 }
                 behavior => drop(tokio::spawn(execute(state, behavior, tag, replies))),
             }
@@ -139,7 +139,7 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
             tokio::time::sleep(wait).await;
             Some(reply)
         }
-        // The stream stays open as long as the client likes.
+        // Keep the stream open until the client closes it.
         Behavior::Hang | Behavior::BreakStream => return replies.closed().await,
     };
     state.end_op();
@@ -147,7 +147,7 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
     drop(replies.send(Ok(replies_message)).await);
 }
 
-/// A page of the world's rows; the cursor is simply the next key.
+/// Returns one page of the fake cluster's rows. The cursor is the next key.
 fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     let rows = state.cluster.rows.lock();
     let start = if request.cursor.is_empty() { request.start.clone() } else { request.cursor.clone() };

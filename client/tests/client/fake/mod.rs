@@ -1,4 +1,4 @@
-//! A cluster of fakes: nodes that serve over real TCP on free ports and answer as the test says.
+//! A fake cluster whose nodes serve gRPC on loopback ports and reply as each test configures.
 
 mod controller;
 mod groups;
@@ -25,73 +25,72 @@ use tonic::service::Routes;
 
 pub const CLUSTER: ClusterId = ClusterId(0xf107);
 pub const SHARDS: u32 = 8;
-/// What the fakes believe the time is, in milliseconds since 1970.
+/// A Unix time in milliseconds, for tests that need a fixed cluster time.
 pub const TIME_MS: u64 = 1_900_000_000_000;
 
-/// What a fake does with an operation.
+/// A fake node's reaction to an operation.
 pub enum Behavior {
     Reply(Reply),
-    /// Replies after a while.
+    /// Replies after the delay.
     ReplyAfter(Duration, Reply),
-    /// Answers with the tag of the operation and no reply.
+    /// Responds with the operation's tag but no reply.
     EmptyReply,
     /// Breaks the stream.
     BreakStream,
-    /// Never answers.
+    /// Never replies.
     Hang,
 }
 
-/// Decides what to do with a node's how-manieth operation, from 0.
+/// Chooses the reaction to an operation, given its zero-based index among those the node has received.
 pub type Handler = Box<dyn Fn(usize, &CommandRequest) -> Behavior + Send + Sync>;
-/// Decides on a node's how-manieth admin request, from 0, with its request id.
+/// Produces the response to an admin request, given its zero-based index and its request id.
 pub type AdminHandler = Box<dyn Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync>;
 
-/// What all fakes know.
+/// The state shared by all fake nodes.
 pub struct FakeCluster {
     pub id: ClusterId,
     pub topology: watch::Sender<(ShardConfig, Registry)>,
     pub old_configs: Mutex<BTreeMap<u64, ShardConfig>>,
-    /// What scans read.
+    /// The data that scans return.
     pub rows: Mutex<BTreeMap<Bytes, Bytes>>,
-    /// Who pushes configurations, rather than being asked.
+    /// Whether nodes serve `WatchConfig`. If not, the client has to query for configs.
     pub watch_enabled: AtomicBool,
 }
 
-/// One fake node.
+/// A test's handle to a running fake node.
 pub struct FakeNode {
     pub id: u64,
     pub address: String,
     pub state: Arc<FakeNodeState>,
 }
 
-/// What a fake node serves.
+/// The gRPC services of a fake node.
 pub struct FakeService(pub Arc<FakeNodeState>);
 
-/// What a fake node remembers.
+/// A fake node's configured behavior and its record of requests.
 pub struct FakeNodeState {
     pub cluster: Arc<FakeCluster>,
     pub handler: Mutex<Handler>,
     pub admin: Mutex<AdminHandler>,
     pub received: Mutex<Vec<CommandRequest>>,
     pub request_ids: Mutex<Vec<u64>>,
-    /// Of each request for a lock: whether it was sent before.
+    /// The `maybe_duplicate` flag of each lock request.
     pub lock_duplicate_flags: Mutex<Vec<bool>>,
-    /// How many stream messages came.
+    /// The number of `CommandStream` messages received.
     pub messages: AtomicUsize,
     pub in_flight: AtomicUsize,
     pub in_flight_max: AtomicUsize,
-    /// So many streams are opened and then neither read nor answered.
+    /// The number of upcoming command streams that the node accepts but never reads.
     pub hanging_streams: AtomicUsize,
     pub scans: AtomicUsize,
     pub refuses_scans: AtomicBool,
-    /// Never answers them.
+    /// Whether scan requests never get a response.
     pub hangs_in_scans: AtomicBool,
-    /// The groups that it says it leads, ...
+    /// The groups that the node reports in `ListLeaders`.
     pub led_gids: Mutex<Vec<u64>>,
-    /// ... and how often it was asked.
     pub list_leaders_calls: AtomicUsize,
     pub queries: AtomicUsize,
-    /// Watch streams that are open.
+    /// The number of open `WatchConfig` streams.
     pub watchers: Arc<AtomicUsize>,
 }
 
@@ -113,7 +112,7 @@ impl FakeCluster {
         })
     }
 
-    /// The next configuration: all shards to one group.
+    /// Publishes a new config that assigns all shards to `gid`.
     pub fn assign_all_shards(&self, gid: u64) {
         self.topology.send_modify(|(config, _)| {
             self.old_configs.lock().insert(config.num, config.clone());
@@ -121,7 +120,7 @@ impl FakeCluster {
         });
     }
 
-    /// A group on these nodes.
+    /// Registers group `gid` with a replica on each of `nodes`.
     pub fn add_group(&self, gid: u64, nodes: &[&FakeNode]) {
         self.topology.send_modify(|(config, registry)| {
             let replicas = nodes.iter().map(|node| Replica { node: node.id, member: node.id, disk: node.id });
@@ -136,7 +135,7 @@ impl FakeCluster {
         });
     }
 
-    /// Registers a node that nobody serves.
+    /// Adds a node to the registry without starting a server.
     pub fn register_node(&self, id: u64, address: &str) {
         self.topology.send_modify(|(_, registry)| {
             let record =
@@ -146,7 +145,7 @@ impl FakeCluster {
         });
     }
 
-    /// Starts a node that answers every operation with success.
+    /// Starts and registers a node that replies to every operation with success.
     pub async fn start_node(self: &Arc<Self>, id: u64) -> FakeNode {
         let state = Arc::new(FakeNodeState {
             cluster: self.clone(),
@@ -182,7 +181,7 @@ impl FakeCluster {
         FakeNode { id, address, state }
     }
 
-    /// One node with one group that owns everything.
+    /// Starts a cluster with one node and one group that owns all shards.
     pub async fn single() -> (Arc<Self>, FakeNode) {
         let cluster = Self::new();
         let node = cluster.start_node(1).await;
@@ -191,7 +190,7 @@ impl FakeCluster {
         (cluster, node)
     }
 
-    /// Two nodes with a group each, of the same number. Who owns the shards is still to be said.
+    /// Starts a cluster in which node 1 hosts group 1 and node 2 hosts group 2. No shards are assigned.
     pub async fn pair() -> (Arc<Self>, FakeNode, FakeNode) {
         let cluster = Self::new();
         let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
@@ -223,7 +222,7 @@ impl FakeNode {
 }
 
 impl FakeNodeState {
-    /// Whether this request may be served: it names no other cluster.
+    /// Rejects a request that carries the id of another cluster.
     pub fn check_cluster<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
         let ours = self.cluster.id.to_string();
         match request.metadata().get("flotilla-cluster-id") {
@@ -244,20 +243,20 @@ impl FakeNodeState {
     }
 }
 
-/// Success.
+/// Returns a successful reply to `command`.
 pub fn ok(command: &CommandRequest) -> Reply {
     Reply { version: 7, config: 1, gid: command.gid, time_ms: now_ms(), ..Reply::ok() }
 }
 
 pub fn refuse(code: Code, gid: u64) -> Reply {
-    Reply { gid, ..Reply::refused(code, format!("the test says {code:?}")) }
+    Reply { gid, ..Reply::refused(code, format!("injected refusal {code:?}")) }
 }
 
 pub fn hinted(code: Code, gid: u64, hint: Hint) -> Reply {
     Reply { hint: Some(hint), ..refuse(code, gid) }
 }
 
-/// The real time: clients must not think that they are wrong.
+/// Returns the real time, so that replies do not make the client correct its clock.
 pub fn now_ms() -> u64 {
     Environment::real().clock.now_ms()
 }
@@ -274,7 +273,7 @@ pub async fn try_connect(options: ClientOptions) -> Result<Client, ClientError> 
     Client::connect_with(options, &Environment::real()).await
 }
 
-/// An address where nobody listens.
+/// Returns a loopback address that refuses connections.
 pub async fn closed_port() -> String {
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     socket.local_addr().unwrap().to_string()

@@ -1,4 +1,4 @@
-//! Files: who makes them, how shards are cut, and what was made.
+//! Commands that assign groups to workers, plan the dump files and record the files that were written.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,32 +12,37 @@ use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
 use crate::state::JobState;
 use crate::store::JobStore;
 
-/// A node dumps a group from now on. Answers the assignment's number.
+/// Assigns a group to a worker node, which fences the previous worker. Returns the new assignment number.
 pub(super) fn assign(job: &mut Job, epoch: u64, assign: &Assign, now_ms: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     if !matches!(job.state(), JobState::Dump | JobState::Upload) {
-        return Err(Refusal::refused(format!("state: {} assigns nothing; dump and upload do", job.state())));
+        return Err(Refusal::refused(format!(
+            "state: cannot assign a group in state {}, only in dump or upload",
+            job.state()
+        )));
     }
     let group = freeze::group_mut(job, assign.gid)?;
     if group.assignment != assign.previous_assignment {
         return Err(Refusal::new(
             RefusalKind::Fenced,
-            format!("after: assignment {} is over", assign.previous_assignment),
+            format!(
+                "previous_assignment: {} is not the group's current assignment",
+                assign.previous_assignment
+            ),
         ));
     }
     if !group.readers().any(|node| node == assign.node) {
-        let message =
-            format!("node: node {} cannot read what was pinned of group {}", assign.node, assign.gid);
+        let message = format!("node: node {} cannot read group {} as of the freeze", assign.node, assign.gid);
         return Err(Refusal::new(RefusalKind::NotFound, message));
     }
     group.node = assign.node;
     group.assignment += 1;
     let number = group.assignment;
-    log_event(job, now_ms, format!("node {} dumps and sends group {}", assign.node, assign.gid));
+    log_event(job, now_ms, format!("node {} assigned to dump and upload group {}", assign.node, assign.gid));
     Ok(number.into())
 }
 
-/// Refuses unless the migration is not over and the command comes from the node assigned to the group.
+/// Checks that the job is active and that `assignment` is the current assignment of group `gid`.
 pub(super) fn check_assigned(job: &Job, gid: u64, assignment: u64) -> Result<(), Refusal> {
     check_active(job)?;
     let id = job.id;
@@ -47,12 +52,15 @@ pub(super) fn check_assigned(job: &Job, gid: u64, assignment: u64) -> Result<(),
     if u64::from(group.assignment) == assignment && group.node != 0 {
         return Ok(());
     }
-    let message =
-        format!("epoch: assignment {assignment} of group {gid} is over; it is at {}", group.assignment);
+    let message = format!(
+        "epoch: assignment {assignment} of group {gid} is stale; the current one is {}",
+        group.assignment
+    );
     Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
-/// Files of a group are cut. Repeated, it changes nothing: `from` says where the plan stood. Without files it only says that the group is pinned.
+/// Appends files to a group's plan. `plan.offset` makes the command idempotent. A command without files only
+/// records that the worker has taken its checkpoint.
 pub(super) fn record_planned_files(
     store: &mut impl JobStore,
     command: &Command,
@@ -86,13 +94,19 @@ pub(super) fn record_planned_files(
 
 fn check_plan(job: &Job, group: &JobGroup, plan: &FilesPlanned) -> Result<(), Refusal> {
     if job.state() != JobState::Dump {
-        return Err(Refusal::refused(format!("state: {} plans nothing; dump does", job.state())));
+        return Err(Refusal::refused(format!(
+            "state: cannot plan files in state {}, only in dump",
+            job.state()
+        )));
     }
     ensure(plan.offset == group.files_planned, || {
-        format!("from: {} files are planned, not {}", group.files_planned, plan.offset)
+        format!(
+            "offset: expected {}, the number of files planned so far, but got {}",
+            group.files_planned, plan.offset
+        )
     })?;
     let (count, max) = (plan.files.len(), limits::FILES_PER_COMMAND_MAX);
-    ensure(count <= max, || format!("files: {count} in one command, the limit is {max}; send several"))?;
+    ensure(count <= max, || format!("files: {count} in one command, the limit is {max}; split the command"))?;
     let position_ok = |at: &Bytes| at.len() <= limits::POSITION_BYTES_MAX;
     for file in &plan.files {
         ensure(file.shard < job.shards, || format!("files: shard {} does not exist", file.shard))?;
@@ -102,10 +116,8 @@ fn check_plan(job: &Job, group: &JobGroup, plan: &FilesPlanned) -> Result<(), Re
     }
     let total = job.totals().files as usize + count;
     if total > limits::FILES_MAX as usize {
-        let message = format!(
-            "files: {total} are more than the limit of {}; choose a larger file_bytes",
-            limits::FILES_MAX
-        );
+        let message =
+            format!("files: {total} exceeds the limit of {}; choose a larger file_bytes", limits::FILES_MAX);
         return Err(Refusal::new(RefusalKind::TooMany, message));
     }
     Ok(())
@@ -125,7 +137,8 @@ fn new_file(dir: &str, gid: u64, index: u32, planned: &FilePlan) -> DumpFile {
     }
 }
 
-/// A file is made. Whoever makes it again, on any replica, must get the very same.
+/// Records the metadata of a dumped file. Dumps are deterministic, so a file that is dumped again, on any
+/// replica, must have identical metadata.
 pub(super) fn record_dumped_file(
     store: &mut impl JobStore,
     command: &Command,
@@ -135,20 +148,22 @@ pub(super) fn record_dumped_file(
     let mut job = find_job(store, command.id)?;
     let mut file = assigned_file(store, &job, command.epoch, report.file)?;
     if !matches!(job.state(), JobState::Dump | JobState::Upload) {
-        return Err(
-            Refusal::refused(format!("state: {} dumps nothing; dump and upload do", job.state())).into()
-        );
+        return Err(Refusal::refused(format!(
+            "state: cannot dump a file in state {}, only in dump or upload",
+            job.state()
+        ))
+        .into());
     }
     let dumped =
-        report.meta.clone().ok_or_else(|| Refusal::invalid("dumped: missing; say what the file holds"))?;
+        report.meta.clone().ok_or_else(|| Refusal::invalid("meta: the file's metadata is required"))?;
     ensure(
         matches!(dumped.md5.len(), 0 | 16) && dumped.blake3.len() == 32 && dumped.row_checksum.len() <= 64,
-        || "dumped: md5 has 16 bytes or none, blake3 32, row_checksum at most 64".to_owned(),
+        || "meta: md5 must be 0 or 16 bytes, blake3 32 bytes, and row_checksum at most 64 bytes".to_owned(),
     )?;
     match &file.meta {
         Some(previous) if *previous != dumped => {
             let message = format!(
-                "file {} came out otherwise than before: the replicas of group {} differ",
+                "file {} differs from an earlier dump of the same range: the replicas of group {} differ",
                 file.index, file.gid
             );
             return Err(Refusal::refused(message).into());
@@ -172,7 +187,7 @@ fn count_dumped(job: &mut Job, file: &DumpFile, dumped: &FileMeta) -> Result<(),
     Ok(())
 }
 
-/// A file that the node under this assignment may speak of.
+/// Returns file `index`, if the job is active and `assignment` is the current assignment of the file's group.
 pub(super) fn assigned_file(
     store: &impl JobStore,
     job: &Job,
@@ -187,7 +202,7 @@ pub(super) fn assigned_file(
     Ok(file)
 }
 
-/// Writes a file, if it changed, and its record.
+/// Stores `file` and `job`, unless the file is unchanged.
 pub(super) fn put_file(
     store: &mut impl JobStore,
     mut job: Job,
@@ -199,7 +214,7 @@ pub(super) fn put_file(
         return Ok(result);
     }
     store.put_file(job.id, file);
-    // A watcher of the record must see that a file changed, also where no sum did.
+    // Bump the revision so that watchers of the job notice the file change even if no total changed.
     job.revision += 1;
     save_job(store, job, now_ms);
     Ok(result)

@@ -1,4 +1,9 @@
-//! The freeze: pinning the configuration, what groups acknowledge and prove, and when it ends.
+//! The cluster-wide freeze: pinning the config, recording acknowledgements and verifications, and deciding
+//! when to thaw.
+//!
+//! Groups become read-only at different times. Their data is a consistent image only if all of them were
+//! frozen at one instant. So after the last group has acknowledged, the owner verifies that each group has
+//! stayed frozen, with no writes, since its own acknowledgement.
 
 use crate::apply::{check_owner, log_event};
 use crate::command::GroupFrozen;
@@ -8,7 +13,8 @@ use crate::refusal::{Refusal, RefusalKind, ensure};
 use crate::state::JobState;
 use crate::store::JobStore;
 
-/// Pins the latest configuration, if every group has settled it. Answers the freeze's id, the same when asked again.
+/// Pins the latest config, which every group must have settled, and starts a freeze. Returns the freeze id.
+/// Idempotent.
 pub(super) fn pin_config(
     store: &mut impl JobStore,
     job: &mut Job,
@@ -20,13 +26,16 @@ pub(super) fn pin_config(
         return Ok(freeze.id);
     }
     if job.state() != JobState::Setup {
-        return Err(Refusal::refused(format!("state: {} pins nothing; setup does", job.state())));
+        return Err(Refusal::refused(format!(
+            "state: cannot pin the config in state {}, only in setup",
+            job.state()
+        )));
     }
     let cluster = store.cluster();
     if cluster.settled < cluster.config {
         let (config, settled) = (cluster.config, cluster.settled);
         return Err(Refusal::refused(format!(
-            "configuration {config} is not settled by all yet, only {settled}; wait"
+            "config {config} is not settled yet (all groups have settled {settled}); wait for the moves"
         )));
     }
     let id = store.next_freeze_id();
@@ -38,30 +47,30 @@ pub(super) fn pin_config(
         ..JobGroup::default()
     };
     job.groups = cluster.groups.into_iter().map(group).collect();
-    log_event(job, now_ms, format!("configuration {} pinned, freeze {id}", cluster.config));
+    log_event(job, now_ms, format!("pinned config {} and started freeze {id}", cluster.config));
     Ok(id)
 }
 
-/// A group is read-only. Its first acknowledgement counts.
+/// Records that a group has become read-only. Only the group's first acknowledgement is kept.
 pub(super) fn record_freeze_ack(
     job: &mut Job,
     epoch: u64,
-    record_freeze_ack: &GroupFrozen,
+    report: &GroupFrozen,
     now_ms: u64,
 ) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     let expected = job.freeze.map_or(0, |freeze| freeze.id);
-    if record_freeze_ack.freeze != expected || expected == 0 {
+    if report.freeze != expected || expected == 0 {
         return Err(Refusal::new(
             RefusalKind::Fenced,
-            format!("freeze: {} is not this migration's, which is {expected}", record_freeze_ack.freeze),
+            format!("freeze: {} is not this migration's freeze id, which is {expected}", report.freeze),
         ));
     }
-    ensure(record_freeze_ack.ack.is_some(), || {
-        "ack: missing; say where the group became read-only".to_owned()
+    ensure(report.ack.is_some(), || {
+        "ack: the log position at which the group became read-only is required".to_owned()
     })?;
-    let ack = record_freeze_ack.ack;
-    let group = group_mut(job, record_freeze_ack.gid)?;
+    let ack = report.ack;
+    let group = group_mut(job, report.gid)?;
     if group.ack.is_none() {
         group.ack = ack;
     }
@@ -72,22 +81,23 @@ pub(super) fn record_freeze_ack(
     {
         freeze.complete_ms = now_ms;
         let elapsed_ms = now_ms.saturating_sub(freeze.started_ms);
-        log_event(job, now_ms, format!("every group is read-only after {elapsed_ms} ms"));
+        log_event(job, now_ms, format!("all groups are read-only after {elapsed_ms} ms"));
     }
     Ok(epoch)
 }
 
-/// A group was read-only from its acknowledgement until after the last one. Not before that: a proof taken earlier says nothing.
+/// Records that a group stayed frozen from its own acknowledgement until after the last group's. An earlier
+/// verification is refused, because it would not show that all groups were frozen at the same time.
 pub(super) fn record_freeze_verified(job: &mut Job, epoch: u64, gid: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     if job.freeze.is_none_or(|freeze| freeze.complete_ms == 0) {
-        return Err(Refusal::refused("gid: nothing is proven before the last group has acknowledged"));
+        return Err(Refusal::refused("gid: cannot verify the freeze before every group has acknowledged it"));
     }
     group_mut(job, gid)?.freeze_verified = true;
     Ok(epoch)
 }
 
-/// One of the record's groups.
+/// Returns the job's entry for group `gid`.
 pub(super) fn group_mut(job: &mut Job, gid: u64) -> Result<&mut JobGroup, Refusal> {
     let id = job.id;
     let missing =
@@ -95,7 +105,8 @@ pub(super) fn group_mut(job: &mut Job, gid: u64) -> Result<&mut JobGroup, Refusa
     job.groups.iter_mut().find(|group| group.gid == gid).ok_or_else(missing)
 }
 
-/// What follows from any change: the freeze ends when it is due or the migration is over; moves go on once all is thawed.
+/// Applies the consequences of any change to the job. Queues the thaws if the freeze is no longer needed, and
+/// resumes shard moves once no thaw is pending.
 pub(super) fn end_freeze_if_due(job: &mut Job, now_ms: u64) {
     let should_end = should_end_freeze(job);
     let gids: Vec<u64> = job.groups.iter().map(|group| group.gid).collect();
@@ -122,7 +133,7 @@ pub(super) fn end_freeze_if_due(job: &mut Job, now_ms: u64) {
     }
     if job.pauses_moves && thawed && (job.freeze.is_some() || job.state().is_terminal()) {
         job.pauses_moves = false;
-        log_event(job, now_ms, "moves go on");
+        log_event(job, now_ms, "shard moves resumed");
     }
 }
 
@@ -130,17 +141,20 @@ fn should_end_freeze(job: &Job) -> bool {
     let state = job.state();
     let totals = job.totals();
     let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
-    let proven = job.groups.iter().all(|group| group.freeze_verified);
+    let verified = job.groups.iter().all(|group| group.freeze_verified);
     let planned = job.groups.iter().all(|group| group.plan_complete);
     let dumped = planned && totals.files_dumped >= totals.files;
     state.is_terminal()
         || match freeze_until {
             FreezeUntil::Pinned => {
-                state >= JobState::Dump && job.groups.iter().all(JobGroup::is_pinned) && proven
+                state >= JobState::Dump && job.groups.iter().all(JobGroup::is_pinned) && verified
             }
-            // Not only in upload: that begins with a request to the store, for which writers are not to wait.
-            FreezeUntil::Dumped => state >= JobState::Upload || state == JobState::Dump && dumped && proven,
-            FreezeUntil::Uploaded => state >= JobState::Upload && totals.files_done == totals.files && proven,
+            // Thaw while still in `dump`. Entering `upload` needs a request to the object store, and writers
+            // should not wait for that.
+            FreezeUntil::Dumped => state >= JobState::Upload || state == JobState::Dump && dumped && verified,
+            FreezeUntil::Uploaded => {
+                state >= JobState::Upload && totals.files_done == totals.files && verified
+            }
             FreezeUntil::Done => false,
         }
 }

@@ -1,4 +1,4 @@
-//! How records come and go.
+//! Commands that create, retry and remove jobs.
 
 use crate::apply::{ApplyResult, log_event, reuse_dump};
 use crate::command::Create;
@@ -9,13 +9,13 @@ use crate::refusal::{CommandError, Refusal, RefusalKind};
 use crate::state::JobState;
 use crate::store::JobStore;
 
-/// A new migration, if no other one is going on.
+/// Creates a job, unless another job is active or a restore is open.
 pub(super) fn create(
     store: &mut impl JobStore,
     request: &Create,
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
-    let missing = || Refusal::invalid("target: missing; name where the migration goes");
+    let missing = || Refusal::invalid("target: the migration's destination is required");
     let target = request.target.clone().ok_or_else(missing)?;
     target.validate()?;
     let options = request.options.clone().unwrap_or_default().with_defaults();
@@ -23,12 +23,13 @@ pub(super) fn create(
     start_job(store, target, options, None, now_ms)
 }
 
-/// The same again, as a new migration: nothing leaves a terminal state.
+/// Creates a new job with the target and options of a failed or cancelled one. The old job stays in its
+/// terminal state.
 pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<ApplyResult, CommandError> {
     let old = super::find_job(store, id)?;
     if !matches!(old.state(), JobState::Error | JobState::Cancelled) {
         let message = format!(
-            "id: migration {id} is {}; only one that failed or was cancelled is retried",
+            "id: migration {id} is {}; only a failed or cancelled migration can be retried",
             old.state()
         );
         return Err(Refusal::refused(message).into());
@@ -38,19 +39,19 @@ pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<A
     start_job(store, target, options, Some(&old), now_ms)
 }
 
-/// Removes a record that nobody has anything to do for; by force also another one that is over. What was to be tidied up
-/// then stays behind: groups thaw by themselves, nodes that come back remove their files, and what is in the store a
-/// search for orphans finds.
+/// Removes a finished job. With `force`, also removes one whose cleanup is pending, and skips that cleanup.
+/// Groups then thaw when their freeze lease expires, nodes delete their local files when they come back, and
+/// objects stay in the store until an orphan search finds them.
 pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<ApplyResult, CommandError> {
     let job = super::find_job(store, id)?;
     if !job.state().is_terminal() {
-        let message = format!("id: migration {id} is not over ({}); cancel it first", job.state());
+        let message = format!("id: migration {id} is still running ({}); cancel it first", job.state());
         return Err(Refusal::refused(message).into());
     }
     if job.is_cleanup_pending() && !force {
         let pending = crate::view::describe_pending_cleanup(&job).join("; ");
         let message = format!(
-            "id: migration {id} is to be tidied up yet: {pending}; retry when status shows nothing, or leave that behind by force"
+            "id: migration {id} has pending cleanup: {pending}; wait for it, or skip it with --force"
         );
         return Err(Refusal::refused(message).into());
     }
@@ -67,17 +68,19 @@ fn start_job(
 ) -> Result<ApplyResult, CommandError> {
     if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
         let (id, state) = (active.id, active.state());
-        let message = format!("migration {id} is not over ({state}); wait for it, or cancel it");
+        let message = format!("migration {id} is still running ({state}); wait for it, or cancel it");
         return Err(Refusal::new(RefusalKind::Conflict(id), message).into());
     }
     super::restore::check_no_open_restore(store)?;
-    // Before room is made: it may be the oldest.
+    // Read the retried job's files first, because the eviction may remove that job.
     let dump =
         retried.filter(|old| old.files_kept).map(|old| reuse_dump::reusable_files(store, old)).transpose()?;
     evict_oldest_job(store)?;
     let cluster = store.cluster();
     if cluster.groups.is_empty() {
-        return Err(Refusal::refused("no group has joined: there is nothing to carry; join one first").into());
+        return Err(
+            Refusal::refused("no group has joined, so there is nothing to back up; join one first").into()
+        );
     }
     let id = store.next_job_id();
     let mut job = Job {
@@ -100,7 +103,7 @@ fn start_job(
     Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
-/// The oldest record that nobody needs goes for the new one.
+/// If the job list is full, removes the oldest job that has no pending work.
 fn evict_oldest_job(store: &mut impl JobStore) -> Result<(), Refusal> {
     if store.jobs().len() < limits::JOBS_MAX {
         return Ok(());
@@ -110,7 +113,9 @@ fn evict_oldest_job(store: &mut impl JobStore) -> Result<(), Refusal> {
         let max = limits::JOBS_MAX;
         Refusal::new(
             RefusalKind::TooMany,
-            format!("{max} migrations are still to be tidied up, which is the limit; see the list"),
+            format!(
+                "{max} migrations have pending cleanup, which is the limit; wait, or forget one with --force"
+            ),
         )
     };
     store.remove_job(oldest.ok_or_else(full)?);

@@ -1,4 +1,5 @@
-//! Judging commands, one file for each family. What is refused changed nothing.
+//! Applies commands to the job store. Each submodule handles one family of commands. Handlers validate before
+//! they write, so a refused command changes nothing.
 
 mod files;
 mod freeze;
@@ -19,20 +20,28 @@ use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Mutant};
 
-/// What a command gave.
+/// The result of an applied command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ApplyResult {
-    /// The migration.
+    /// The id of the affected job, or 0 if there is none.
     pub id: u64,
-    /// Of a claim: its epoch. Of an assignment: its number. Of a pin: the freeze's id.
+    /// The new epoch for `Claim`, the assignment number for `Assign`, the freeze id for `PinConfig`, and the
+    /// restore's config number for `Restore`.
     pub token: u64,
-    /// Of a cancellation: how many migrations it ended.
+    /// The number of jobs cancelled for `Cancel`. For `Restore`, 1 if the restore is published and 0
+    /// otherwise.
     pub count: u64,
 }
 
-/// Judges one command and writes what it changes. `now_ms` is the stamp of the leader that proposed it.
+/// Validates `command` and applies it to `store`. `now_ms` is the timestamp that the controller's leader put
+/// on the log entry.
+///
+/// # Errors
+/// [`CommandError::Refused`] if the command is malformed, has a stale epoch or is not allowed in the job's
+/// state; the store is then unchanged. [`CommandError::Engine`] if the storage engine fails.
 pub fn apply(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result<ApplyResult, CommandError> {
-    // A leader whose clock is not trusted stamps 0; time stands still then. And 0 means "not yet" in a record.
+    // A leader that does not trust its clock sends 0, so never go below the latest job timestamp. Also avoid
+    // 0 itself, which means "not yet" in a job's timestamps.
     let latest_ms = store.jobs().values().map(|job| job.updated_ms).max().unwrap_or(0);
     let now_ms = now_ms.max(latest_ms).max(1);
     let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
@@ -51,7 +60,7 @@ pub fn apply(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Resul
     }
 }
 
-/// The commands that touch nothing but the record.
+/// Applies a command that changes only the job, not its files or parts.
 fn apply_to_job(
     store: &mut impl JobStore,
     command: &Command,
@@ -75,24 +84,27 @@ fn apply_to_job(
         Kind::CompensationDone(done) => termination::complete_compensation(&mut job, done, now_ms)?,
         Kind::SetExternalId(name) => transitions::set_external_id(&mut job, epoch, &name.external_id)?,
         Kind::AddEvent(note) => transitions::add_event(&mut job, epoch, &note.description, now_ms)?,
-        _ => return Err(Refusal::invalid("kind: not a command on a record").into()),
+        _ => return Err(Refusal::invalid("kind: this command does not apply to an existing job").into()),
     };
     save_job(store, job, now_ms);
     Ok(ApplyResult { id: command.id, token, count: 0 })
 }
 
-/// A migration by id.
+/// Returns a copy of job `id`, or a `NotFound` refusal.
 fn find_job(store: &impl JobStore, id: u64) -> Result<Job, Refusal> {
     let found = store.jobs().get(&id).cloned();
     found.ok_or_else(|| {
-        // 0 stands for the newest one.
-        let which =
-            if id == 0 { "no migration yet".to_owned() } else { format!("no migration {id}; see the list") };
+        // Callers use id 0 to mean the latest job.
+        let which = if id == 0 {
+            "no migration yet".to_owned()
+        } else {
+            format!("no migration {id}; see `flotilla migration list`")
+        };
         Refusal::new(RefusalKind::NotFound, format!("id: there is {which}"))
     })
 }
 
-/// Writes a record, if it changed, with what follows from the change.
+/// Stores `job` if it changed, after updating its freeze state, progress, revision and timestamp.
 fn save_job(store: &mut impl JobStore, mut job: Job, now_ms: u64) {
     if store.jobs().get(&job.id) == Some(&job) {
         return;
@@ -104,7 +116,7 @@ fn save_job(store: &mut impl JobStore, mut job: Job, now_ms: u64) {
     store.put_job(job);
 }
 
-/// Refuses if it is over.
+/// Refuses if the job is in a terminal state.
 fn check_active(job: &Job) -> Result<(), Refusal> {
     let state = job.state();
     if !state.is_terminal() || mutants::is_injected(Mutant::TerminalOverwritten) {
@@ -112,21 +124,22 @@ fn check_active(job: &Job) -> Result<(), Refusal> {
     }
     Err(Refusal::new(
         RefusalKind::Terminal(state),
-        format!("migration {} is over: {state}; start another one", job.id),
+        format!("migration {} has already ended ({state}); start a new one", job.id),
     ))
 }
 
-/// Refuses unless it is not over and the command comes from its owner.
+/// Refuses unless the job is active and `epoch` is that of its current owner.
 fn check_owner(job: &Job, epoch: u64) -> Result<(), Refusal> {
     check_active(job)?;
     if epoch == job.epoch() && epoch > 0 {
         return Ok(());
     }
-    let message = format!("epoch: {epoch} is over; migration {} is at epoch {}", job.id, job.epoch());
+    let message = format!("epoch: {epoch} is stale; migration {} is at epoch {}", job.id, job.epoch());
     Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
-/// Adds a line to the timeline. When it is full, lines from the middle go: the beginning and the end tell most.
+/// Appends an event to the job's timeline. A full timeline drops an event from the middle, because the first
+/// and last events are the most useful.
 fn log_event(job: &mut Job, at_ms: u64, description: impl Into<String>) {
     if job.timeline.len() >= limits::EVENTS_MAX {
         job.timeline.remove(limits::EVENTS_MAX / 2);
@@ -135,7 +148,7 @@ fn log_event(job: &mut Job, at_ms: u64, description: impl Into<String>) {
         .push(JobEvent { at_ms, description: truncate_utf8(&description.into(), limits::DETAIL_BYTES_MAX) });
 }
 
-/// The first bytes of a text, at a character's border.
+/// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
 fn truncate_utf8(text: &str, bytes_max: usize) -> String {
     let fits = |end: &usize| *end <= bytes_max;
     let end = text.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(fits).last().unwrap_or(0);

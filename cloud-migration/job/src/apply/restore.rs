@@ -1,4 +1,5 @@
-//! Restores: opened, and then published or abandoned, each by one command.
+//! The state of a restore into this cluster. One command opens it, and one either publishes or abandons it,
+//! atomically for all groups.
 
 use crate::apply::{ApplyResult, truncate_utf8};
 use crate::command::{RestoreAction, RestoreStep};
@@ -7,8 +8,8 @@ use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
 use crate::restore::{RestoreOutcome, RestoreRecord};
 use crate::store::JobStore;
 
-/// One step of a restore. Answers the configuration it is at, and as count whether it is published. Repeats are
-/// answered again.
+/// Opens, publishes or abandons a restore. Each step is idempotent. The result's `token` is the restore's
+/// config number, and its `count` is 1 if the restore is published.
 pub(super) fn apply_step(
     store: &mut impl JobStore,
     request: &RestoreAction,
@@ -34,7 +35,7 @@ fn open(
     latest: Option<&RestoreRecord>,
     now_ms: u64,
 ) -> Result<RestoreRecord, Refusal> {
-    ensure(request.restore != 0, || "restore: needs an id above 0".to_owned())?;
+    ensure(request.restore != 0, || "restore: the id must not be 0".to_owned())?;
     let (url, max) = (&request.url, limits::URL_BYTES_MAX);
     ensure(url.len() <= max, || format!("url: {} bytes, the limit is {max}", url.len()))?;
     match latest {
@@ -43,7 +44,7 @@ fn open(
         Some(latest) => {
             let message = match latest.is_open() {
                 true => format!(
-                    "another restore is open, from {}; finish it, or give it up with --abandon",
+                    "another restore, from {}, is in progress; finish it, or abandon it with --abandon",
                     latest.url
                 ),
                 false => {
@@ -55,17 +56,18 @@ fn open(
         None => {}
     }
     if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
-        let message = format!("migration {} is not over ({}); cancel it first", active.id, active.state());
+        let message =
+            format!("migration {} is still running ({}); cancel it first", active.id, active.state());
         return Err(Refusal::new(RefusalKind::Conflict(active.id), message));
     }
     let cluster = store.cluster();
     if cluster.groups.is_empty() {
-        return Err(Refusal::invalid("no group has joined: there is nowhere to restore to; join some first"));
+        return Err(Refusal::invalid("no group has joined, so the data has nowhere to go; join one first"));
     }
     if cluster.settled < cluster.config {
         let (config, settled) = (cluster.config, cluster.settled);
         let message =
-            format!("configuration {config} is not settled by all yet, only {settled}; retry shortly");
+            format!("config {config} is not settled yet (all groups have settled {settled}); retry shortly");
         return Err(Refusal::refused(message));
     }
     Ok(RestoreRecord {
@@ -81,8 +83,9 @@ fn open(
     })
 }
 
-/// The restore that a step is about. An id of 0 means whichever is open. Whoever speaks of an earlier try of the same dump has not heard that
-/// it was given up, and knows nothing of what is there now.
+/// Returns the restore that `request` refers to. Id 0 matches any open restore. All attempts to restore one
+/// dump share an id, so the config number must match too. This fences a coordinator that has not noticed that
+/// its attempt was abandoned and a new one started.
 fn matching_restore(
     request: &RestoreAction,
     latest: Option<RestoreRecord>,
@@ -94,7 +97,7 @@ fn matching_restore(
     if matches_any || request.config == found.config {
         return Ok(found);
     }
-    let message = "config: this restore was given up and begun anew; start it again to go on with that";
+    let message = "config: this restore was abandoned and restarted; run it again to resume the new attempt";
     Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
@@ -111,7 +114,7 @@ fn publish(
         RestoreOutcome::Published => Ok(restore),
         RestoreOutcome::Abandoned => Err(Refusal::new(
             RefusalKind::Fenced,
-            format!("this restore was given up ({}); start it again", restore.reason),
+            format!("this restore was abandoned ({}); start it again", restore.reason),
         )),
     }
 }
@@ -126,25 +129,26 @@ fn abandon(
     match restore.outcome() {
         RestoreOutcome::Open => Ok(RestoreRecord {
             outcome: RestoreOutcome::Abandoned.into(),
-            // Rows that came in are under the old number; under a new one there are none.
+            // Imported rows are stored under the old config number, so groups are empty under a new one.
             fresh_config: store.new_config(),
             reason: truncate_utf8(&request.reason, limits::DETAIL_BYTES_MAX),
             ended_ms: now_ms,
             ..restore
         }),
         RestoreOutcome::Abandoned => Ok(restore),
-        RestoreOutcome::Published => {
-            Err(Refusal::new(RefusalKind::Fenced, "this restore is published: it cannot be given up"))
-        }
+        RestoreOutcome::Published => Err(Refusal::new(
+            RefusalKind::Fenced,
+            "this restore is already published and cannot be abandoned",
+        )),
     }
 }
 
-/// Refuses what cannot be while a restore is open.
+/// Refuses if a restore is open.
 pub(super) fn check_no_open_restore(store: &impl JobStore) -> Result<(), Refusal> {
     match store.latest_restore().filter(|restore| restore.is_open()) {
         None => Ok(()),
         Some(open) => {
-            let message = format!("a restore is open, from {}: retry when it is over", open.url);
+            let message = format!("a restore from {} is in progress; retry when it has finished", open.url);
             Err(Refusal::refused(message))
         }
     }

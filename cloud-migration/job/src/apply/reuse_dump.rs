@@ -1,10 +1,10 @@
-//! The dump of a migration that failed on its way to the store may outlive it: who tries again sends the same files, and the
-//! cluster is not frozen once more.
+//! Reuse of a failed job's dump. If a job fails after all files were dumped, the nodes may keep the files. A
+//! retry then uploads them without freezing the cluster again.
 //!
 //! ```text
-//!   everything dumped --fail--> error, kept --retry--> the new migration has files, freeze and proofs
+//!   all files dumped --fail--> error, files kept --retry--> the new job inherits files and verified freeze
 //!                                   |
-//!                                   `--another one begins, or it is forgotten--> nodes remove the files
+//!                                   `--another job starts, or this one is forgotten--> nodes delete the files
 //! ```
 
 use crate::apply::{log_event, save_job, termination};
@@ -14,12 +14,13 @@ use crate::options::FreezeUntil;
 use crate::refusal::CommandError;
 use crate::store::JobStore;
 
-/// Failures that say that the dump itself is not, or no longer, what it should be.
+/// The failure codes that mean that the dump itself is invalid or lost, so it must not be reused.
 const INVALID_DUMP_CODES: [&str; 5] =
     ["dump_differs", "dump_failed", "freeze_broken", "no_space", "pin_lost"];
 
-/// Whether the nodes are to keep the files of a migration that fails now. Not where writes were to wait for the store: whoever
-/// wanted that would miss what is written from here on.
+/// Returns whether the nodes should keep the files of a job that is failing now. They are not kept if the
+/// freeze was to last through the upload: that user expects the dump to contain every write, and writes
+/// resume when the job fails.
 pub(super) fn should_keep_dump(job: &Job) -> bool {
     let options = job.options.clone().unwrap_or_default();
     let thaws_early = matches!(options.freeze_until(), FreezeUntil::Pinned | FreezeUntil::Dumped);
@@ -34,7 +35,7 @@ pub(super) fn should_keep_dump(job: &Job) -> bool {
         && job.groups.iter().all(is_dumped)
 }
 
-/// The files of a dump, as dumped and nowhere yet.
+/// Returns the files of job `old`, with their upload ids and ETags cleared.
 pub(super) fn reusable_files(store: &impl JobStore, old: &Job) -> Result<Vec<DumpFile>, CommandError> {
     let mut files = Vec::new();
     for index in 0..old.totals().files {
@@ -44,8 +45,8 @@ pub(super) fn reusable_files(store: &impl JobStore, old: &Job) -> Result<Vec<Dum
     Ok(files)
 }
 
-/// The new migration goes on with the old one's dump, as far as that came: it passes through setup and dump, where nothing is left
-/// to do. Objects are sent anew, under keys of its own.
+/// Gives the new job the old job's freeze, groups and dumped files, so that it passes through `setup` and
+/// `dump` with no work. All files are uploaded again, under the new job's keys.
 pub(super) fn inherit_dump(
     store: &mut impl JobStore,
     job: &mut Job,
@@ -63,14 +64,14 @@ pub(super) fn inherit_dump(
         file.key = DumpFile::object_key(&dir, file.gid, file.shard, file.file_number);
         store.put_file(job.id, file);
     }
-    log_event(job, now_ms, format!("goes on with the files of migration {}", old.id));
-    // Without anything to tidy up: the files are another one's.
+    log_event(job, now_ms, format!("reusing the dump files of migration {}", old.id));
+    // The files now belong to the new job, so do not queue a cleanup for the old one.
     if let Some(old) = store.jobs().get(&old.id).cloned() {
         save_job(store, Job { files_kept: false, ..old }, now_ms);
     }
 }
 
-/// Nobody will ask for any dump that is kept: nodes remove the files.
+/// Queues the deletion of every kept dump. Called when a new job starts.
 pub(super) fn release_kept_dumps(store: &mut impl JobStore, now_ms: u64) {
     let kept: Vec<Job> = store.jobs().values().filter(|job| job.files_kept).cloned().collect();
     for mut job in kept {

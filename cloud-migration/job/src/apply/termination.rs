@@ -1,4 +1,4 @@
-//! How a migration ends badly, and what is ticked off afterwards.
+//! Failure and cancellation of a job, and the compensations (cleanup steps) that follow.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Mutant};
 
-/// Calls one off; one that is over stays as it is, and counts as none.
+/// Cancels `job`. A job that has already ended is unchanged and is not counted in the result.
 pub(super) fn cancel(store: &mut impl JobStore, mut job: Job, now_ms: u64) -> ApplyResult {
     let id = job.id;
     if job.state().is_terminal() && !mutants::is_injected(Mutant::TerminalOverwritten) {
@@ -23,7 +23,7 @@ pub(super) fn cancel(store: &mut impl JobStore, mut job: Job, now_ms: u64) -> Ap
     ApplyResult { id, token: 0, count: 1 }
 }
 
-/// Calls off all that are not over.
+/// Cancels every active job.
 pub(super) fn cancel_all(store: &mut impl JobStore, now_ms: u64) -> ApplyResult {
     let active = store.jobs().values().filter(|job| !job.state().is_terminal());
     let active: Vec<Job> = active.cloned().collect();
@@ -35,7 +35,8 @@ pub(super) fn cancel_all(store: &mut impl JobStore, now_ms: u64) -> ApplyResult 
     ApplyResult { id, token: 0, count }
 }
 
-/// It cannot go on. The same compare-and-set as every other step, so an error never overwrites a cancellation.
+/// Fails the job on behalf of its owner. A terminal job refuses this, so an error never overwrites a
+/// cancellation.
 pub(super) fn fail(job: &mut Job, epoch: u64, failure: &JobFailure, now_ms: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     job.error = Some(validated_failure(failure, job.state())?);
@@ -43,7 +44,8 @@ pub(super) fn fail(job: &mut Job, epoch: u64, failure: &JobFailure, now_ms: u64)
     Ok(epoch)
 }
 
-/// A node cannot go on with a group. What was pinned and is lost there may be elsewhere; everything else ends the migration.
+/// Handles a worker's failure. If the worker only lost its checkpoint (`pin_lost`) and another replica may
+/// still have one, the group is left for reassignment. Any other failure fails the job.
 pub(super) fn record_group_failure(
     job: &mut Job,
     epoch: u64,
@@ -54,14 +56,15 @@ pub(super) fn record_group_failure(
     let mut failure = validated_failure(&failed.failure.clone().unwrap_or_default(), job.state())?;
     let group = super::freeze::group_mut(job, failed.gid)?;
     if failure.code == "freeze_broken" && group.freeze_verified {
-        // It held as long as it was needed; this node came after the thaw.
+        // The freeze was verified, so it held for as long as required. This node merely tried to read the
+        // group after the thaw.
         "pin_lost".clone_into(&mut failure.code);
     }
     if failure.code == "pin_lost" {
         let node = std::mem::take(&mut group.node);
         group.lost_nodes.push(node);
         let has_other_reader = group.readers().next().is_some();
-        log_event(job, now_ms, format!("node {node} lost what it had pinned of group {}", failed.gid));
+        log_event(job, now_ms, format!("node {node} lost its checkpoint of group {}", failed.gid));
         if has_other_reader {
             return Ok(epoch);
         }
@@ -71,7 +74,7 @@ pub(super) fn record_group_failure(
     Ok(epoch)
 }
 
-/// Something was undone. What is not owed changes nothing.
+/// Removes a completed compensation from the queue. Does nothing if it is not queued.
 pub(super) fn complete_compensation(
     job: &mut Job,
     done: &CompensationDone,
@@ -86,16 +89,16 @@ pub(super) fn complete_compensation(
         log_event(
             job,
             now_ms,
-            format!("group {gid} was not reached: it thaws by itself when its lease ends"),
+            format!("group {gid} is unreachable: it will thaw when its freeze lease expires"),
         );
     }
     if job.compensations.is_empty() && before > 0 && job.state().is_terminal() {
-        log_event(job, now_ms, "tidied up");
+        log_event(job, now_ms, "cleanup finished");
     }
     Ok(0)
 }
 
-/// Nodes remove what they hold locally.
+/// Queues a compensation for each node of the job's groups to delete its local files and checkpoints.
 pub(super) fn queue_local_cleanup(job: &mut Job) {
     let nodes: BTreeSet<u64> = job.groups.iter().flat_map(|group| group.nodes.iter().copied()).collect();
     job.compensations
@@ -103,13 +106,13 @@ pub(super) fn queue_local_cleanup(job: &mut Job) {
     job.compensations.sort();
 }
 
-/// Queues everything that is to be undone, in the same command that ends the migration. Thaws are queued where every
-/// freeze ends.
+/// Moves the job to the terminal `state` and queues its cleanup in the same command. The thaws are queued
+/// later, by `end_freeze_if_due` when the job is saved.
 fn terminate(job: &mut Job, state: JobState, now_ms: u64) {
-    check_active(job).expect("nothing leaves a terminal state: every caller has asked");
+    check_active(job).expect("callers check that the job is active");
     let from = job.state();
     job.set_state(state);
-    // Before that nothing was written there.
+    // Nothing is written to the object store before `dump`.
     if from >= JobState::Dump {
         job.compensations.push(Compensation::new(CompensationKind::CleanStore, 0));
     }
@@ -123,7 +126,7 @@ fn terminate(job: &mut Job, state: JobState, now_ms: u64) {
 
 fn validated_failure(failure: &JobFailure, phase: JobState) -> Result<JobFailure, Refusal> {
     let code_ok = (1..=64).contains(&failure.code.len());
-    ensure(code_ok, || format!("code: {} bytes, not 1 to 64", failure.code.len()))?;
+    ensure(code_ok, || format!("code: {} bytes, must be 1 to 64", failure.code.len()))?;
     let message = truncate_utf8(&failure.message, limits::MESSAGE_BYTES_MAX);
     Ok(JobFailure { phase: phase.into(), message, ..failure.clone() })
 }
@@ -141,11 +144,11 @@ mod tests {
         job.compensations = [1, 2].map(|gid| Compensation::new(CompensationKind::Thaw, gid)).into();
         for (id, thaw_unconfirmed, now_ms) in [(2, true, 60_000), (1, false, 60_001)] {
             let done = CompensationDone { undo: CompensationKind::Thaw.into(), id, thaw_unconfirmed };
-            complete_compensation(&mut job, &done, now_ms).expect("it is owed");
+            complete_compensation(&mut job, &done, now_ms).expect("the compensation is valid");
             crate::apply::freeze::end_freeze_if_due(&mut job, now_ms);
         }
         let events: Vec<&str> = job.timeline.iter().map(|event| &event.description[..]).collect();
-        let unreachable_event = "group 2 was not reached: it thaws by itself when its lease ends";
+        let unreachable_event = "group 2 is unreachable: it will thaw when its freeze lease expires";
         assert_eq!(
             events,
             [unreachable_event, "every other group is writable again; read-only for 60000 ms"]

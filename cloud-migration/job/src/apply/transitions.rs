@@ -1,4 +1,4 @@
-//! From state to state, and progress within one.
+//! The owner's commands that advance the job's state and progress.
 
 use crate::apply::{check_owner, log_event, truncate_utf8};
 use crate::command::SetProgress;
@@ -11,7 +11,8 @@ use crate::state::{JobState, Transition};
 
 use flotilla_types::mutants::{self, Mutant};
 
-/// On to this state or progress. States go forward one at a time and only when complete; progress never falls.
+/// Advances the job's state or progress. The state moves forward one step at a time, and only when the step's
+/// prerequisites are met. Progress never decreases.
 pub(super) fn set_progress(
     job: &mut Job,
     epoch: u64,
@@ -22,7 +23,7 @@ pub(super) fn set_progress(
     let (from, next) = (job.state(), request.state());
     ensure(JobState::try_from(request.state).is_ok(), || format!("state: {} is unknown", request.state))?;
     ensure(!matches!(next, JobState::Error | JobState::Cancelled), || {
-        format!("state: {next} is not set but reached by failing or cancelling")
+        format!("state: {next} cannot be set directly; fail or cancel the migration instead")
     })?;
     match from.transition_to(next) {
         Transition::Repeat => {}
@@ -34,7 +35,7 @@ pub(super) fn set_progress(
             enter_state(job, next, now_ms);
         }
         Transition::Backward | Transition::Terminal => {
-            return Err(Refusal::refused(format!("state: {from} is not followed by {next}")));
+            return Err(Refusal::refused(format!("state: cannot go from {from} to {next}")));
         }
     }
     let (min, max) = progress::range(next);
@@ -48,27 +49,28 @@ pub(super) fn set_progress(
     Ok(epoch)
 }
 
-/// The migration store gave it a name. Another one later would leave orphans there.
+/// Records the id that the external migration store assigned to the job. The id cannot change, because that
+/// would orphan data in the store.
 pub(super) fn set_external_id(job: &mut Job, epoch: u64, name: &str) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     ensure((1..=limits::IDENTIFIER_BYTES_MAX).contains(&name.len()), || {
-        format!("external_id: {} bytes, not 1 to {}", name.len(), limits::IDENTIFIER_BYTES_MAX)
+        format!("external_id: {} bytes, must be 1 to {}", name.len(), limits::IDENTIFIER_BYTES_MAX)
     })?;
     if !job.external_id.is_empty() && job.external_id != name {
-        return Err(Refusal::refused(format!("external_id: it is {:?} already", job.external_id)));
+        return Err(Refusal::refused(format!("external_id: already set to {:?}", job.external_id)));
     }
     name.clone_into(&mut job.external_id);
     Ok(epoch)
 }
 
-/// A line for the timeline.
+/// Appends an event from the owner to the timeline.
 pub(super) fn add_event(job: &mut Job, epoch: u64, description: &str, now_ms: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     log_event(job, now_ms, description);
     Ok(epoch)
 }
 
-/// What entering a state means.
+/// Moves the job to `next` and applies the side effects of entering that state.
 pub(super) fn enter_state(job: &mut Job, next: JobState, now_ms: u64) {
     job.set_state(next);
     job.detail.clear();
@@ -80,22 +82,22 @@ pub(super) fn enter_state(job: &mut Job, next: JobState, now_ms: u64) {
     log_event(job, now_ms, next.name());
 }
 
-/// Refuses while something that `next` builds on is missing.
+/// Refuses unless the work that must precede state `next` is complete.
 fn check_prerequisites(job: &Job, next: JobState) -> Result<(), Refusal> {
     let totals = job.totals();
     let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
     let frozen = job.freeze.is_some() && job.groups.iter().all(|group| group.is_frozen());
-    let proven = job.groups.iter().all(|group| group.freeze_verified);
+    let verified = job.groups.iter().all(|group| group.freeze_verified);
     let planned = job.groups.iter().all(|group| group.plan_complete);
     let thaws_early = matches!(freeze_until, FreezeUntil::Pinned | FreezeUntil::Dumped);
     let missing = match next {
         JobState::Dump if !frozen => "a group has not acknowledged the freeze",
         JobState::Upload if !planned => "a group has not planned its files",
-        JobState::Upload if totals.files_dumped < totals.files => "a file is not dumped",
-        JobState::Upload if thaws_early && !proven => "a group has not proven its freeze",
-        JobState::Done if totals.files_done < totals.files => "a file is not in the store",
-        JobState::Done if !proven => "a group has not proven its freeze",
+        JobState::Upload if totals.files_dumped < totals.files => "a file has not been dumped",
+        JobState::Upload if thaws_early && !verified => "a group has not had its freeze verified",
+        JobState::Done if totals.files_done < totals.files => "a file has not been uploaded",
+        JobState::Done if !verified => "a group has not had its freeze verified",
         _ => return Ok(()),
     };
-    Err(Refusal::refused(format!("state: {next} must wait: {missing}")))
+    Err(Refusal::refused(format!("state: cannot enter {next} yet: {missing}")))
 }

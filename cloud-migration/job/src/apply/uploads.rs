@@ -1,4 +1,4 @@
-//! Uploads: begun, their parts, and finished objects.
+//! Commands that record upload progress, so that a restarted or new worker can resume a multipart upload.
 
 use crate::apply::files::{assigned_file, put_file};
 use crate::apply::{ApplyResult, find_job, freeze, save_job};
@@ -10,7 +10,8 @@ use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
 use crate::state::JobState;
 use crate::store::JobStore;
 
-/// A multipart upload was begun, or begun anew in place of one that the store lost. Its parts count from none.
+/// Records a new multipart upload. If it replaces one that the object store lost, the old upload's parts are
+/// discarded and subtracted from the totals.
 pub(super) fn record_upload_created(
     store: &mut impl JobStore,
     command: &Command,
@@ -27,7 +28,7 @@ pub(super) fn record_upload_created(
     if current_id != report.replaces {
         return Err(Refusal::new(
             RefusalKind::Fenced,
-            "replaces: the file has another upload by now; read it again",
+            "replaces: not the file's current upload id; reload the file's state",
         )
         .into());
     }
@@ -47,7 +48,7 @@ pub(super) fn record_upload_created(
     put_file(store, job, file, now_ms)
 }
 
-/// Parts were sent. Each counts once.
+/// Records uploaded parts. A part that is reported twice is counted once.
 pub(super) fn record_parts_done(
     store: &mut impl JobStore,
     command: &Command,
@@ -57,11 +58,12 @@ pub(super) fn record_parts_done(
     let (mut job, mut file) = uploadable_file(store, command, report.file)?;
     let (length, stage) = (dumped_length(&file), file.stage());
     let upload = file.upload.as_mut().filter(|upload| upload.id == report.upload);
-    let fenced =
-        || Refusal::new(RefusalKind::Fenced, "upload: the file has another one by now; read it again");
+    let fenced = || {
+        Refusal::new(RefusalKind::Fenced, "upload: not the file's current upload id; reload the file's state")
+    };
     let upload = upload.ok_or_else(fenced)?;
     check_parts(upload, report)?;
-    // A file whose object is there has been counted whole.
+    // All bytes of a finished file have already been counted.
     let should_count = stage != FileStage::Done;
     for part in report.parts.iter().filter(|_| should_count) {
         if store.part(job.id, report.file, part.number)?.is_none() {
@@ -75,7 +77,8 @@ pub(super) fn record_parts_done(
     put_file(store, job, file, now_ms)
 }
 
-/// The object is in the store, whole and with the right ETag.
+/// Records that a file's object is complete in the store and that the worker has checked its ETag.
+/// Idempotent.
 pub(super) fn record_file_done(
     store: &mut impl JobStore,
     command: &Command,
@@ -103,7 +106,8 @@ pub(super) fn record_file_done(
     Ok(ApplyResult { id: command.id, ..ApplyResult::default() })
 }
 
-/// The record and a file that may be sent now.
+/// Returns the job and file `index`, if the job is in `upload`, the file is dumped, and the sender is its
+/// assigned worker.
 fn uploadable_file(
     store: &impl JobStore,
     command: &Command,
@@ -112,7 +116,11 @@ fn uploadable_file(
     let job = find_job(store, command.id)?;
     let file = assigned_file(store, &job, command.epoch, index)?;
     if job.state() != JobState::Upload || file.meta.is_none() {
-        return Err(Refusal::refused(format!("state: {} sends nothing; upload does", job.state())).into());
+        return Err(Refusal::refused(format!(
+            "state: uploading needs a dumped file and state upload; the state is {}",
+            job.state()
+        ))
+        .into());
     }
     Ok((job, file))
 }
@@ -126,7 +134,7 @@ fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
     let count = count.and_then(|count| u32::try_from(count).ok()).filter(|count| *count <= limits::PARTS_MAX);
     count.ok_or_else(|| {
         Refusal::invalid(format!(
-            "part_bytes: {part_bytes} does not cut {length} bytes into 1 to {} parts",
+            "part_bytes: {part_bytes} does not split {length} bytes into 1 to {} parts",
             limits::PARTS_MAX
         ))
     })
@@ -134,7 +142,7 @@ fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
 
 fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refusal> {
     let (count, max) = (report.parts.len(), limits::PARTS_PER_COMMAND_MAX);
-    ensure(count <= max, || format!("parts: {count} in one command, the limit is {max}; send several"))?;
+    ensure(count <= max, || format!("parts: {count} in one command, the limit is {max}; split the command"))?;
     for part in &report.parts {
         check_token("etag", &part.etag)?;
         ensure((1..=upload.parts).contains(&part.number), || {
@@ -146,10 +154,10 @@ fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refus
 
 fn check_token(field: &str, text: &str) -> Result<(), Refusal> {
     let max = limits::IDENTIFIER_BYTES_MAX;
-    ensure((1..=max).contains(&text.len()), || format!("{field}: {} bytes, not 1 to {max}", text.len()))
+    ensure((1..=max).contains(&text.len()), || format!("{field}: {} bytes, must be 1 to {max}", text.len()))
 }
 
-/// The bytes of the parts that are recorded.
+/// Returns the total size of the parts of `upload` that are recorded as uploaded.
 fn sent_bytes(
     store: &impl JobStore,
     job: &Job,

@@ -1,9 +1,10 @@
-//! Answering anybody, without letting anybody take all connections. `axum::serve` has no limits: it waits for ever.
+//! The accept loop. It adds the connection limit and timeouts that `axum::serve` lacks.
 //!
-//! * A connection may stay as long as it speaks: the head of its next request must come in time.
-//! * When there is no room for a newcomer, all others leave: within a moment, or, if they have asked, after the answer.
-//!   Clients connect again by themselves, and a crowd that asks nothing keeps nobody out.
-//! * When the server stops, all leave in the same way.
+//! * A connection is closed if the headers of its next request do not arrive within [`HEADER_READ_TIMEOUT`].
+//! * When a new connection would exceed [`CONNECTIONS_MAX`], all existing connections are shut down
+//!   gracefully: idle ones almost immediately, busy ones after their response. Clients reconnect
+//!   automatically, so a flood of idle connections cannot lock them out.
+//! * Server shutdown closes connections in the same way.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -28,16 +29,17 @@ use tower::ServiceExt;
 
 use super::REQUEST_BYTES_MAX;
 
-/// The most connections at a time: a quarter of the files that a process may usually have open.
+/// The connection limit: a quarter of the usual file descriptor limit of 1024.
 const CONNECTIONS_MAX: usize = 256;
-/// How long a connection may take until the head of its next request is here.
+/// The time within which the headers of a connection's next request must arrive.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection that is to leave goes on, as the newest has hardly had the time to ask. Then it has as long to end,
+/// The delay before a connection's graceful shutdown starts, so that a just-accepted connection can still
+/// send its request. A connection without a request in flight then has the same time again to close.
 const CLOSE_GRACE: Duration = Duration::from_millis(100);
-/// or so long, if a whole request waits for its answer.
+/// The time that a closing connection has to finish a request in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves until cancelled, and then until all have left.
+/// Serves `router` until `stop` is cancelled, then waits for all connections to close.
 pub async fn serve(mut socket: TcpListener, router: Router, stop: &CancellationToken) {
     let (mut connections, mut close) = (JoinSet::new(), stop.child_token());
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut socket)).await {
@@ -70,7 +72,8 @@ async fn serve_connection(stream: TcpStream, router: Router, close: Cancellation
     drop(timeout(grace, connection).await);
 }
 
-/// Answers a request, which counts as asked once all of it is here.
+/// Handles one request. It counts as in flight only once its whole body has arrived, so a client that stalls
+/// in the middle of a body cannot delay shutdown.
 async fn handle_request(
     router: Router,
     request: Request<Incoming>,

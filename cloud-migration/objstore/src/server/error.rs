@@ -1,4 +1,4 @@
-//! A store's "no", as HTTP and JSON.
+//! Maps errors to the migration store's HTTP error responses.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -8,7 +8,7 @@ use crate::error::ObjstoreError;
 use crate::protocol::ErrorResponse;
 use crate::retry::{FailureClass, RequestFailure};
 
-/// Why a request is not answered.
+/// An error response: an HTTP status with an [`ErrorResponse`] body.
 #[derive(Debug)]
 pub struct ApiError {
     status: StatusCode,
@@ -21,7 +21,7 @@ impl ApiError {
         Self { status, code, message: message.into() }
     }
 
-    /// What the request says makes no sense.
+    /// Creates a 400 error for an invalid request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "Invalid", message)
     }
@@ -43,7 +43,7 @@ impl From<ObjstoreError> for ApiError {
             ObjstoreError::NotFound { .. } => (StatusCode::NOT_FOUND, "NoSuchKey"),
             ObjstoreError::NoBucket { .. } => (StatusCode::NOT_FOUND, "NoSuchBucket"),
             ObjstoreError::Exists { .. } => (StatusCode::CONFLICT, "Exists"),
-            // The store's keys are at fault, not the client's.
+            // The migration store's credentials are at fault, not the client's.
             ObjstoreError::Denied { .. } | ObjstoreError::Credentials(_) => {
                 (StatusCode::BAD_GATEWAY, "StoreDenied")
             }
@@ -53,7 +53,7 @@ impl From<ObjstoreError> for ApiError {
     }
 }
 
-/// What the bucket answered, passed on so that the client's own table says what helps.
+/// Forwards an S3 failure with a status and code from which the client can decide whether to retry.
 impl From<RequestFailure> for ApiError {
     fn from(failure: RequestFailure) -> Self {
         let (status, code) = match failure.class {

@@ -1,4 +1,4 @@
-//! What a migration store answers.
+//! The migration store's request handlers.
 
 use std::collections::BTreeMap;
 
@@ -20,21 +20,22 @@ use crate::protocol::{
 use crate::target::S3Op;
 use crate::upload::PARTS_MAX;
 
-/// What marks a migration as known.
+/// The marker object that records that a migration exists.
 const CREATED_MARKER: &str = "MIGRATION.json";
-/// What marks it as sealed.
+/// The marker object that records that a migration is sealed.
 const SEALED_MARKER: &str = "UPLOADED.json";
-/// Where the dump of a single file goes.
+/// The file name used when a request does not specify one.
 const SINGLE_FILE_NAME: &str = "dump.kvd";
-/// The longest key of a file.
+/// The maximum length of a key relative to the migration's prefix.
 const FILE_PATH_BYTES_MAX: usize = 512;
-/// The longest id of an upload: the URL of each part repeats it. Amazon's have about 130 bytes.
+/// The maximum length of an upload id, which is repeated in up to 10,000 part URLs per response. AWS upload
+/// ids are about 130 bytes long.
 const UPLOAD_ID_BYTES_MAX: usize = 1024;
 
 type ApiResult<T> = Result<Json<T>, ApiError>;
 type StoreState = State<MigrationStore>;
 
-/// Whether whoever asks may make migrations here, and the bucket takes what is written.
+/// Checks that the client is authorized and that the bucket can be listed, written and read.
 pub async fn status(State(store): StoreState, headers: HeaderMap) -> ApiResult<serde_json::Value> {
     store.authorize(&headers)?;
     store.inner.target.check_listable().await?;
@@ -42,11 +43,12 @@ pub async fn status(State(store): StoreState, headers: HeaderMap) -> ApiResult<s
     Ok(Json(serde_json::json!({ "status": "ready" })))
 }
 
-/// Makes a migration.
+/// Creates a migration with a random id.
 pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<CreateMigrationResponse> {
     store.authorize(&headers)?;
     let id = format!("{:032x}", rand::rng().random::<u128>());
-    // Nobody else has this id. A create-only write would fail when it is sent again after a lost answer.
+    // The id is unique, so an unconditional write is safe. A create-only write would fail if it were retried
+    // after a lost response.
     store.inner.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), false).await?;
     cache_id(&store.inner.known_ids, &id);
     let upload_url = store.sign(&S3Op::Put, &id, SINGLE_FILE_NAME).await?;
@@ -54,7 +56,7 @@ pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<C
     Ok(Json(CreateMigrationResponse { id, upload_url }))
 }
 
-/// Begins an upload, or gives out more URLs for one.
+/// Starts a multipart upload, or issues more part URLs for an existing one.
 pub async fn multipart(
     State(store): StoreState,
     Path(id): Path<String>,
@@ -67,13 +69,16 @@ pub async fn multipart(
     let [first, last] = request.parts.unwrap_or([1, request.part_count]);
     if first == 0 || last < first || u64::from(last) > PARTS_MAX || u64::from(request.part_count) > PARTS_MAX
     {
-        return Err(ApiError::invalid(format!("parts {first} to {last}: there are 1 to {PARTS_MAX}")));
+        return Err(ApiError::invalid(format!(
+            "invalid part range {first} to {last}: part numbers and part_count must be 1 to {PARTS_MAX}"
+        )));
     }
     let upload = match request.multipart_upload_id {
         Some(upload) if (1..=UPLOAD_ID_BYTES_MAX).contains(&upload.len()) => upload,
         Some(_) => {
-            let detail =
-                format!("multipart_upload_id: 1 to {UPLOAD_ID_BYTES_MAX} bytes, or none to begin an upload");
+            let detail = format!(
+                "multipart_upload_id: must be 1 to {UPLOAD_ID_BYTES_MAX} bytes; omit it to start an upload"
+            );
             return Err(ApiError::invalid(detail));
         }
         None => store.inner.target.create_upload(&format!("{id}/{file}"), request.part_count).await?,
@@ -86,7 +91,7 @@ pub async fn multipart(
     Ok(Json(MultipartResponse { multipart_upload_id: upload, multipart_urls }))
 }
 
-/// Completes an upload.
+/// Completes a multipart upload.
 pub async fn complete(
     State(store): StoreState,
     Path(id): Path<String>,
@@ -101,7 +106,7 @@ pub async fn complete(
     Ok(Json(CompleteResponse { etag }))
 }
 
-/// Gives out the URL of one request.
+/// Issues a presigned URL for one S3 request.
 pub async fn presign_url(
     State(store): StoreState,
     Path(id): Path<String>,
@@ -111,7 +116,7 @@ pub async fn presign_url(
     store.authorize(&headers)?;
     match request.op {
         OpKind::Put | OpKind::Delete => store.ensure_writable(&id).await?,
-        // An upload that was left over is no part of what is sealed: it can be aborted.
+        // An incomplete upload is not part of the dump, so it may be aborted even after sealing.
         OpKind::Abort
         | OpKind::Get
         | OpKind::Head
@@ -119,14 +124,14 @@ pub async fn presign_url(
         | OpKind::ListUploads
         | OpKind::ListObjects => store.ensure_exists(&id).await?,
     }
-    let op = request.op().ok_or_else(|| ApiError::invalid("the marker does not parse"))?;
+    let op = request.op().ok_or_else(|| ApiError::invalid("marker: must be a part number"))?;
     let is_listing = matches!(op, S3Op::ListUploads { .. } | S3Op::ListObjects { .. });
     let file =
         if is_listing { validate_relative_path(&request.file)? } else { validate_file(Some(&request.file))? };
     Ok(Json(UrlResponse { url: store.sign(&op, &id, file).await? }))
 }
 
-/// Seals a migration. Idempotent.
+/// Seals a migration, after which no more URLs for writing or deleting are issued. Idempotent.
 pub async fn seal(
     State(store): StoreState,
     Path(id): Path<String>,
@@ -137,7 +142,7 @@ pub async fn seal(
     let target = &store.inner.target;
     let candidates = [MANIFEST_NAME, SINGLE_FILE_NAME].map(|name| format!("{id}/{name}"));
     if target.head(&candidates[0]).await?.is_none() && target.head(&candidates[1]).await?.is_none() {
-        let detail = format!("there is no {MANIFEST_NAME} and no {SINGLE_FILE_NAME} yet: upload it first");
+        let detail = format!("cannot seal the migration: upload {MANIFEST_NAME} or {SINGLE_FILE_NAME} first");
         return Err(ApiError::new(StatusCode::CONFLICT, "Incomplete", detail));
     }
     match target.put(&format!("{id}/{SEALED_MARKER}"), "{}".into(), true).await {
@@ -150,17 +155,17 @@ pub async fn seal(
 }
 
 impl MigrationStore {
-    /// Whether whoever asks may ask.
+    /// Checks the request's bearer token, if this migration store requires one.
     fn authorize(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let Some(token) = &self.inner.token else { return Ok(()) };
         let presented = headers.get(AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
         let expected = format!("Bearer {}", token.0);
-        // All bytes are compared, so the time it takes tells nothing but the length.
+        // Compare in constant time, so that timing reveals at most the token's length.
         let differ = presented.iter().zip(expected.as_bytes()).fold(0, |differ, (a, b)| differ | (a ^ b));
         if differ == 0 && presented.len() == expected.len() {
             return Ok(());
         }
-        let detail = "this store asks for a token: set FLOTILLA_STORE_TOKEN where the request comes from";
+        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN on the client";
         Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", detail))
     }
 
@@ -170,7 +175,7 @@ impl MigrationStore {
             return Ok(());
         }
         if self.inner.target.head(&format!("{id}/{CREATED_MARKER}")).await?.is_none() {
-            return Err(ApiError::new(StatusCode::NOT_FOUND, "NoSuchMigration", "no migration has this id"));
+            return Err(ApiError::new(StatusCode::NOT_FOUND, "NoSuchMigration", "unknown migration id"));
         }
         cache_id(&self.inner.known_ids, id);
         Ok(())
@@ -180,7 +185,7 @@ impl MigrationStore {
         self.ensure_exists(id).await?;
         let sealed = self.inner.sealed_ids.lock().contains(id);
         if sealed || self.inner.target.head(&format!("{id}/{SEALED_MARKER}")).await?.is_some() {
-            let detail = "this migration is uploaded and sealed: it can be read, and no longer written";
+            let detail = "the migration is sealed and read-only";
             return Err(ApiError::new(StatusCode::CONFLICT, "Sealed", detail));
         }
         Ok(())
@@ -192,22 +197,23 @@ impl MigrationStore {
     }
 }
 
-/// The file that a request names, if it may name it.
+/// Returns the requested file name or the default. Rejects empty path segments and the marker objects.
 fn validate_file(name: Option<&str>) -> Result<&str, ApiError> {
     let file = validate_relative_path(name.unwrap_or(SINGLE_FILE_NAME))?;
     let is_plain = file.split('/').all(|part| !part.is_empty());
     if !is_plain || matches!(file, CREATED_MARKER | SEALED_MARKER) {
-        return Err(ApiError::invalid("file: a plain path below the migration is expected"));
+        return Err(ApiError::invalid("file: must not be a reserved name or have empty path segments"));
     }
     Ok(file)
 }
 
-/// A path that stays below the migration.
+/// Checks that `path` is printable ASCII, is not too long and cannot escape the migration's prefix.
 fn validate_relative_path(path: &str) -> Result<&str, ApiError> {
     let plain = path.bytes().all(|byte| byte.is_ascii_graphic()) && path.len() <= FILE_PATH_BYTES_MAX;
     if !plain || path.split('/').any(|part| matches!(part, "." | "..")) {
         return Err(ApiError::invalid(format!(
-            "file: a plain path of at most {FILE_PATH_BYTES_MAX} bytes is expected"
+            "file: must be at most {FILE_PATH_BYTES_MAX} printable ASCII characters, without spaces and \
+             without `.` or `..` segments"
         )));
     }
     Ok(path)

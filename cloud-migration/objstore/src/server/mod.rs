@@ -1,18 +1,26 @@
-//! A migration store: keeps a bucket's keys to itself and hands out presigned URLs to whoever carries a cluster over.
+//! The migration store: an HTTP service that holds a bucket's credentials and issues presigned URLs.
+//!
+//! With it, a cluster can back up to a bucket or restore from one without having S3 credentials. A client
+//! creates a migration, requests presigned URLs, transfers the data directly to S3, and finally seals the
+//! migration. The message types are in [`crate::protocol`].
 //!
 //! ```text
 //!   GET  /api/v2/migration                          {status}
 //!   POST /api/v2/migration                          {id, upload_url}
-//!   PUT  /api/v2/migration/ID/multipart             {part_count, ...} -> {multipart_upload_id, multipart_urls}
+//!   PUT  /api/v2/migration/ID/multipart             {part_count} -> {multipart_upload_id, multipart_urls}
 //!   PUT  /api/v2/migration/ID/multipart/complete    {multipart_upload_id, multipart_etags}
 //!   POST /api/v2/migration/ID/urls                  {op, file, ...} -> {url}
 //!   PUT  /api/v2/migration/ID/uploaded              seals the migration
 //! ```
 //!
-//! * It has no state but what lies in the bucket: it may be restarted at any time, or run many times over.
-//! * An id is 128 random bits, and URLs are given out for what is below it only. A token, if set, is asked for besides.
-//! * No data passes through it.
-//! * A sealed migration can be read, and no longer written.
+//! * The service is stateless. Marker objects in the bucket record which migrations exist and which are
+//!   sealed, so the service can be restarted at any time and can run as several instances.
+//! * A migration id is 128 random bits and acts as a capability: URLs are issued only for keys under
+//!   `<prefix>/<id>/`. If a bearer token is configured, every request must also carry it.
+//! * Dump data never passes through the service.
+//! * A sealed migration is read-only. Sealing cannot revoke URLs that were already issued; they stay valid
+//!   until they expire.
+//! * The service speaks plain HTTP. Use a reverse proxy for TLS.
 
 mod accept;
 mod error;
@@ -33,24 +41,24 @@ use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
 use crate::target::{Bucket, Location, RequestOptions, Target};
 
-/// Migrations whose state is remembered; the bucket is asked about the others.
+/// The capacity of each cache of migration ids. On a miss, the marker object is looked up in the bucket.
 const CACHED_IDS_MAX: usize = 10_000;
-/// The largest request: the ETags of ten thousand parts.
+/// The limit on a request body, large enough for the ETags of 10,000 parts.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// How a store runs.
+/// The settings of a [`MigrationStore`].
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// `s3://bucket/prefix`.
+    /// The location of the dumps, as `s3://bucket/prefix`.
     pub bucket: String,
-    /// How long a URL that is handed out may be used.
+    /// The lifetime of a presigned URL. The default is 15 minutes.
     pub url_ttl: Duration,
-    /// How patient it is with the bucket.
+    /// The timeout and retry policy of the service's own requests to the bucket.
     pub requests: RequestOptions,
 }
 
 impl ServerOptions {
-    /// For this bucket, with everything else as usual.
+    /// Returns the default options for `bucket`.
     pub fn new(bucket: impl Into<String>) -> Self {
         Self {
             bucket: bucket.into(),
@@ -60,7 +68,7 @@ impl ServerOptions {
     }
 }
 
-/// The store, ready to serve.
+/// An HTTP service that issues presigned URLs for a bucket, so that its clients need no S3 credentials.
 #[derive(Clone, Debug)]
 pub struct MigrationStore {
     inner: Arc<Inner>,
@@ -76,7 +84,7 @@ struct Inner {
     sealed_ids: Mutex<BTreeSet<String>>,
 }
 
-/// What clients must show. Never shown itself.
+/// The bearer token that clients must present. `Debug` output omits it.
 struct Token(String);
 
 impl std::fmt::Debug for Token {
@@ -86,12 +94,17 @@ impl std::fmt::Debug for Token {
 }
 
 impl MigrationStore {
-    /// A store in front of a bucket.
+    /// Creates a migration store without contacting the bucket. If `credentials` contain a store token,
+    /// clients must present it.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Invalid`] if `options.bucket` is not a valid `s3://` URL, and
+    /// [`ObjstoreError::Credentials`] if the credentials are incomplete or invalid.
     pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, ObjstoreError> {
         let location = Location { url: options.bucket.clone(), ..Location::default() };
         let TargetAddress::S3 { bucket, prefix } = location.url.parse()? else {
             return Err(ObjstoreError::Invalid(
-                "a migration store stands in front of a bucket: s3://bucket/prefix".to_owned(),
+                "a migration store needs a bucket URL of the form s3://bucket/prefix".to_owned(),
             ));
         };
         let target = Target::with_credentials(&location, credentials, options.requests)?;
@@ -102,7 +115,10 @@ impl MigrationStore {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Serves until cancelled. Requests under way are finished, if that takes no longer than 30 s.
+    /// Serves requests until `stop` is cancelled, then gives requests in flight up to 30 s to finish.
+    ///
+    /// # Errors
+    /// Currently never fails: accept errors are retried, and a connection error closes only that connection.
     pub async fn serve(self, listener: TcpListener, stop: CancellationToken) -> std::io::Result<()> {
         accept::serve(listener, self.router(), &stop).await;
         Ok(())
@@ -120,7 +136,7 @@ impl MigrationStore {
     }
 }
 
-/// Remembers an id, and forgets all when there are too many: the bucket knows.
+/// Caches `id`, first clearing the cache if it is full. That is safe because the bucket is authoritative.
 fn cache_id(ids: &Mutex<BTreeSet<String>>, id: &str) {
     let mut ids = ids.lock();
     if ids.len() >= CACHED_IDS_MAX {

@@ -1,4 +1,4 @@
-//! What a store has: objects and unfinished uploads below a folder, and how to get rid of them.
+//! Lists objects and incomplete multipart uploads, and cleans up a migration directory.
 
 use flotilla_dump::MANIFEST_NAME;
 
@@ -7,13 +7,18 @@ use crate::error::ObjstoreError;
 use crate::retry::FailureClass;
 use crate::xml::{self, ListedObject, ListedUpload};
 
-/// How many requests that tidy up run at a time.
+/// The maximum number of concurrent abort or delete requests.
 const CLEANUP_CONCURRENCY: usize = 8;
-/// How often unfinished uploads are looked for until none is left: a create that was under way may come in late.
+/// The maximum number of list-and-abort rounds. One round is not enough, because a `CreateMultipartUpload`
+/// that was still in flight may take effect after the listing.
 const ABORT_ROUNDS_MAX: u32 = 5;
 
 impl Target {
-    /// The objects whose keys begin with `below`, keys without the target's prefix.
+    /// Lists all objects whose keys start with `prefix`. Keys are relative to the target's prefix.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
+    /// is not a valid listing.
     pub async fn list_objects(&self, prefix: &str) -> Result<Vec<ListedObject>, ObjstoreError> {
         let mut found = Vec::new();
         let mut token = String::new();
@@ -32,7 +37,11 @@ impl Target {
         }
     }
 
-    /// The unfinished uploads of keys that begin with `below`.
+    /// Lists all incomplete multipart uploads whose keys start with `prefix`.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
+    /// is not a valid listing.
     pub async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
         let mut found = Vec::new();
         let (mut key, mut upload) = (String::new(), String::new());
@@ -53,7 +62,7 @@ impl Target {
         }
     }
 
-    /// Whether the bucket is there and may be listed.
+    /// Checks that the bucket exists and that the credentials allow listing it.
     pub(crate) async fn check_listable(&self) -> Result<(), ObjstoreError> {
         self.list_page::<xml::ListBucketResult>(S3Op::ListObjects { token: "" }, "probe-").await.map(drop)
     }
@@ -71,9 +80,11 @@ impl Target {
             .map_err(|detail| ObjstoreError::Protocol { operation: op.describe(prefix), detail })
     }
 
-    /// A key of the bucket as one below the target's prefix; none: it is not below `below`.
+    /// Converts a full bucket key to a key relative to the target, or returns `None` if it is outside
+    /// `prefix`.
     ///
-    /// Stores exist that list more than was asked for, and what is listed here is deleted.
+    /// Some stores return keys outside the requested prefix. They must be filtered out, because callers
+    /// delete the keys that a listing returns.
     fn relative_key(&self, full: &str, prefix: &str) -> Option<String> {
         let key = match &self.inner.urls {
             UrlSource::S3(bucket) => full.strip_prefix(&bucket.full_key(""))?,
@@ -82,7 +93,11 @@ impl Target {
         key.starts_with(prefix).then(|| key.to_owned())
     }
 
-    /// Aborts all unfinished uploads in a migration's folder until the store knows of none. Answers how many there were.
+    /// Aborts all incomplete multipart uploads in the migration directory `prefix` and returns their number.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Busy`] if the store still lists uploads after several rounds. Otherwise fails
+    /// as [`Self::list_uploads`] and [`Self::abort_upload`] do.
     pub async fn abort_uploads(&self, prefix: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
         for _ in 0..ABORT_ROUNDS_MAX {
@@ -97,14 +112,19 @@ impl Target {
             };
             for_each_concurrently(uploads, abort).await?;
         }
-        let message = format!("uploads are still there after {ABORT_ROUNDS_MAX} rounds");
-        Err(ObjstoreError::Busy { operation: "aborting uploads".to_owned(), message })
+        let message = format!("uploads are still listed after {ABORT_ROUNDS_MAX} attempts");
+        Err(ObjstoreError::Busy { operation: "aborting multipart uploads".to_owned(), message })
     }
 
-    /// Aborts the uploads in a migration's folder that have no parts: whoever created them died before they were recorded, or never heard
-    /// the answer. Answers how many there were.
+    /// Aborts the multipart uploads without parts in the migration directory `prefix` and returns their
+    /// number.
     ///
-    /// Others stay. A store that crashed while it completed one may still list it, with parts that are the object's now.
+    /// Such an upload is left behind when its creator crashes before recording the upload id, or when the
+    /// response to `CreateMultipartUpload` is lost. Uploads with parts are kept; see
+    /// [`Orphans::spared`](crate::Orphans::spared) for the reason.
+    ///
+    /// # Errors
+    /// Fails as [`Self::list_uploads`], [`Self::list_parts`] and [`Self::abort_upload`] do.
     pub async fn abort_empty_uploads(&self, prefix: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
         for upload in self.list_uploads_under(prefix).await? {
@@ -118,23 +138,30 @@ impl Target {
 
     async fn list_uploads_under(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
         match self.list_uploads(&format!("{prefix}/")).await {
-            // A store that cannot list uploads has none that could be found.
+            // If the store does not support listing uploads, there is no way to find any.
             Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => Ok(Vec::new()),
             other => other,
         }
     }
 
-    /// Whether the store knows the upload, and has no part of it.
+    /// Returns true if the upload exists and has no parts.
     pub(crate) async fn is_upload_empty(&self, upload: &ListedUpload) -> Result<bool, ObjstoreError> {
         Ok(self.list_parts(&upload.key, &upload.upload_id).await?.is_some_and(|parts| parts.is_empty()))
     }
 
-    /// Deletes all objects in a migration's folder, and before that the manifest that names them: it may have been written a
-    /// moment before the migration was called off, and must not stand over what is gone. Answers how many objects there were. What a
-    /// migration store has sealed in that moment is whole, and stays.
+    /// Deletes all objects in the migration directory `prefix` and returns their number.
+    ///
+    /// A migration can be cancelled just after it wrote the manifest. If the manifest references this
+    /// directory, it is deleted first, so that it never lists missing files. If a migration store has already
+    /// sealed the migration, the dump is complete: nothing is deleted and the result is 0.
+    ///
+    /// # Errors
+    /// Stops at the first [request error](ObjstoreError#request-errors) or invalid listing. Calling it again
+    /// is safe.
     pub async fn delete_objects(&self, prefix: &str) -> Result<u64, ObjstoreError> {
-        // Not one step, as `object_store` has no conditional delete. Another dump's manifest could come in between only after somebody
-        // else has deleted this one: it is written where there is none.
+        // The check and the delete are not atomic, because `object_store` has no conditional delete.
+        // Manifests are create-only, so another dump's manifest can appear between the two steps only if a
+        // third party deletes this one first.
         if self.has_manifest().await? && self.is_referenced_by_manifest(prefix).await? {
             match self.delete(MANIFEST_NAME).await {
                 Err(ObjstoreError::Refused { class: FailureClass::Sealed, .. }) => return Ok(0),
@@ -153,7 +180,8 @@ impl Target {
 }
 
 impl Target {
-    /// Whether the manifest is of the migration with this folder. One that cannot be read is nobody's.
+    /// Returns true if the manifest lists a file in the directory `prefix`. A missing or invalid manifest
+    /// references nothing.
     async fn is_referenced_by_manifest(&self, prefix: &str) -> Result<bool, ObjstoreError> {
         let key_prefix = format!("{prefix}/");
         match self.get_manifest().await {
@@ -166,8 +194,9 @@ impl Target {
     }
 }
 
-/// Does something to each, a few at a time; the first error ends it. (The closure owns what it uses: a future that borrows
-/// through an `AsyncFn` could not be sent to another thread.)
+/// Runs `action` on all items with bounded concurrency and stops at the first error.
+///
+/// `action` returns an owned future, because one that borrows through an `AsyncFn` would not be `Send`.
 async fn for_each_concurrently<T, Fut>(items: Vec<T>, action: impl Fn(T) -> Fut) -> Result<(), ObjstoreError>
 where
     Fut: Future<Output = Result<(), ObjstoreError>>,

@@ -1,7 +1,21 @@
-//! The store that a dump goes to: whichever kind it is, a request is a presigned URL and one exchange of S3's protocol.
+//! [`Target`], the client for the location of one dump.
 //!
-//! A bucket's URLs are signed here, with keys that this process has; a migration store's are asked for, from the store that
-//! has the keys. Whatever follows (errors, retries, checks) is the same for both.
+//! Each S3 request takes two steps: obtain a presigned URL for the operation, then send one HTTP request to
+//! that URL. Only the first step depends on the kind of target. For a bucket, [`s3`] signs the URL with this
+//! process's credentials. For a migration store, [`store`] requests the URL from the service, which also
+//! starts and completes multipart uploads on the client's behalf. Error handling and integrity checks are
+//! shared.
+//!
+//! [`Target::request`] retries according to the [`FailureClass`], with exponential backoff:
+//!
+//! | class | handling |
+//! |---|---|
+//! | `Busy`, `ChecksumMismatch` | retried up to [`RetryPolicy::retries_max`] times |
+//! | `Denied` | retried once with a new URL, in case the old one had expired |
+//! | all others | returned immediately |
+//!
+//! All keys are relative to the target's prefix. The operations are in [`objects`] (single objects and the
+//! manifest), [`multipart`] (multipart upload requests) and [`listing`] (listing and cleanup).
 
 mod listing;
 mod multipart;
@@ -26,23 +40,23 @@ pub use objects::{Download, ObjectMeta};
 pub(crate) use s3::Bucket;
 pub use store::Registration;
 
-/// Where a dump goes, and whose keys to use.
+/// The URL of a target and the source of its credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Location {
-    /// `s3://bucket/prefix`, or the address of a migration store.
+    /// `s3://bucket/prefix`, or the URL of a migration store.
     pub url: String,
-    /// The file with the credentials; none: from the environment.
+    /// The credentials file. `None` reads the credentials from the environment.
     pub credentials_file: Option<PathBuf>,
-    /// What the migration store calls this migration, once it was asked.
+    /// The id returned by [`Target::register`], which overrides any id in `url`. Ignored for a bucket.
     pub external_id: Option<String>,
 }
 
 /// The timeout and the retry policy of requests to a target.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestOptions {
-    /// Without a byte moving for so long, a request has failed.
+    /// A request fails if no data is sent or received for this long. The default is 60 s.
     pub idle_timeout: Duration,
-    /// How it is tried again.
+    /// The retry limit and backoff.
     pub retries: RetryPolicy,
 }
 
@@ -52,7 +66,9 @@ impl Default for RequestOptions {
     }
 }
 
-/// An open target. Clones share connections.
+/// A client for the bucket prefix or migration store that holds one dump. Clones share connections.
+///
+/// All keys that its methods take or return are relative to the target's prefix.
 #[derive(Clone, Debug)]
 pub struct Target {
     inner: Arc<Inner>,
@@ -61,21 +77,24 @@ pub struct Target {
 #[derive(Debug)]
 struct Inner {
     address: TargetAddress,
-    /// For errors: who is asked.
+    /// The host and port, for error messages.
     host: String,
     http: HttpClient,
     options: RequestOptions,
     urls: UrlSource,
 }
 
-/// Who makes the URLs.
+/// The source of presigned URLs.
 #[derive(Debug)]
 enum UrlSource {
     S3(s3::Bucket),
     MigrationStore(store::StoreClient),
 }
 
-/// What is asked of a store. Keys stand below the target's prefix.
+/// An S3 operation and its parameters, apart from the object key.
+///
+/// `upload` is a multipart upload id. `after`, `token` and both fields of `ListUploads` are pagination
+/// markers, which are zero or empty for the first page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum S3Op<'a> {
     Put,
@@ -92,7 +111,7 @@ pub(crate) enum S3Op<'a> {
 }
 
 impl S3Op<'_> {
-    /// The method of its request.
+    /// Returns the HTTP method.
     pub(crate) fn method(&self) -> Method {
         match self {
             Self::Put | Self::Part { .. } => Method::PUT,
@@ -105,34 +124,40 @@ impl S3Op<'_> {
         }
     }
 
-    /// What it is for, in the words of an error.
+    /// Describes the operation for error messages.
     pub(crate) fn describe(&self, key: &str) -> String {
         match self {
             Self::Put => format!("writing {key}"),
             Self::Get => format!("reading {key}"),
-            Self::Head => format!("looking for {key}"),
+            Self::Head => format!("reading the metadata of {key}"),
             Self::Delete => format!("deleting {key}"),
-            Self::Create => format!("beginning the upload of {key}"),
-            // Of several that were under way together, one failed.
-            Self::Part { number: 0, .. } => format!("sending a part of {key}"),
-            Self::Part { number, .. } => format!("sending part {number} of {key}"),
+            Self::Create => format!("starting the multipart upload of {key}"),
+            // Part number 0 stands for an unspecified one of several concurrent parts.
+            Self::Part { number: 0, .. } => format!("uploading a part of {key}"),
+            Self::Part { number, .. } => format!("uploading part {number} of {key}"),
             Self::ListParts { .. } => format!("listing the parts of {key}"),
-            Self::Complete { .. } => format!("completing the upload of {key}"),
-            Self::Abort { .. } => format!("aborting the upload of {key}"),
-            Self::ListUploads { .. } => "listing unfinished uploads".to_owned(),
+            Self::Complete { .. } => format!("completing the multipart upload of {key}"),
+            Self::Abort { .. } => format!("aborting the multipart upload of {key}"),
+            Self::ListUploads { .. } => "listing multipart uploads".to_owned(),
             Self::ListObjects { .. } => "listing objects".to_owned(),
         }
     }
 }
 
 impl Target {
-    /// Opens a target. Nothing is sent yet.
+    /// Loads the credentials for `location` and opens the target. No request is sent.
+    ///
+    /// # Errors
+    /// Fails as [`Credentials::load`] and [`Self::with_credentials`] do.
     pub fn open(location: &Location, options: RequestOptions) -> Result<Self, ObjstoreError> {
         let credentials = Credentials::load(location.credentials_file.as_deref())?;
         Self::with_credentials(location, &credentials, options)
     }
 
-    /// Opens a target behind which no store of the world stands; no credentials are needed.
+    /// Opens a target whose requests go to `service` instead of the network. No credentials are needed.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Invalid`] if the URL is invalid.
     pub fn in_process(location: &Location, service: InProcessService) -> Result<Self, ObjstoreError> {
         let (address, options) = (location.url.parse()?, RequestOptions::default());
         let urls = match &address {
@@ -148,7 +173,11 @@ impl Target {
         Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
-    /// Opens a target with these credentials.
+    /// Opens a target with the given credentials, ignoring `location.credentials_file`.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Invalid`] if the URL or the external id is invalid, and
+    /// [`ObjstoreError::Credentials`] if the credentials are incomplete or invalid.
     pub fn with_credentials(
         location: &Location,
         credentials: &Credentials,
@@ -178,12 +207,12 @@ impl Target {
         Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
-    /// Where it is. Holds no secret.
+    /// Returns the target's address, which contains no secrets.
     pub fn address(&self) -> &TargetAddress {
         &self.inner.address
     }
 
-    /// Who is asked; for logs.
+    /// Returns the store's host and port for logs, or a generic description if they are unknown.
     pub fn host(&self) -> &str {
         &self.inner.host
     }
@@ -200,7 +229,7 @@ impl Target {
         failure.into_error(&op.describe(key), key, self.host())
     }
 
-    /// The URL of a request; `refresh_url`: an earlier one was refused.
+    /// Returns a presigned URL for `op`. `refresh_url` bypasses cached URLs after one was rejected.
     pub(crate) async fn url(
         &self,
         op: &S3Op<'_>,
@@ -213,7 +242,8 @@ impl Target {
         }
     }
 
-    /// Asks until there is an answer worth having, by the table in `class`.
+    /// Sends a request and retries it as described in the module docs. `customize` adds the headers and the
+    /// body for each attempt.
     pub(crate) async fn request(
         &self,
         op: S3Op<'_>,
@@ -230,7 +260,7 @@ impl Target {
             attempts += 1;
             let retryable = match failure.class {
                 FailureClass::Busy | FailureClass::ChecksumMismatch => true,
-                // A new URL, once: the second refusal is meant.
+                // The URL may have expired, so retry once with a new one. A second denial is final.
                 FailureClass::Denied => !std::mem::replace(&mut denied, true),
                 _ => false,
             };

@@ -1,4 +1,4 @@
-//! Uploads in parts, request by request. `upload` makes a whole of them.
+//! The individual S3 multipart upload requests. [`crate::upload`] combines them to upload a file.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,16 @@ use crate::http::{Body, HttpResponse, Request};
 use crate::retry::{FailureClass, RequestFailure};
 use crate::xml::{self, ListedPart};
 
-/// How often an upload is aborted before it must be gone: parts that were under way at the first abort may come in later.
+/// The maximum number of attempts to abort an upload. Parts that were in flight during an abort can still be
+/// stored afterwards, so S3 advises repeating the abort until no parts are listed.
 const ABORT_ATTEMPTS_MAX: u32 = 5;
 
 impl Target {
-    /// Begins an upload. Answers what the store calls it.
+    /// Starts a multipart upload of `parts` parts and returns its upload id.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors). A request to a migration store is not
+    /// retried.
     pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
         let op = S3Op::Create;
         let created = match &self.inner.urls {
@@ -25,7 +30,12 @@ impl Target {
         created.map_err(|failure| self.to_error(failure, &op, key))
     }
 
-    /// The URL of a part, for whoever sends it by other means. It is a secret for as long as it lives.
+    /// Returns a presigned PUT URL for part `number`, for callers that upload the part themselves. Treat the
+    /// URL as a secret until it expires.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors), without retrying, if the URL cannot be signed
+    /// or obtained from the migration store.
     pub async fn presign_part(
         &self,
         key: &str,
@@ -36,7 +46,7 @@ impl Target {
         self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))
     }
 
-    /// Sends a part, once. Answers its ETag, verbatim.
+    /// Sends one PUT of a part or a whole object, without retrying, and returns the verbatim ETag.
     pub(crate) async fn put_part(
         &self,
         key: &str,
@@ -49,7 +59,10 @@ impl Target {
         Ok(response.etag)
     }
 
-    /// The parts that the store has, by number; none: it does not know the upload.
+    /// Returns the uploaded parts by part number, or `None` if the upload does not exist.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn list_parts(
         &self,
         key: &str,
@@ -75,7 +88,7 @@ impl Target {
             let last = page.parts.last().map_or(0, |part| part.part_number);
             found.extend(page.parts.into_iter().map(|part| (part.part_number, part)));
             let next = page.next_part_number_marker.unwrap_or(last);
-            // A store that does not move on would be asked for ever.
+            // Stop if the marker does not advance, or a faulty store would cause an endless loop.
             if !page.is_truncated || next <= after {
                 return Ok(Some(found));
             }
@@ -83,7 +96,7 @@ impl Target {
         }
     }
 
-    /// Completes an upload. Answers the object's ETag.
+    /// Completes a multipart upload, without retrying, and returns the object's ETag.
     pub(crate) async fn complete_upload(
         &self,
         key: &str,
@@ -101,7 +114,11 @@ impl Target {
         Ok(completed.etag)
     }
 
-    /// Aborts an upload until the store no longer knows it.
+    /// Aborts a multipart upload and confirms that no parts remain. Succeeds if the upload does not exist.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Busy`] if parts remain after several attempts, or another [request
+    /// error](ObjstoreError#request-errors).
     pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
         let op = S3Op::Abort { upload };
         for _ in 0..ABORT_ATTEMPTS_MAX {
@@ -120,7 +137,7 @@ impl Target {
         }
         Err(ObjstoreError::Busy {
             operation: op.describe(key),
-            message: "the store still has parts of it".to_owned(),
+            message: format!("parts are still listed after {ABORT_ATTEMPTS_MAX} attempts"),
         })
     }
 }
@@ -128,7 +145,7 @@ impl Target {
 fn parse_xml<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, RequestFailure> {
     xml::parse(&response.body).map_err(|detail| RequestFailure {
         class: FailureClass::Refused,
-        message: format!("its answer makes no sense: {detail}"),
+        message: format!("invalid response: {detail}"),
         no_response: false,
     })
 }

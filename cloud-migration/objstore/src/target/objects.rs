@@ -1,4 +1,4 @@
-//! Whole objects: small ones are written and read in one request, large ones read as a stream.
+//! Operations on single objects, including the manifest, and the preflight check.
 
 use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, Manifest, PLAN_NAME};
@@ -10,19 +10,20 @@ use crate::error::ObjstoreError;
 use crate::http::{Body, Request, header, transport_failure};
 use crate::retry::FailureClass;
 
-/// The longest object that is read whole: a manifest names a quarter of a million files at most.
+/// The size limit for an object that is read into memory. The largest is the manifest, which lists at most
+/// about 250,000 files.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 
-/// What a store says of an object.
+/// The metadata of a stored object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectMeta {
-    /// Its length.
+    /// The size in bytes.
     pub length: u64,
-    /// Its ETag, verbatim.
+    /// The ETag, verbatim.
     pub etag: String,
 }
 
-/// An object as it comes.
+/// A streaming download of one object.
 #[derive(Debug)]
 pub struct Download {
     response: reqwest::Response,
@@ -31,31 +32,40 @@ pub struct Download {
 }
 
 impl Download {
-    /// The object's ETag, verbatim.
+    /// Returns the object's ETag, verbatim.
     pub fn etag(&self) -> String {
         header(&self.response, &ETAG)
     }
 
-    /// How many bytes are to come, if the store says.
+    /// Returns the response's `Content-Length`, if it has one. This excludes any bytes before the start
+    /// offset.
     pub fn length(&self) -> Option<u64> {
         header(&self.response, &http::header::CONTENT_LENGTH).parse().ok()
     }
 
-    /// The next bytes; none: the end.
+    /// Returns the next chunk, or `None` at the end of the object.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Unreachable`] if the connection breaks or the idle timeout expires.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
         let idle_timeout = self.target.http().idle_timeout();
         let next = match tokio::time::timeout(idle_timeout, self.response.chunk()).await {
             Ok(next) => next.map_err(transport_failure),
-            Err(_) => {
-                Err(crate::retry::RequestFailure::no_response(format!("nothing moved for {idle_timeout:?}")))
-            }
+            Err(_) => Err(crate::retry::RequestFailure::no_response(format!(
+                "no data received for {idle_timeout:?}"
+            ))),
         };
         next.map_err(|failure| self.target.to_error(failure, &S3Op::Get, &self.key))
     }
 }
 
 impl Target {
-    /// Writes a small object. `create_only`: `Exists`, if there is one.
+    /// Writes a small object in one request.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Exists`] if `create_only` is set and the object exists, which includes the
+    /// case that an attempt whose response was lost created it. Otherwise returns a [request
+    /// error](ObjstoreError#request-errors).
     pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<ObjectMeta, ObjstoreError> {
         let length = bytes.len() as u64;
         let customize = |request: Request| {
@@ -67,44 +77,59 @@ impl Target {
         Ok(ObjectMeta { length, etag: response.etag })
     }
 
-    /// Reads a small object.
+    /// Reads an object of up to 256 MiB into memory.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
+    /// error](ObjstoreError#request-errors).
     pub async fn get(&self, key: &str) -> Result<Bytes, ObjstoreError> {
         let customize = |request: Request| Request { response_bytes_max: MANIFEST_BYTES_MAX, ..request };
         let response = self.request(S3Op::Get, key, customize).await;
         Ok(response.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?.body)
     }
 
-    /// Begins to read an object from a byte on.
+    /// Starts to stream an object from byte offset `from`. Failures are not retried.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::NotFound`] if the object does not exist, [`ObjstoreError::Protocol`] if the
+    /// store ignores the `Range` header, or a [request error](ObjstoreError#request-errors).
     pub async fn download(&self, key: &str, from: u64) -> Result<Download, ObjstoreError> {
         let op = S3Op::Get;
         let url = self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))?;
         let mut request = Request::new(op.method(), url);
         if from > 0 {
-            let range = HeaderValue::from_str(&format!("bytes={from}-")).expect("digits are a header value");
+            let range = HeaderValue::from_str(&format!("bytes={from}-"))
+                .expect("a byte range is a valid header value");
             request = request.header(HeaderName::from_static("range"), range);
         }
         let response =
             self.http().send_streaming(request).await.map_err(|failure| self.to_error(failure, &op, key))?;
         if from > 0 && response.status() != http::StatusCode::PARTIAL_CONTENT {
-            let detail = "it does not send objects from a byte on".to_owned();
+            let detail = "the store ignored the Range header".to_owned();
             return Err(ObjstoreError::Protocol { operation: op.describe(key), detail });
         }
         Ok(Download { response, target: self.clone(), key: key.to_owned() })
     }
 
-    /// What is known of an object; none: there is none.
+    /// Returns an object's metadata, or `None` if the object or the bucket does not exist.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
         match self.request(S3Op::Head, key, |request| request).await {
             Ok(response) => {
                 Ok(Some(ObjectMeta { length: response.length.unwrap_or(0), etag: response.etag }))
             }
-            // An answer to HEAD has no body that says what is missing.
+            // A HEAD response has no body with an error code, so every 404 is classified as `NoSuchKey`.
             Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(None),
             Err(failure) => Err(self.to_error(failure, &S3Op::Head, key)),
         }
     }
 
-    /// Deletes an object. It need not be there.
+    /// Deletes an object. Succeeds if the object does not exist.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
         match self.request(S3Op::Delete, key, |request| request).await {
             Ok(_) => Ok(()),
@@ -113,8 +138,15 @@ impl Target {
         }
     }
 
-    /// Checks what a migration will need: listing, reading, writing and deleting with these credentials, and no dump here yet. A migration store
-    /// that does not know the migration yet is only asked whether it would take one: nothing can be there before.
+    /// Checks that the target holds no dump yet and that the credentials allow listing, writing, reading and
+    /// deleting.
+    ///
+    /// Before [`Self::register`], a migration store has no objects for this migration, so only its status
+    /// endpoint is queried.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Exists`] if the target has a manifest, [`ObjstoreError::Mismatch`] if a test
+    /// object reads back differently, or the error of the first request that fails.
     pub async fn check_writable(&self) -> Result<(), ObjstoreError> {
         if !self.is_registered() {
             return self.check_store().await;
@@ -125,7 +157,7 @@ impl Target {
         self.probe_write().await
     }
 
-    /// Writes an object, reads it back and deletes it.
+    /// Writes a test object, reads it back and deletes it.
     pub(crate) async fn probe_write(&self) -> Result<(), ObjstoreError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");
@@ -135,13 +167,18 @@ impl Target {
         if read? != written {
             return Err(ObjstoreError::Mismatch {
                 key: probe,
-                detail: "other bytes came back than were sent".to_owned(),
+                detail: "the test object read back differently than it was written".to_owned(),
             });
         }
         Ok(())
     }
 
-    /// Whether a whole dump is here. A missing bucket is an error.
+    /// Returns true if the target has a manifest, and therefore a complete dump.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::NoBucket`] if the bucket does not exist, another [request
+    /// error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if the endpoint does not speak
+    /// S3.
     pub async fn has_manifest(&self) -> Result<bool, ObjstoreError> {
         Ok(self.is_registered() && self.head_manifest().await?.is_some())
     }
@@ -149,22 +186,29 @@ impl Target {
     async fn head_manifest(&self) -> Result<Option<ObjectMeta>, ObjstoreError> {
         let found = self.head(MANIFEST_NAME).await?;
         if found.is_none() {
-            // The answer to HEAD is the same for a missing object and a missing bucket, and some stores make a bucket at the first
-            // write: a mistyped name would go unnoticed.
+            // HEAD returns the same 404 for a missing object and a missing bucket, and some stores create a
+            // bucket on the first write. List the bucket to catch a mistyped name.
             self.check_listable().await?;
         }
         Ok(found)
     }
 
-    /// Writes the plan into a migration's folder.
+    /// Writes `plan.json` into the migration directory `prefix`, replacing any earlier version.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn put_plan(&self, prefix: &str, json: &[u8]) -> Result<(), ObjstoreError> {
         self.put(&format!("{prefix}/{PLAN_NAME}"), Bytes::copy_from_slice(json), false).await.map(drop)
     }
 
-    /// Writes the manifest: what makes a prefix a dump. Fine if the very same one is there, from an earlier try; `Exists`
-    /// if another one is.
+    /// Writes the manifest, which commits the dump. Succeeds if an identical manifest already exists, so it
+    /// is safe to retry.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Exists`] if a different manifest exists, or a [request
+    /// error](ObjstoreError#request-errors).
     pub async fn put_manifest(&self, json: &[u8]) -> Result<(), ObjstoreError> {
-        // Not every store knows create-only writes; this look is for those that do not.
+        // Check with HEAD first, because some stores ignore `If-None-Match`.
         let found = match self.head(MANIFEST_NAME).await? {
             Some(_) => Err(ObjstoreError::Exists { key: MANIFEST_NAME.to_owned() }),
             None => self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), true).await.map(drop),
@@ -175,13 +219,22 @@ impl Target {
         }
     }
 
-    /// Reads the manifest.
+    /// Reads and validates the manifest.
+    ///
+    /// # Errors
+    /// * [`ObjstoreError::NotFound`] if there is no manifest.
+    /// * [`ObjstoreError::Mismatch`] if it exceeds 256 MiB.
+    /// * [`ObjstoreError::Manifest`] if it is corrupt or has an unsupported format.
+    /// * Any error of [`Self::has_manifest`].
     pub async fn get_manifest(&self) -> Result<Manifest, ObjstoreError> {
         match self.head_manifest().await? {
             None => Err(ObjstoreError::NotFound { key: MANIFEST_NAME.to_owned() }),
             Some(stat) if stat.length > MANIFEST_BYTES_MAX => Err(ObjstoreError::Mismatch {
                 key: MANIFEST_NAME.to_owned(),
-                detail: format!("it has {} bytes, the limit is {MANIFEST_BYTES_MAX}", stat.length),
+                detail: format!(
+                    "the manifest is {} bytes long, the limit is {MANIFEST_BYTES_MAX}",
+                    stat.length
+                ),
             }),
             Some(_) => Ok(Manifest::from_json(&self.get(MANIFEST_NAME).await?)?),
         }

@@ -1,4 +1,4 @@
-//! A bucket: URLs are signed here.
+//! Presigns S3 URLs locally, with the `object_store` crate.
 
 use std::time::Duration;
 
@@ -10,58 +10,60 @@ use reqwest::Url;
 use super::S3Op;
 use crate::retry::{FailureClass, RequestFailure};
 
-/// Each try signs anew, so a URL need not live longer than the longest part takes.
+/// The lifetime of a URL for this process's own use. Each attempt signs a new URL, so it only has to outlast
+/// one request.
 const URL_TTL: Duration = Duration::from_secs(3600);
 
-/// A bucket, or the part of it below a prefix.
+/// Signs URLs for the keys under one prefix of a bucket.
 #[derive(Debug)]
 pub struct Bucket {
     signer: Signing,
     prefix: String,
 }
 
-/// Who signs.
 #[derive(Debug)]
 enum Signing {
     Keys(Box<AmazonS3>),
-    /// Nobody: whoever answers asks for no signature. The bucket's name.
+    /// No signature, for an in-process store. Holds the bucket name.
     Unsigned(String),
 }
 
 impl Bucket {
-    /// The bucket that the signer signs for.
+    /// Creates a URL signer for `prefix` in the bucket that `signer` is configured for.
     pub fn new(signer: AmazonS3, prefix: String) -> Self {
         Self { signer: Signing::Keys(Box::new(signer)), prefix }
     }
 
-    /// A bucket behind which no store of the world stands.
+    /// Creates a source of unsigned URLs for an in-process store.
     pub fn unsigned(bucket: &str, prefix: String) -> Self {
         Self { signer: Signing::Unsigned(bucket.to_owned()), prefix }
     }
 
-    /// Host and port, once something can be signed without asking anybody.
+    /// Returns the endpoint's host and port, or `None` if signing a URL would need network I/O.
     pub fn host(&self) -> Option<String> {
         use futures::FutureExt;
-        // Static keys are there at once; others have to be fetched, and errors do without the name until then.
+        // Signing completes immediately with static credentials. Other credentials must be fetched first, and
+        // then error messages go without the host name.
         let url = self.url(&S3Op::Get, "x").now_or_never()?.ok()?;
         Some(url.host_str()?.to_owned() + &url.port().map(|port| format!(":{port}")).unwrap_or_default())
     }
 
-    /// The key in the bucket of a key below the prefix.
+    /// Prepends the prefix to a relative key.
     pub fn full_key(&self, key: &str) -> String {
         if self.prefix.is_empty() { key.to_owned() } else { format!("{}/{key}", self.prefix) }
     }
 
-    /// The signed URL of a request.
+    /// Returns a presigned URL for `op` that is valid for [`URL_TTL`].
     pub async fn url(&self, op: &S3Op<'_>, key: &str) -> Result<Url, RequestFailure> {
         self.sign(op, key, URL_TTL).await
     }
 
-    /// The signed URL of a request that may be made for so long.
+    /// Returns a presigned URL for `op` that is valid for `ttl`. For a listing, `key` is the prefix to list.
     pub async fn sign(&self, op: &S3Op<'_>, key: &str, ttl: Duration) -> Result<Url, RequestFailure> {
         let full = self.full_key(key);
         let is_listing = matches!(op, S3Op::ListUploads { .. } | S3Op::ListObjects { .. });
-        // `Path::from` would turn `~`, `*` and the like into `%7E` in the key itself, where no listing finds it.
+        // `Path::from` would percent-encode characters such as `~` and `*` in the key itself, and a listing
+        // by the original prefix would then miss the object.
         let path = Path::parse(if is_listing { "" } else { &full }).map_err(|error| RequestFailure {
             class: FailureClass::Refused,
             message: error.to_string(),
@@ -73,14 +75,15 @@ impl Bucket {
         };
         let options = SignedUrlOptions::new().with_query(query(op, &full));
         let signed = signer.signed_url_opts(op.method(), &path, ttl, &options).await;
-        // Signing needs the keys only; where they come from a service, that service may fail. Its words may hold secrets.
+        // Signing fails mainly when a credential provider, such as the instance metadata service, is
+        // unavailable. Discard the error text, because it may contain secrets.
         signed.map_err(|error| match error {
             object_store::Error::Generic { .. } => {
-                RequestFailure::no_response("cannot get the keys to sign with")
+                RequestFailure::no_response("cannot fetch credentials to sign the request")
             }
             _ => RequestFailure {
                 class: FailureClass::Denied,
-                message: "cannot sign with these keys".to_owned(),
+                message: "cannot sign the request with these credentials".to_owned(),
                 no_response: false,
             },
         })
@@ -89,7 +92,7 @@ impl Bucket {
 
 fn unsigned_url(bucket: &str, path: &str, query: &[(&str, String)]) -> Result<Url, RequestFailure> {
     let mut url = Url::parse(&format!("https://{bucket}.invalid/{bucket}/{path}"))
-        .map_err(|error| RequestFailure::no_response(format!("no URL: {error}")))?;
+        .map_err(|error| RequestFailure::no_response(format!("invalid URL: {error}")))?;
     if !query.is_empty() {
         url.query_pairs_mut().extend_pairs(query);
     }

@@ -1,4 +1,4 @@
-//! A migration store: it has the keys, and hands out presigned URLs to whoever knows the migration's id.
+//! The client of a migration store. See [`crate::server`] for the protocol.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,22 @@ use crate::protocol::{
 };
 use crate::retry::{FailureClass, RequestFailure};
 
-/// How many parts' URLs are asked for at a time: they expire while they wait.
+/// The number of part URLs requested at a time. A larger batch would risk expiring before it is used.
 const PART_URL_BATCH: u32 = 64;
 
-/// A migration that a store knows.
+/// A migration's registration at a migration store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Registration {
-    /// What the store calls it.
+    /// The id that the migration store assigned.
     pub id: String,
 }
 
-/// The store's client.
+/// A client for one migration at a migration store. Its methods do not retry.
 pub struct StoreClient {
     base: String,
     id: Option<String>,
     token: Option<HeaderValue>,
-    /// URLs of parts that were handed out and not used yet, by upload and part.
+    /// Presigned part URLs that have not been used yet, by upload id and part number.
     part_urls: Mutex<BTreeMap<(String, u32), Url>>,
 }
 
@@ -47,8 +47,9 @@ impl std::fmt::Debug for StoreClient {
 impl StoreClient {
     pub fn new(base: &str, id: Option<String>, token: Option<&str>) -> Result<Self, ObjstoreError> {
         let header = |token: &str| {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| ObjstoreError::Credentials("the store's token is no header value".to_owned()))?;
+            let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| {
+                ObjstoreError::Credentials("FLOTILLA_STORE_TOKEN has invalid characters".to_owned())
+            })?;
             value.set_sensitive(true);
             Ok::<_, ObjstoreError>(value)
         };
@@ -62,14 +63,15 @@ impl StoreClient {
         host + &url.and_then(|url| url.port()).map(|port| format!(":{port}")).unwrap_or_default()
     }
 
-    /// A key of the store's bucket without all that stands before the migration's own part.
+    /// Strips everything up to and including `<id>/` from a full bucket key. The client does not know the
+    /// migration store's own prefix, so it searches for the id.
     pub fn relative_key<'a>(&self, full: &'a str) -> Option<&'a str> {
         let id_prefix = format!("{}/", self.id.as_ref()?);
         let at = if full.starts_with(&id_prefix) { 0 } else { full.find(&format!("/{id_prefix}"))? + 1 };
         full.get(at + id_prefix.len()..)
     }
 
-    /// Sends JSON to a resource below the migrations and reads JSON.
+    /// Sends `body` as JSON to `resource`, a path under [`STORE_PATH`], and parses the JSON response.
     async fn call<T: DeserializeOwned>(
         &self,
         http: &HttpClient,
@@ -78,8 +80,8 @@ impl StoreClient {
         body: &impl serde::Serialize,
     ) -> Result<T, RequestFailure> {
         let url = format!("{}{STORE_PATH}{resource}", self.base);
-        let url = Url::parse(&url).map_err(|_| refused("the store's address does not parse"))?;
-        let json = serde_json::to_vec(body).map_err(|_| refused("the request is no JSON"))?;
+        let url = Url::parse(&url).map_err(|_| refused("invalid migration store URL"))?;
+        let json = serde_json::to_vec(body).map_err(|_| refused("cannot encode the request as JSON"))?;
         let mut request = Request::new(method, url)
             .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))
             .body(Body::Bytes(Bytes::from(json)));
@@ -88,12 +90,14 @@ impl StoreClient {
         }
         let response = http.send(request).await?;
         serde_json::from_slice(&response.body)
-            .map_err(|_| refused("the store's answer is not that of a migration store"))
+            .map_err(|_| refused("invalid response; check that the URL points to a migration store"))
     }
 
     fn migration_path(&self, rest: &str) -> Result<String, RequestFailure> {
-        let id =
-            self.id.as_ref().ok_or_else(|| refused("the migration is not registered at the store yet"))?;
+        let id = self
+            .id
+            .as_ref()
+            .ok_or_else(|| refused("the migration is not registered with the migration store"))?;
         Ok(format!("/{id}{rest}"))
     }
 
@@ -110,7 +114,7 @@ impl StoreClient {
     pub async fn status(&self, http: &HttpClient) -> Result<(), RequestFailure> {
         let status: Result<serde_json::Value, _> = self.call(http, Method::GET, "", &()).await;
         match status {
-            // A store that answers and does not know this question is a store all the same.
+            // The status endpoint is optional, so a server that responds but does not implement it passes.
             Err(failure)
                 if matches!(
                     failure.class,
@@ -130,7 +134,7 @@ impl StoreClient {
         Ok(())
     }
 
-    /// The URL of a request, from those at hand or asked for.
+    /// Returns a presigned URL for `op`. Part URLs come from the cache if possible.
     pub async fn url(
         &self,
         http: &HttpClient,
@@ -144,7 +148,7 @@ impl StoreClient {
         let response: UrlResponse = self
             .call(http, Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key))
             .await?;
-        Url::parse(&response.url).map_err(|_| refused("the store handed out a URL that does not parse"))
+        Url::parse(&response.url).map_err(|_| refused("the migration store returned an invalid URL"))
     }
 
     async fn part_url(
@@ -163,14 +167,13 @@ impl StoreClient {
         let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
         self.cache_part_urls(&urls)?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
-        url.ok_or_else(|| refused("the store handed out no URL for this part"))
+        url.ok_or_else(|| refused("the migration store returned no URL for this part"))
     }
 
     fn cache_part_urls(&self, urls: &MultipartResponse) -> Result<(), RequestFailure> {
         let mut parts = self.part_urls.lock();
         for (number, url) in &urls.multipart_urls {
-            let url =
-                Url::parse(url).map_err(|_| refused("the store handed out a URL that does not parse"))?;
+            let url = Url::parse(url).map_err(|_| refused("the migration store returned an invalid URL"))?;
             parts.insert((urls.multipart_upload_id.clone(), *number), url);
         }
         Ok(())
@@ -193,7 +196,7 @@ impl StoreClient {
         self.call(http, Method::PUT, &self.migration_path("/multipart")?, &request).await
     }
 
-    /// Begins an upload.
+    /// Starts a multipart upload, caches the first batch of part URLs and returns the upload id.
     pub async fn create(
         &self,
         http: &HttpClient,
@@ -206,7 +209,7 @@ impl StoreClient {
         Ok(urls.multipart_upload_id)
     }
 
-    /// Completes an upload. Answers the object's ETag.
+    /// Completes a multipart upload and returns the object's ETag.
     pub async fn complete(
         &self,
         http: &HttpClient,
@@ -231,8 +234,14 @@ fn refused(detail: &str) -> RequestFailure {
 }
 
 impl Target {
-    /// Makes the migration known to a migration store, which answers what it calls it; none: a bucket needs no such thing.
-    /// Open the target again with that id.
+    /// Registers a new migration with the migration store and returns its id. Returns `None` for a bucket,
+    /// which needs no registration.
+    ///
+    /// To use the id, set [`Location::external_id`](crate::Location::external_id) and open the target again.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors), [`ObjstoreError::NotFound`] if the server
+    /// responds with 404, or [`ObjstoreError::Invalid`] if the returned id is malformed.
     pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(None) };
         let created = self.with_retries("registering the migration", || store.register(self.http())).await?;
@@ -240,7 +249,7 @@ impl Target {
         Ok(Some(created.id))
     }
 
-    /// Whether there is a place for this migration's objects.
+    /// Returns true if the target is a bucket or has a migration id, so that it can store objects.
     pub(crate) fn is_registered(&self) -> bool {
         match &self.inner.urls {
             UrlSource::S3(_) => true,
@@ -248,19 +257,24 @@ impl Target {
         }
     }
 
-    /// Asks a migration store whether it would take a migration.
+    /// Checks that the migration store is ready to accept a migration.
     pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
-        self.with_retries("asking the migration store", || store.status(self.http())).await
+        self.with_retries("checking the migration store", || store.status(self.http())).await
     }
 
-    /// Tells a migration store that everything is there. Idempotent.
+    /// Marks the migration as complete and read-only at the migration store. Idempotent, and a no-op for a
+    /// bucket.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Refused`] if the manifest has not been uploaded, [`ObjstoreError::NotFound`]
+    /// if the migration id is unknown, or another [request error](ObjstoreError#request-errors).
     pub async fn seal(&self) -> Result<(), ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
-        self.with_retries("telling the store that all is uploaded", || store.seal(self.http())).await
+        self.with_retries("sealing the migration", || store.seal(self.http())).await
     }
 
-    /// Tries again what does not go through presigned URLs.
+    /// Calls the migration store's own API, retrying [`FailureClass::Busy`] failures with backoff.
     async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
         &self,
         operation: &str,
@@ -276,6 +290,6 @@ impl Target {
                 Err(failure) => return Err(failure.into_error(operation, "the migration", self.host())),
             }
         }
-        unreachable!("the loop ends by returning")
+        unreachable!("the retry loop always returns")
     }
 }

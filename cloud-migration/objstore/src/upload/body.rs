@@ -1,4 +1,4 @@
-//! A range of a local file as a request body, read from disk in chunks under the rate limit.
+//! Streams a byte range of a local file as a rate-limited request body.
 
 use std::io;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use super::local::{LocalFile, run_blocking};
 use crate::http::{ActivityTracker, Body};
 use flotilla_env::RateLimiter;
 
-/// Small enough to keep the rate even, large enough for few wake-ups.
+/// The size of one disk read: small enough to keep the rate smooth, large enough to keep wake-ups rare.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Where to read.
+/// A byte range of an open file.
 pub struct FileRange {
     pub file: Arc<dyn LocalFile>,
     pub offset: u64,
     pub length: u64,
 }
 
-/// The body of a request.
+/// Returns a request body that streams `range` and reports each chunk to `events`.
 pub fn body(range: FileRange, rate: RateLimiter, events: Arc<dyn UploadEvents>) -> Body {
     let (length, activity) = (range.length, ActivityTracker::default());
     let stream = chunks(range, rate, events, activity.clone());
@@ -60,5 +60,5 @@ async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Result
         file.read_exact_at(&mut chunk, offset)?;
         Ok(chunk.into())
     });
-    reading_chunk.await.unwrap_or_else(|| Err(io::Error::other("this process ends")))
+    reading_chunk.await.unwrap_or_else(|| Err(io::Error::other("the runtime is shutting down")))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Lets a bounded number of requests through. Clones share it.
+/// An adaptive limit on the number of requests in flight. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct ConcurrencyLimit {
     permits: Arc<Semaphore>,
@@ -16,38 +16,38 @@ pub struct ConcurrencyLimit {
 
 #[derive(Debug)]
 struct LimitState {
-    /// The bound that was set.
+    /// The configured maximum.
     limit_max: usize,
-    /// The bound now.
+    /// The current limit, from 1 to `limit_max`.
     limit: usize,
-    /// Permits that are out and will not be given back.
+    /// The number of held permits to discard on release, because the limit shrank while they were in use.
     permits_to_forget: usize,
-    /// Successes since the bound last changed.
+    /// Successful requests since the limit last changed.
     successes: usize,
 }
 
-/// A request that was let through.
+/// The permit for one request, released on drop.
 pub struct Permit {
     permit: Option<OwnedSemaphorePermit>,
     concurrency: ConcurrencyLimit,
 }
 
 impl ConcurrencyLimit {
-    /// At most so many at a time, and at least one.
+    /// Creates a limit that starts at `limit_max`. A value of 0 is treated as 1.
     pub fn new(limit_max: usize) -> Self {
         let limit_max = limit_max.max(1);
         let state = LimitState { limit_max, limit: limit_max, permits_to_forget: 0, successes: 0 };
         Self { permits: Arc::new(Semaphore::new(limit_max)), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Waits for a place.
+    /// Waits for a permit.
     pub async fn acquire(&self) -> Permit {
-        // The semaphore is never closed; were it, nothing would be bounded and nothing would wait.
+        // Acquiring fails only on a closed semaphore, and this one is never closed.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         Permit { permit, concurrency: self.clone() }
     }
 
-    /// The store is busy: half as many from now on.
+    /// Halves the limit, down to a minimum of 1. Called when the store is overloaded.
     pub fn shrink(&self) {
         let mut state = self.state.lock();
         let limit = (state.limit / 2).max(1);
@@ -57,7 +57,7 @@ impl ConcurrencyLimit {
         (state.limit, state.successes) = (limit, 0);
     }
 
-    /// A request went well: after as many as run at a time, one more may.
+    /// Records a successful request, and raises the limit by one after `limit` successes.
     pub fn grow(&self) {
         let mut state = self.state.lock();
         state.successes += 1;
@@ -72,7 +72,7 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// How many may run now.
+    /// Returns the current limit.
     #[cfg(test)]
     pub fn limit(&self) -> usize {
         self.state.lock().limit
@@ -109,7 +109,7 @@ mod tests {
         concurrency.shrink();
         assert_eq!(concurrency.limit(), 2);
         drop(held);
-        assert_eq!(acquire_all(&concurrency).len(), 2, "those inside when it shrank were not forgotten");
+        assert_eq!(acquire_all(&concurrency).len(), 2, "excess permits must be discarded on release");
         concurrency.shrink();
         concurrency.shrink();
         concurrency.shrink();

@@ -1,40 +1,45 @@
-//! What happens during an upload, for whoever keeps its record and shows its progress.
+//! Callbacks through which the caller persists an upload's state and reports its progress.
 
 use async_trait::async_trait;
 
 use crate::retry::FailureClass;
 
-/// An upload in parts that has begun.
+/// A multipart upload that has been created at the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MultipartUpload {
-    /// What the store calls it.
+    /// The S3 upload id.
     pub upload_id: String,
-    /// The length of each part but the last.
+    /// The size of every part except the last.
     pub part_bytes: u64,
-    /// How many parts there are.
+    /// The total number of parts.
     pub parts: u32,
 }
 
-/// Hears of an upload. All but `created` are called often and must return at once.
+/// The observer of an upload. All methods except `created` are called frequently and must not block.
 #[async_trait]
 pub trait UploadEvents: Send + Sync + 'static {
-    /// An upload has begun at the store, and no part is sent before this returns. An error ends the upload, and it is aborted.
+    /// Called after a multipart upload is created, so that the caller can persist its id. No part is sent
+    /// until this returns.
+    ///
+    /// # Errors
+    /// If this returns an error, the multipart upload is aborted and the file's upload fails with
+    /// [`ObjstoreError::NotRecorded`](crate::ObjstoreError::NotRecorded).
     async fn created(&self, started: &MultipartUpload) -> Result<(), String>;
 
-    /// A part is at the store. The same part may be told of more than once.
+    /// Called when a part is known to be stored. It may be called more than once for the same part.
     fn part_done(&self, number: u32, etag: &str, bytes: u64);
 
-    /// So many bytes went out; bytes that are sent again count again.
+    /// Called for each chunk that is sent. Retransmitted bytes are counted again.
     fn sent(&self, _bytes: u64) {}
 
-    /// A request failed and is tried again.
+    /// Called when a failed request is about to be retried.
     fn retried(&self, _class: FailureClass) {}
 
-    /// So many requests with data are under way now, over all files.
+    /// Called when the number of PUT requests in flight changes. The count covers all files of the uploader.
     fn in_flight(&self, _requests: usize) {}
 }
 
-/// Nobody listens.
+/// An [`UploadEvents`] implementation that ignores all events.
 #[derive(Clone, Copy, Debug)]
 pub struct NoopUploadEvents;
 

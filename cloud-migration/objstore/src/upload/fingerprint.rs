@@ -1,5 +1,7 @@
-//! What a file's ETags must be, and whether the file is still what was dumped: both from reading it once, while what was read
-//! already travels.
+//! Hashes a local file in one pass, concurrently with its upload.
+//!
+//! The MD5 of each part gives the `Content-MD5` header and the expected ETags. The BLAKE3 digest of the whole
+//! file shows whether the file has changed on disk since it was dumped.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,21 +18,22 @@ use crate::error::ObjstoreError;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The digests of a file as they become known: of its parts in order, then of the whole. Clones share them.
+/// A handle to the background hashing of one file. The part MD5s become available in order, followed by the
+/// [`Fingerprint`]. Clones share the results.
 #[derive(Clone, Debug)]
 pub struct BackgroundHasher {
     path: PathBuf,
     progress: watch::Receiver<HashProgress>,
 }
 
-/// What is known of a file so far.
+/// The part MD5s computed so far, and the final result once hashing has ended.
 #[derive(Default, Debug)]
 struct HashProgress {
     parts: Vec<[u8; 16]>,
     result: Option<Result<Arc<Fingerprint>, Arc<std::io::Error>>>,
 }
 
-/// The digests of a file, whole and by parts.
+/// The BLAKE3 digest of a file and the MD5 of each of its parts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fingerprint {
     blake3: Blake3,
@@ -38,11 +41,12 @@ pub struct Fingerprint {
 }
 
 impl BackgroundHasher {
-    /// Begins to read a job's file, away from the runtime's threads; that ends when the file does, or when nobody waits any more.
+    /// Checks the file's size and starts to hash it on a blocking thread. Hashing stops early if all handles
+    /// are dropped.
     pub fn start(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, ObjstoreError> {
         let size = file.size().map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
         if size != job.length {
-            let detail = format!("it has {size} bytes, {} were dumped", job.length);
+            let detail = format!("the size is {size} bytes, expected {}", job.length);
             return Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail });
         }
         let (tx, progress) = watch::channel(HashProgress::default());
@@ -52,12 +56,13 @@ impl BackgroundHasher {
                 tx.send_modify(|progress| progress.result = Some(whole.map(Arc::new).map_err(Arc::new)));
             }
         });
-        // The first poll begins it, on a thread of its own; on a runtime of one thread it is done by then.
+        // One poll spawns the blocking task, which keeps running after the future is dropped. On a
+        // current-thread runtime, that poll hashes the whole file inline.
         let _ = read.now_or_never();
         Ok(Self { path: job.path.clone(), progress })
     }
 
-    /// The MD5 of a part, from 1, once it was read.
+    /// Waits for the MD5 of part `number`, counted from 1.
     pub async fn part_md5(&self, number: u32) -> Result<[u8; 16], ObjstoreError> {
         let index = (number as usize).saturating_sub(1);
         let found = |progress: &HashProgress| match (progress.parts.get(index), &progress.result) {
@@ -70,17 +75,17 @@ impl BackgroundHasher {
             Some(source) => self.read_error(&source),
             None => ObjstoreError::LocalCorrupt {
                 path: self.path.clone(),
-                detail: format!("it is shorter than it was: part {number} is missing"),
+                detail: format!("the file ends before part {number}"),
             },
         })
     }
 
-    /// All digests, once the file was read to its end.
+    /// Waits until the whole file has been hashed.
     pub async fn fingerprint(&self) -> Result<Arc<Fingerprint>, ObjstoreError> {
         self.wait_for(|progress| progress.result.clone()).await?.map_err(|source| self.read_error(&source))
     }
 
-    /// Whether a part's ETag is right.
+    /// Returns true if `etag` equals the MD5 of part `number`.
     pub async fn matches_part_etag(&self, number: u32, etag: &str) -> Result<bool, ObjstoreError> {
         Ok(unquote_etag(etag) == hex(&self.part_md5(number).await?))
     }
@@ -88,7 +93,7 @@ impl BackgroundHasher {
     async fn wait_for<T>(&self, extract: impl Fn(&HashProgress) -> Option<T>) -> Result<T, ObjstoreError> {
         let mut progress = self.progress.clone();
         let ready = progress.wait_for(|progress| extract(progress).is_some()).await;
-        // Only the end of this process ends the reading before it has said how it ended.
+        // The sender is dropped without a result only when the process is shutting down.
         ready.ok().and_then(|progress| extract(&progress)).ok_or(ObjstoreError::Cancelled)
     }
 
@@ -99,7 +104,7 @@ impl BackgroundHasher {
 }
 
 impl Fingerprint {
-    /// Reads a file and tells of each part. None: nobody waits any more.
+    /// Hashes the file and publishes each part's MD5 to `tx`. Returns `None` if all receivers were dropped.
     fn compute(
         file: &dyn LocalFile,
         size: u64,
@@ -134,22 +139,23 @@ impl Fingerprint {
         Ok(Some(Self { blake3: whole.digest(), parts }))
     }
 
-    /// Whether it is the file that was dumped.
+    /// Checks the BLAKE3 digest against the one recorded when the file was dumped.
     pub fn check(&self, job: &UploadJob) -> Result<(), ObjstoreError> {
         if self.blake3 == job.blake3 {
             return Ok(());
         }
-        let detail = "its digest is not that of what was dumped".to_owned();
+        let detail = "the BLAKE3 digest has changed since the file was written".to_owned();
         Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail })
     }
 
-    /// Whether the object's ETag is right, sent in parts or, where there is one part, whole.
+    /// Returns true if `etag` is this file's multipart ETag or, for a file of one part, its plain MD5.
     pub fn matches_object_etag(&self, etag: &str) -> bool {
         let etag = unquote_etag(etag);
         etag == self.multipart_etag() || (self.parts.len() == 1 && etag == hex(&self.parts[0]))
     }
 
-    /// The ETag of an object that was sent in parts: the MD5 of the parts' MD5s, and their number.
+    /// Returns the ETag that S3 gives a multipart object: the MD5 of the concatenated part MD5s, a hyphen and
+    /// the part count.
     pub fn multipart_etag(&self) -> String {
         let mut digest = Md5::new();
         self.parts.iter().for_each(|part| digest.update(part));
@@ -158,17 +164,17 @@ impl Fingerprint {
     }
 }
 
-/// An ETag without its quotes; stores differ in sending them.
+/// Strips the quotes from an ETag. Some stores send them and others do not.
 pub fn unquote_etag(etag: &str) -> &str {
     etag.trim_matches('"')
 }
 
-/// Bytes in lower-case hexadecimal digits.
+/// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Bytes in base 64, as Content-MD5 wants them.
+/// Encodes an MD5 digest as Base64 for the `Content-MD5` header.
 pub fn base64(bytes: &[u8; 16]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::with_capacity(24);
@@ -206,7 +212,7 @@ mod tests {
         );
         assert_eq!(base64(&empty.part_md5(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
         assert_eq!(empty.part_md5(2).await.unwrap_err().code(), "local_damaged");
-        // md5 of "hello" and of " wor", "ld" by md5sum(1).
+        // The parts are "hello", " worl" and "d". The expected digests are from md5sum(1).
         let mut hello = job(path, b"hello world");
         let three = begin(&hello, 5).unwrap();
         assert!(three.matches_part_etag(1, "5d41402abc4b2a76b9719d911017c592").await.unwrap());

@@ -1,4 +1,4 @@
-//! The files that are sent: the operating system's, or those of whoever calls.
+//! The uploader's file system interface, which lets the caller substitute a simulated disk.
 
 use std::fs;
 use std::io;
@@ -8,22 +8,31 @@ use std::sync::Arc;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Opens files by path.
+/// A file system from which the uploader reads.
 pub trait LocalFiles: Send + Sync + 'static {
-    /// Opens one to read.
+    /// Opens a file for reading.
+    ///
+    /// # Errors
+    /// Returns the I/O error if the file does not exist or cannot be opened.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn LocalFile>>;
 }
 
-/// A file that is open.
+/// An open file that supports concurrent positional reads.
 pub trait LocalFile: Send + Sync + 'static {
-    /// How many bytes it has.
+    /// Returns the file's size in bytes.
+    ///
+    /// # Errors
+    /// Returns the I/O error if the file's metadata cannot be read.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `buffer` with the bytes from `offset` on.
+    /// Fills `buffer` with the bytes that start at `offset`.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the read fails or the file ends before `buffer` is full.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
-/// The operating system's.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemFiles;
 
@@ -43,8 +52,10 @@ impl LocalFile for fs::File {
     }
 }
 
-/// Runs work that waits for the disk on a thread of its own; on a runtime of one thread (a simulation) here, so that the
-/// order of events stays determined. None: the runtime ends.
+/// Runs `work` on Tokio's blocking pool. On a current-thread runtime (the simulator) it runs inline instead,
+/// to keep the order of events deterministic.
+///
+/// Returns `None` if the runtime is shutting down or the blocking task panicked.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::spawn_blocking(work).await.ok(),

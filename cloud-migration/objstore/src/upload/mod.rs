@@ -1,29 +1,42 @@
-//! Sends local files to a target: each in one request or in parts, as many at a time as the store bears, each byte checked.
+//! Resumable, checksummed uploads of local files to a target.
+//!
+//! An [`Uploader`] uploads a file as follows, while a background thread hashes it:
 //!
 //! ```text
-//!   is the object there already? -- yes: read and digest the file, compare --------------------------> done
-//!                     | no
-//!                     +-------------------> in parts
-//!                     |                       create, recorded | or resume: list, keep what is right
-//!   in one request, once all of it was read     send the rest, in any order, each once it was read and digested
-//!                     |                       complete, once all of it was read and is what was dumped
-//!                     `----> is the object there, with the right ETag and length? --> done
+//!   HEAD: does the object exist with the expected size and ETag? -- yes --> done
+//!        | no
+//!        +--------------------------------+
+//!        | small file                     | large file, or resuming
+//!        v                                v
+//!   check the file's BLAKE3 digest   create the upload and record its id, or list the parts to resume
+//!   PUT the whole file               PUT the missing parts in parallel, each as soon as it is hashed
+//!        |                           check the file's BLAKE3 digest
+//!        |                           complete the upload
+//!        +--------------------------------+
+//!        v
+//!   HEAD: check the object's size and ETag --> done
 //! ```
 //!
-//! * What a part's ETag must be is known before it is sent. The file is read ahead and digested while its first parts travel; nothing
-//!   becomes an object before the whole was compared with the digest of what was dumped.
-//! * An upload is recorded before its first part is sent, so that whoever comes later can find it, go on or abort it.
-//! * What the store lists is what it has; the record only says where to look.
-//! * No part is in memory: a request reads its part from the disk in chunks, as fast as they leave.
-//! * Dropping the future, or cancelling, closes the connections at once.
+//! All files of one uploader share a rate limit and an adaptive concurrency limit.
+//!
+//! # Invariants
+//!
+//! * Each PUT carries a `Content-MD5` header, and the returned ETag is checked against the same MD5.
+//! * A corrupt local file never becomes an object. Parts may be sent before the whole file is hashed, but the
+//!   upload is completed only if the file's digest matches [`UploadJob::blake3`].
+//! * The upload id is recorded ([`UploadEvents::created`]) before the first part is sent, so that after a
+//!   crash any node can resume or abort the upload.
+//! * On resume, the store's list of parts is authoritative. The recorded parts are used only if listing is
+//!   denied or unsupported. Either way, a part is reused only if its ETag matches the local data.
+//! * Parts are streamed from disk and are never held in memory whole.
+//! * Cancelling the upload or dropping its future closes its connections immediately.
 
 mod body;
 mod concurrency;
 mod events;
+mod file_upload;
 mod fingerprint;
 mod local;
-mod multipart;
-mod single_put;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,25 +55,27 @@ pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
 use fingerprint::BackgroundHasher;
 pub use local::{LocalFile, LocalFiles, SystemFiles};
 
-/// S3's rule: no upload has more parts.
+/// S3's limit on the number of parts in one upload.
 pub const PARTS_MAX: u64 = 10_000;
-/// S3's rule: no part but the last is smaller.
+/// S3's minimum size for every part except the last.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// S3's rule: no part is larger.
+/// S3's maximum part size.
 pub const PART_BYTES_MAX: u64 = 5 << 30;
 
-/// How much is sent how fast.
+/// The part size, concurrency and rate limits of an [`Uploader`].
 #[derive(Clone, Debug)]
 pub struct UploadLimits {
-    /// A file of more bytes goes in parts.
+    /// Files larger than this use a multipart upload. The default is 100 MB.
     pub multipart_bytes: u64,
-    /// The length of a part; grown where a file would need more than [`PARTS_MAX`].
+    /// The part size. It is increased for a file that would exceed [`PARTS_MAX`] parts. The default is 16
+    /// MiB.
     pub part_bytes: u64,
-    /// Requests with data at a time, over all files of this uploader.
+    /// The maximum number of PUT requests in flight across all files. The default is 4.
     pub parallel_parts: usize,
-    /// Bytes per second, over all files of this uploader; 0: no limit.
+    /// The rate limit across all files. The default, 0, means unlimited.
     pub bytes_per_second: u64,
-    /// No part but the last is smaller. Only a store that keeps no such rule takes less than [`PART_BYTES_MIN`].
+    /// The minimum size for every part except the last. S3 requires at least [`PART_BYTES_MIN`], the default;
+    /// smaller values are for test stores.
     pub part_bytes_min: u64,
 }
 
@@ -76,13 +91,13 @@ impl Default for UploadLimits {
     }
 }
 
-/// Sends files to one target. Clones share the limits.
+/// Uploads files to one target. Clones share the concurrency and rate limits.
 #[derive(Clone)]
 pub struct Uploader {
     target: Target,
     limits: UploadLimits,
     concurrency: ConcurrencyLimit,
-    /// Requests that have passed it.
+    /// The number of requests that hold a permit from `concurrency`.
     in_flight: Arc<Mutex<usize>>,
     rate: RateLimiter,
     files: Arc<dyn LocalFiles>,
@@ -94,69 +109,79 @@ impl std::fmt::Debug for Uploader {
     }
 }
 
-/// One file that is to be sent.
+/// One file to upload.
 #[derive(Clone, Debug)]
 pub struct UploadJob {
-    /// The object's key below the target's prefix.
+    /// The object key, relative to the target's prefix.
     pub key: String,
-    /// The local file.
+    /// The path of the local file.
     pub path: PathBuf,
-    /// Its length, as it was dumped.
+    /// The file's size in bytes, as recorded when it was dumped.
     pub length: u64,
-    /// Its digest, as it was dumped.
+    /// The file's digest, as recorded when it was dumped.
     pub blake3: Digest,
-    /// An upload that was begun earlier, here or on another node.
+    /// An interrupted multipart upload to resume, which may have been started by another node.
     pub resume: Option<ResumeState>,
 }
 
-/// An upload that was begun earlier.
+/// The recorded state of an interrupted multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResumeState {
-    /// What the store calls it.
+    /// The S3 upload id.
     pub upload_id: String,
-    /// The length of its parts.
+    /// The part size with which the upload was started.
     pub part_bytes: u64,
-    /// The parts that were recorded, with their ETags. Used only where the store cannot list parts.
+    /// The recorded ETags by part number. Used only if listing parts is denied or unsupported.
     pub parts: BTreeMap<u32, String>,
 }
 
-/// A file that is at the store, whole and checked.
+/// An object whose upload has been completed and verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UploadedObject {
     /// The object's ETag, verbatim.
     pub etag: String,
-    /// Its length.
+    /// The size in bytes.
     pub length: u64,
-    /// Bytes that were at the store already, from an earlier try.
+    /// The number of bytes that an earlier attempt had already uploaded.
     pub reused_bytes: u64,
 }
 
 impl Uploader {
-    /// An uploader for one target.
+    /// Creates an uploader that reads from the operating system's file system.
     pub fn new(target: Target, limits: UploadLimits) -> Self {
         let concurrency = ConcurrencyLimit::new(limits.parallel_parts);
         let rate = RateLimiter::new(limits.bytes_per_second);
         Self { target, limits, concurrency, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
     }
 
-    /// The same, for files that lie elsewhere than with the operating system.
+    /// Makes the uploader read from `files` instead of the operating system's file system.
     pub fn with_files(self, files: Arc<dyn LocalFiles>) -> Self {
         Self { files, ..self }
     }
 
-    /// The same, with parts of other lengths: no part but the last is smaller than `part_bytes_min`.
+    /// Returns a clone that uses multipart uploads, with the given part sizes, for all files over one byte.
+    /// This lets tests exercise multipart uploads with small files.
     pub fn with_parts(&self, part_bytes: u64, part_bytes_min: u64) -> Self {
         let limits = UploadLimits { multipart_bytes: 1, part_bytes, part_bytes_min, ..self.limits };
         Self { limits, ..self.clone() }
     }
 
-    /// The target.
+    /// Returns the target.
     pub fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Sends a file. When this returns an error, what was sent stays at the store, to be resumed or aborted by whoever has
-    /// the record.
+    /// Uploads one file, unless the target already has an identical object.
+    ///
+    /// # Errors
+    /// * [`ObjstoreError::Cancelled`] if `cancel` is cancelled.
+    /// * [`ObjstoreError::Local`] if the file cannot be read.
+    /// * [`ObjstoreError::LocalCorrupt`] if the file's size or digest differs from `job`.
+    /// * [`ObjstoreError::NotRecorded`] if [`UploadEvents::created`] fails.
+    /// * [`ObjstoreError::Mismatch`] if the stored data does not match or the store keeps losing the upload.
+    /// * A [request error](ObjstoreError#request-errors).
+    ///
+    /// After an error, the uploaded parts remain at the store. The caller must resume or abort the upload.
     pub async fn upload(
         &self,
         job: &UploadJob,
@@ -182,7 +207,7 @@ impl Uploader {
         if let Some(etag) = self.existing_etag(job, &hashing).await? {
             return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
         }
-        let upload = multipart::FileUpload { uploader: self, job, file, hashing, part_bytes, events };
+        let upload = file_upload::FileUpload { uploader: self, job, file, hashing, part_bytes, events };
         let (etag, reused_bytes) = if self.is_multipart(job) {
             Box::pin(upload.put_multipart()).await?
         } else {
@@ -195,7 +220,8 @@ impl Uploader {
         job.resume.is_some() || job.length > self.limits.multipart_bytes
     }
 
-    /// The length of the job's parts. Whoever resumes keeps it, or no part would fit.
+    /// Returns the part size for `job`. A resumed upload keeps its original size, so that its parts can be
+    /// reused.
     fn part_bytes(&self, job: &UploadJob) -> u64 {
         match &job.resume {
             Some(resume) => resume.part_bytes.max(1),
@@ -206,7 +232,7 @@ impl Uploader {
         }
     }
 
-    /// The object's ETag, if it is there as it should be.
+    /// Returns the object's ETag if the object exists and matches the local file's size and digests.
     async fn existing_etag(
         &self,
         job: &UploadJob,
@@ -220,7 +246,8 @@ impl Uploader {
     }
 }
 
-/// The length of parts: as wished, within S3's rules, and large enough for no more than [`PARTS_MAX`] of them.
+/// Returns the part size for a file of `length` bytes: `requested`, clamped between `part_bytes_min` and
+/// [`PART_BYTES_MAX`], then increased if the file would need more than [`PARTS_MAX`] parts.
 pub fn part_bytes(length: u64, requested: u64, part_bytes_min: u64) -> u64 {
     requested.clamp(part_bytes_min, PART_BYTES_MAX).max(length.div_ceil(PARTS_MAX))
 }

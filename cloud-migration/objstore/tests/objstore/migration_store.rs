@@ -1,4 +1,4 @@
-//! A migration store among strangers.
+//! Tests the migration store's HTTP API, including misbehaving clients and lost responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Less than a connection may be silent while there is room.
+/// Shorter than the server's 10 s header read timeout, so a connection closed within it was evicted.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn idle_connections_do_not_block_clients() {
     let mut idle_connections = Vec::new();
     for sent in ["", &request[..40], request] {
         idle_connections.clear();
-        // More than there is room for.
+        // Exceed the server's limit of 256 connections.
         for _ in 0..260 {
             let mut connection = TcpStream::connect(address).await.unwrap();
             connection.write_all(sent.as_bytes()).await.unwrap();
@@ -41,11 +41,11 @@ async fn idle_connections_do_not_block_clients() {
         }
         client.check_writable().await.unwrap();
         let read =
-            timeout(PROMPT_TIMEOUT, idle_connections[0].read_u8()).await.expect("the first ones made room");
-        assert!(read.is_err(), "there is no answer to {sent:?}");
+            timeout(PROMPT_TIMEOUT, idle_connections[0].read_u8()).await.expect("the oldest is evicted");
+        assert!(read.is_err(), "the incomplete request {sent:?} got a response");
     }
     stop.cancel();
-    timeout(PROMPT_TIMEOUT, serving).await.expect("nobody holds up the end").unwrap().unwrap();
+    timeout(PROMPT_TIMEOUT, serving).await.expect("idle connections do not delay shutdown").unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn read_only_store_credentials_fail_preflight() {
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
 }
 
-/// A request that must succeed; gives the ETag and the JSON of its answer, as far as it has them.
+/// Sends a request that must succeed. Returns the response's ETag and JSON body, or empty values if absent.
 async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let request = client.request(method, url).header("content-type", "application/json").body(body);
@@ -72,7 +72,8 @@ async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Valu
     (etag, serde_json::from_slice(&response.bytes().await.unwrap()).unwrap_or_default())
 }
 
-/// Somebody who knows nothing of files sends a dump as one object: whole, or in parts. Each call meets a store that has just started.
+/// A client of the base protocol uploads a dump as one object, with a single PUT or in parts. Each API call
+/// goes to a newly started migration store, which shows that the service is stateless.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_file_protocol_works_across_store_restarts() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
@@ -118,7 +119,7 @@ async fn registration_survives_lost_response() {
     assert!(lost.load(Ordering::Relaxed));
 }
 
-/// Each of up to ten thousand URLs would repeat it.
+/// The upload id is repeated in up to 10,000 URLs, so a long one would inflate the response.
 #[tokio::test]
 async fn oversized_upload_id_is_rejected() {
     let fake = crate::support::fake_s3::start().await;

@@ -1,5 +1,5 @@
-//! The same against a real S3 server: SeaweedFS checks signatures, ETags, sizes and orders. Skipped, with a word, where it
-//! cannot be had.
+//! Tests against SeaweedFS, a real S3 server that checks signatures, ETags, part sizes and part order. The
+//! tests are skipped, with a message, if SeaweedFS is not available.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,8 @@ async fn uploads_survive_injected_faults() {
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         target.check_writable().await.unwrap();
-        // Every third part meets something else; but no part so often that its retries are used up.
+        // Inject a rotating fault into every third request, but at most three per part, so that no part
+        // exhausts its retries.
         let fault_counts = std::sync::Mutex::new(std::collections::BTreeMap::<_, u32>::new());
         let is_exempt = move |part| {
             let mut fault_counts = fault_counts.lock().unwrap();
@@ -73,7 +74,7 @@ async fn upload_survives_store_restart() {
     let dir = tempfile::tempdir().unwrap();
     for mode in MODES {
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
-        // After a kill this store takes 13 to 25 s to take writes again; the retries must outlast that.
+        // After a kill, SeaweedFS needs 13 to 25 s to accept writes again. The retries must outlast that.
         let retries = RetryPolicy {
             retries_max: 30,
             initial_delay: Duration::from_millis(300),
@@ -98,19 +99,19 @@ async fn upload_survives_store_restart() {
         server.kill();
         tokio::time::sleep(Duration::from_secs(1)).await;
         server.restart(BUCKET);
-        eprintln!("{mode:?}: the store takes writes again {:?} after the kill", killed.elapsed());
+        eprintln!("{mode:?}: the store accepts writes again {:?} after the kill", killed.elapsed());
         let uploaded = sending.await.unwrap().unwrap();
         eprintln!(
-            "{mode:?}: all is there {:?} after the kill, {} retries",
+            "{mode:?}: upload finished {:?} after the kill, {} retries",
             killed.elapsed(),
             events.retries.lock().len()
         );
-        assert!(!events.retries.lock().is_empty(), "{mode:?}: nobody noticed the kill");
+        assert!(!events.retries.lock().is_empty(), "{mode:?}: the kill caused no retries");
         let stored = uploader.target().get(&job.key).await.unwrap();
         assert!(stored[..] == random_bytes(62 * MIB)[..] && uploaded.length == job.length, "{mode:?}");
         let resent = proxy.part_bytes() - job.length;
-        // What was under way may have to go again, each part once for every time that the store was not there.
-        eprintln!("{mode:?}: {resent} bytes of parts met the dead store or were sent again");
+        // Parts in flight are resent once per failed attempt, so this amount is printed but not asserted.
+        eprintln!("{mode:?}: {resent} bytes of parts were resent");
     }
 }
 
@@ -147,7 +148,7 @@ async fn another_node_resumes_interrupted_upload() {
         assert_eq!(
             proxy.part_bytes(),
             second.length - uploaded.reused_bytes,
-            "{mode:?}: more was sent than was missing"
+            "{mode:?}: only the missing parts should be sent"
         );
     }
 }
@@ -196,7 +197,7 @@ async fn bad_targets_yield_distinct_error_codes() {
     };
     let good = credentials(&server.endpoint());
     let wrong = good.clone().with("AWS_SECRET_ACCESS_KEY", "hush-hush");
-    let unknown_key = good.clone().with("AWS_ACCESS_KEY_ID", "stranger");
+    let unknown_key = good.clone().with("AWS_ACCESS_KEY_ID", "unknown");
     let closed_port = good.clone().with("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
     let cases = [
         (open("bucket", &wrong), "target_denied", false),
@@ -225,7 +226,7 @@ async fn manifest_is_never_overwritten() {
         let error = target.put_manifest(b"{\"two\":2}").await.unwrap_err();
         assert_eq!((error.code(), error.is_retryable()), ("target_exists", false), "{mode:?}: {error}");
         assert_eq!(target.check_writable().await.unwrap_err().code(), "target_exists", "{mode:?}");
-        // Without the look before it, too.
+        // The conditional PUT alone, without the HEAD in `put_manifest`, also prevents the overwrite.
         let error = target.put("MANIFEST.json", "{}".into(), true).await.unwrap_err();
         assert_eq!(error.code(), "target_exists", "{mode:?}: {error}");
         target.seal().await.unwrap();
@@ -257,7 +258,7 @@ async fn migration_store_requires_token_and_urls_expire() {
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
     location.external_id = with("open sesame", &location).register().await.unwrap();
     let target = with("open sesame", &location);
-    // At 8 MB/s each part's URL but the first ones expires while it waits; those refused are asked for again.
+    // At 8 MiB/s, the later URLs of a batch expire before they are used, and the uploader must refresh them.
     let limits = UploadLimits { bytes_per_second: 8 << 20, ..multipart_limits(1) };
     let events = recorder();
     upload_and_verify(

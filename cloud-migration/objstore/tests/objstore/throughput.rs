@@ -1,5 +1,8 @@
-//! How fast it is. Not judged by itself: `cargo test --release -p flotilla-objstore speed -- --ignored --nocapture
-//! --test-threads 1` prints figures, of this machine under whatever else it does.
+//! Throughput measurements. They assert no thresholds, and the results depend on the host and its load.
+//!
+//! ```text
+//! cargo test --release -p flotilla-objstore throughput -- --ignored --nocapture --test-threads 1
+//! ```
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 const RAW_BYTES: u64 = 512 << 20;
 
-/// Seconds that this thread has been on a core: what others do on the machine does not count.
+/// Returns this thread's CPU time in seconds, which excludes time spent waiting for a CPU.
 fn thread_cpu_seconds() -> f64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1e9
 }
 
-/// The most memory that this process has had.
+/// Returns the peak resident set size of this process.
 fn memory_peak_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
@@ -43,11 +46,11 @@ fn header(codec: Codec) -> FileHeader {
     }
 }
 
-/// Values of 256 bytes that shrink to about half, as JSON or protocol messages would.
+/// Returns a 256-byte value that compresses to about half, like typical JSON or protobuf data.
 fn value(number: u64, random: &[u8]) -> Vec<u8> {
     let at = number.wrapping_mul(7_919) as usize % (random.len() - 128);
     let mut value =
-        format!("{{\"user\":{number:012},\"name\":\"somebody with a name\",\"note\":\"").into_bytes();
+        format!("{{\"user\":{number:012},\"name\":\"Example User Name Jr\",\"note\":\"").into_bytes();
     value.extend(random[at..at + 100].iter().map(|byte| b' ' + byte % 90));
     value.resize(256, b'.');
     value
@@ -72,7 +75,7 @@ fn write(codec: Codec) -> (Vec<u8>, u64, f64) {
 }
 
 #[test]
-#[ignore = "measures; run it alone, in release"]
+#[ignore = "benchmark; run it alone with --release"]
 fn measure_dump_write_and_read_per_core() {
     for codec in [Codec::Zstd, Codec::None] {
         let (file, raw, write_seconds) = write(codec);
@@ -82,14 +85,15 @@ fn measure_dump_write_and_read_per_core() {
         assert_eq!(summary.raw_bytes, raw);
         let (raw, stored) = (raw as f64 / MIB as f64, file.len() as f64 / MIB as f64);
         eprintln!(
-            "{codec:?}: {raw:.0} MiB of rows in {stored:.0} MiB; write {:.0} MiB/s a core, read and verify {:.0} MiB/s a core",
+            "{codec:?}: {raw:.0} MiB of rows stored in {stored:.0} MiB; per core: write {:.0} MiB/s, \
+             read and verify {:.0} MiB/s",
             raw / write_seconds,
             raw / read
         );
     }
 }
 
-/// A plain client: parts from memory to presigned URLs, four at a time, nothing checked.
+/// Times the baseline: parts are sent from memory to presigned URLs, four at a time, without checksums.
 async fn time_baseline_upload(
     target: &Target,
     client: &reqwest::Client,
@@ -114,7 +118,8 @@ async fn time_baseline_upload(
     elapsed
 }
 
-/// The uploader: the same bytes as several files at once, read from the disk, digested, checked and completed.
+/// Times the uploader on the same data as several concurrent files, including disk reads, hashing,
+/// verification and completion.
 async fn time_uploader(target: &Target, jobs: &[UploadJob], part: usize) -> Duration {
     let limits =
         UploadLimits { part_bytes: part as u64, multipart_bytes: part as u64, ..UploadLimits::default() };
@@ -131,7 +136,7 @@ async fn time_uploader(target: &Target, jobs: &[UploadJob], part: usize) -> Dura
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures; run it alone, in release"]
+#[ignore = "benchmark; run it alone with --release"]
 async fn measure_upload_against_baseline_client() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let (part, mib) = (16 * MIB, 512);
@@ -157,7 +162,8 @@ async fn measure_upload_against_baseline_client() {
             mib as f64 / time_baseline_upload(&target, &client, &content, part).await.as_secs_f64();
         let ratio = uploader_rate / baseline_rate;
         eprintln!(
-            "upload {uploader_rate:.0} MiB/s, plain client {baseline_rate:.0} MiB/s, ratio {ratio:.2}; memory peak grew by {peak} MiB"
+            "uploader {uploader_rate:.0} MiB/s, baseline {baseline_rate:.0} MiB/s, ratio {ratio:.2}; \
+             peak RSS grew by {peak} MiB"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Uploads against a small S3 in memory, through a proxy that hurts: every class of failure, in both modes.
+//! Tests uploads to the in-memory S3 server through the fault-injecting proxy, for each failure class and
+//! both kinds of target.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,7 +30,7 @@ async fn small_file_is_uploaded_once_in_one_request() {
                 job.length,
                 "{mode:?}"
             );
-            assert_eq!(second_events.sent.load(Ordering::SeqCst), 0, "{mode:?}: sent again");
+            assert_eq!(second_events.sent.load(Ordering::SeqCst), 0, "{mode:?}: the file was resent");
         }
     }
 }
@@ -62,7 +63,7 @@ async fn resumes_upload_with_over_a_thousand_parts() {
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(300, 8));
         let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(300 * 1_204 + 1));
-        // The store dies at part 1100; everything before is kept.
+        // All parts after 1100 fail. The earlier ones remain at the store.
         proxy.set_plan(|request| {
             if request.part().is_some_and(|part| part > 1_100) {
                 Fault::Status(500, "InternalError")
@@ -77,12 +78,12 @@ async fn resumes_upload_with_over_a_thousand_parts() {
         job.resume = Some(events.resume_state());
         let uploaded = upload_and_verify(&uploader, &job, &events).await;
         assert!(uploaded.etag.contains("-1205"), "{mode:?}: {}", uploaded.etag);
-        assert!(uploaded.reused_bytes >= 300 * 1_085, "{mode:?}: kept only {}", uploaded.reused_bytes);
+        assert!(uploaded.reused_bytes >= 300 * 1_085, "{mode:?}: reused only {}", uploaded.reused_bytes);
         assert_eq!(proxy.part_bytes(), job.length - uploaded.reused_bytes, "{mode:?}: parts were sent again");
     }
 }
 
-/// Each fault hits a part twice; the file arrives whole, and the class is the right one.
+/// Each fault is injected twice into one part. The upload must succeed and report the expected failure class.
 #[tokio::test]
 async fn part_upload_retries_every_transient_fault() {
     let faults = [
@@ -102,7 +103,7 @@ async fn part_upload_retries_every_transient_fault() {
     futures::future::join_all(all.map(|(mode, (fault, class))| async move {
         let (fake, dir) = (crate::support::fake_s3::start().await, tempfile::tempdir().unwrap());
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        // Silence must be told from a busy machine: where it is not the fault, nobody waits for it.
+        // Use a short idle timeout only for the hang, so that a loaded host causes no spurious timeouts.
         let idle_timeout = Duration::from_secs(if matches!(fault, Fault::Hang) { 4 } else { 60 });
         let target =
             open_with(mode, &proxy.endpoint, RequestOptions { idle_timeout, ..fast_retries() }).await;
@@ -128,7 +129,7 @@ async fn expired_url_is_refreshed_once() {
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
         let expired = std::sync::Mutex::new(std::collections::BTreeSet::new());
-        // The first URL of each part is refused, whenever it comes; a second one is taken only if it is another one.
+        // Reject the first attempt at each part, as if its URL had expired.
         proxy.set_plan(move |request| {
             let first = request.part().is_some_and(|part| expired.lock().unwrap().insert(part));
             if first { Fault::Status(403, "AccessDenied") } else { Fault::Pass }
@@ -171,7 +172,7 @@ async fn completion_survives_errors_and_lost_responses() {
             upload_and_verify(&uploader, &job, &recorder()).await;
             assert_eq!(proxy.faults_injected(), times, "{mode:?} {fault:?}");
             assert_eq!(proxy.part_bytes(), job.length, "{mode:?} {fault:?}: parts were sent again");
-            assert!(fake.store.lock().uploads.is_empty(), "{mode:?} {fault:?}: an upload is left");
+            assert!(fake.store.lock().uploads.is_empty(), "{mode:?} {fault:?}: an upload leaked");
         }
     }
 }
@@ -212,7 +213,8 @@ async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
         );
         let sending = uploader.upload(&job, events.clone(), &cancel);
         let watching = async {
-            // Not before two more hang at the proxy: one that is still on its way there would be counted later.
+            // Also wait until two more parts hang at the proxy. A request still in flight to the proxy would
+            // otherwise be counted after the log is reset.
             while events.completion_order.lock().len() < 5 || proxy.faults_injected() < 2 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -220,7 +222,7 @@ async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
         };
         let (result, ()) = futures::join!(sending, watching);
         assert_eq!(result.unwrap_err().code(), "cancelled");
-        // Part 2 rots at the store: same ETag listed would be a lie, so the fake lists what it has.
+        // Corrupt part 2 at the store. The listing shows its new size and ETag.
         let corrupted = fake.store.lock().uploads.values_mut().next().map(|(_, parts)| {
             parts.insert(2, (b"other".to_vec(), "\"00\"".to_owned()));
         });
@@ -255,7 +257,7 @@ async fn cancellation_interrupts_part_in_flight() {
         let (result, cancelled) = futures::join!(uploader.upload(&job, recorder(), &cancel), stopping);
         assert_eq!(result.unwrap_err().code(), "cancelled", "{mode:?}");
         assert!(cancelled.elapsed() < Duration::from_millis(500), "{mode:?}: {:?}", cancelled.elapsed());
-        assert!(proxy.faults_injected() > 0, "{mode:?}: no part was under way");
+        assert!(proxy.faults_injected() > 0, "{mode:?}: no part was in flight");
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty(), "{mode:?}");
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 0, "{mode:?}");
@@ -279,7 +281,7 @@ async fn busy_store_reduces_concurrency() {
     let refused = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 8));
     let error = uploader.upload(&refused, recorder(), &CancellationToken::new()).await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_busy", true), "{error}");
-    // From one at a time it grows by one after as many successes: no more than four within eight parts.
+    // The limit restarts at 1 and grows by one after `limit` successes, so eight parts reach at most 4.
     proxy.set_plan(slow);
     let after_backoff = recorder();
     upload_and_verify(
@@ -289,11 +291,11 @@ async fn busy_store_reduces_concurrency() {
     )
     .await;
     let peak = after_backoff.in_flight_peak.load(Ordering::SeqCst);
-    assert!((2..=4).contains(&peak), "{peak} at a time after the store was busy");
+    assert!((2..=4).contains(&peak), "peak concurrency after the overload was {peak}");
     let later = recorder();
     upload_and_verify(&uploader, &job(dir.path(), "m1-a1/h.kvd", &random_bytes(PART_BYTES * 40)), &later)
         .await;
-    assert_eq!(later.in_flight_peak.load(Ordering::SeqCst), 8, "it never grew back");
+    assert_eq!(later.in_flight_peak.load(Ordering::SeqCst), 8, "the concurrency limit did not recover");
 }
 
 #[tokio::test]
@@ -326,11 +328,11 @@ async fn corrupt_local_file_is_not_uploaded() {
     std::fs::remove_file(&job.path).unwrap();
     let error = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap_err();
     assert_eq!(error.code(), "local_io", "{error}");
-    assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "it became an object");
+    assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "an object was created");
 }
 
-/// Parts leave before the whole file was read, so those of a damaged file may be at the store: no object comes of them, and
-/// whoever has the right file sends only what differs.
+/// Parts are sent before the whole file is hashed, so parts of a corrupt file can reach the store. They must
+/// not become an object, and resuming with the intact file resends only the parts that differ.
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_corrupt_file_never_become_an_object() {
     for mode in MODES {
@@ -344,7 +346,7 @@ async fn parts_of_corrupt_file_never_become_an_object() {
         let events = recorder();
         let error = uploader.upload(&job, events.clone(), &CancellationToken::new()).await.unwrap_err();
         assert_eq!(error.code(), "local_damaged", "{mode:?}: {error}");
-        assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "{mode:?}: it became an object");
+        assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "{mode:?}: an object was created");
         std::fs::write(&job.path, intact).unwrap();
         job.resume = Some(events.resume_state());
         proxy.reset_request_log();
@@ -353,8 +355,8 @@ async fn parts_of_corrupt_file_never_become_an_object() {
             4 * PART_BYTES as u64,
             "{mode:?}"
         );
-        assert_eq!(proxy.part_bytes(), PART_BYTES as u64, "{mode:?}: more was sent than differs");
-        // A small one is read to its end before anything of it is sent.
+        assert_eq!(proxy.part_bytes(), PART_BYTES as u64, "{mode:?}: only the corrupt part should be resent");
+        // A small file is hashed completely before any of it is sent.
         let small = corrupt_small_job(dir.path());
         proxy.reset_request_log();
         let error = Uploader::new(uploader.target().clone(), UploadLimits::default())
@@ -366,7 +368,7 @@ async fn parts_of_corrupt_file_never_become_an_object() {
     }
 }
 
-/// A file that goes in one request, and is not what was dumped.
+/// Returns a job for a single-PUT file whose content does not match its recorded digest.
 fn corrupt_small_job(dir: &std::path::Path) -> flotilla_objstore::UploadJob {
     let small = job(dir, "m1-a1/small.kvd", &random_bytes(PART_BYTES));
     std::fs::write(&small.path, vec![0; PART_BYTES]).unwrap();
@@ -383,6 +385,7 @@ async fn upload_respects_rate_limit() {
     let started = Instant::now();
     uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap();
     let measured = 4_000_000.0 / started.elapsed().as_secs_f64();
-    // Never faster. That it is not slower either is the limiter's own test, in a time that no busy machine stretches.
+    // Check only the upper bound. The rate limiter's own tests check the lower bound in virtual time, which
+    // host load cannot affect.
     assert!(measured < 1.1 * rate as f64, "{measured} bytes per second");
 }

@@ -1,4 +1,4 @@
-//! Whole dumps at a target: what verification finds, what comes back, and what gc takes away. Against the S3 in memory.
+//! Tests verification, download and garbage collection of dumps against the in-memory S3 server.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,7 @@ fn key(shard: u32) -> String {
     format!("m1-a1/g1/s{shard:05}-0000.kvd")
 }
 
-/// A dump file of a shard, and what the manifest says of it.
+/// Returns the dump file of `shard` and its manifest entry.
 fn dump_file(shard: u32) -> (Vec<u8>, ManifestFile) {
     dump_file_of_migration(shard, 1)
 }
@@ -70,7 +70,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
     (bytes, listed)
 }
 
-/// Sends a whole dump.
+/// Uploads and seals a complete dump.
 async fn upload_dump(target: &Target) -> Manifest {
     let dir = tempfile::tempdir().unwrap();
     let uploader = Uploader::new(target.clone(), UploadLimits::default());
@@ -105,10 +105,10 @@ async fn upload_dump(target: &Target) -> Manifest {
     manifest
 }
 
-/// Changes an object behind everybody's back; the ETag stays what it was, as when a disk rots.
+/// Modifies a stored object without updating its ETag, like silent disk corruption.
 fn corrupt_object(fake: &FakeS3, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
     let mut store = fake.store.lock();
-    let found = store.objects.iter_mut().find(|(name, _)| name.ends_with(key)).expect("the object is there");
+    let found = store.objects.iter_mut().find(|(name, _)| name.ends_with(key)).expect("the object exists");
     change(&mut found.1.0);
 }
 
@@ -153,7 +153,7 @@ async fn corruption_is_detected_and_names_the_file() {
     };
     let cut: Change = |bytes| bytes.truncate(bytes.len() - 1);
     let swap: Change = |bytes| *bytes = dump_file(0).0;
-    // What happened, whether lengths and ETags betray it.
+    // Each case has a name, the corruption, and whether a shallow verification detects it.
     for (case, change, shallow) in
         [("flipped", flip, false), ("cut", cut, true), ("another file", swap, true)]
     {
@@ -180,7 +180,7 @@ async fn missing_or_swapped_file_is_reported() {
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = upload_dump(&target).await;
     fake.store.lock().objects.retain(|name, _| !name.ends_with(&key(2)));
-    // Shard 0's file in the place of shard 1's, with an ETag and a length that fit.
+    // Replace shard 1's file with shard 0's, keeping the expected ETag and size.
     let other = dump_file(0).0;
     let length = manifest.files[1].length as usize;
     corrupt_object(&fake, &key(1), |bytes| {
@@ -192,17 +192,17 @@ async fn missing_or_swapped_file_is_reported() {
     assert_eq!(keys, [key(1), key(2)], "{found:?}");
 }
 
-/// Files that are whole, and not the ones that the manifest names.
+/// The files are valid in themselves but are not the ones that the manifest lists.
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_file_under_wrong_key_is_detected() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = upload_dump(&target).await;
-    // Another file of the same shard and length: only the digest tells. (A number in its header differs.)
+    // Same shard and size, but a different migration id in the header: only the digest check detects this.
     let other = dump_file_of_migration(1, 2).0;
     assert_eq!(other.len() as u64, manifest.files[1].length);
     corrupt_object(&fake, &key(1), |bytes| *bytes = other);
-    // Shard 0's file, and a manifest that says so: only the header tells.
+    // Shard 0's file as shard 2, with a manifest entry forged to match: only the header check detects this.
     let copy = manifest.files[0].clone();
     let mut files = manifest.files.clone();
     files[2] = ManifestFile { key: key(2), shard: 2, ..copy };
@@ -222,7 +222,7 @@ async fn valid_file_under_wrong_key_is_detected() {
     assert_eq!((digest.code(), header.code()), ("dump_damaged", "dump_damaged"));
 }
 
-/// A copy made by other tools has other ETags, and is as good as its bytes.
+/// Copying a dump with other tools can change its ETags. A deep verification checks only the content.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_with_different_etags_passes_deep_verify() {
     let fake = crate::support::fake_s3::start().await;
@@ -269,7 +269,7 @@ async fn interrupted_download_resumes_at_offset() {
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         let manifest = upload_dump(&target).await;
-        // Twice for each file: half of what was asked for, then a broken connection.
+        // Truncate the first two responses for each file halfway through.
         let hits = std::sync::Mutex::new(std::collections::BTreeMap::<String, u32>::new());
         proxy.set_plan(move |request| {
             let is_file = request.method == "GET" && request.path.ends_with(".kvd");
@@ -350,11 +350,11 @@ async fn gc_deletes_only_orphans() {
     target.delete_orphans(&orphans).await.unwrap();
     assert_eq!(target.find_orphans(&active).await.unwrap(), flotilla_objstore::Orphans::default());
     assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
-    assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload is left alone");
+    assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload must be kept");
     corrupt_object(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
     assert!(
         matches!(target.find_orphans(&active).await, Err(ObjstoreError::Manifest(_))),
-        "what protects cannot be read"
+        "GC must fail if the manifest is corrupt"
     );
 }
 
@@ -379,7 +379,7 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     assert_eq!(remaining.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);
 }
 
-/// A migration may be called off between its manifest and its last word.
+/// A migration can be cancelled after it wrote the manifest but before it is marked as done.
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_objects_removes_only_its_own_manifest() {
     let fake = crate::support::fake_s3::start().await;
@@ -389,14 +389,15 @@ async fn delete_objects_removes_only_its_own_manifest() {
     assert_eq!(target.delete_objects("m2-a1").await.unwrap(), 1);
     assert!(
         target.verify(false, &NoopVerifyEvents).await.unwrap().damaged.is_empty(),
-        "migration 1 is left alone"
+        "the dump of migration 1 must stay intact"
     );
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), u64::from(SHARDS) + 1);
-    assert!(!target.has_manifest().await.unwrap(), "a manifest stands over objects that are gone");
+    assert!(!target.has_manifest().await.unwrap(), "the manifest still references deleted objects");
     upload_dump(&target).await;
 }
 
-/// A migration may be called off when its store has just sealed it: there is nothing to tidy up but what was left over.
+/// A migration can be cancelled just after it was sealed. Cleanup then aborts leftover uploads but keeps the
+/// dump.
 #[tokio::test(flavor = "multi_thread")]
 async fn sealed_dump_is_not_deleted() {
     let fake = crate::support::fake_s3::start().await;
@@ -408,7 +409,7 @@ async fn sealed_dump_is_not_deleted() {
     assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
 }
 
-/// A store is whatever answers at an address that somebody names.
+/// The endpoint is supplied by the user and is untrusted, so the size of its responses must be bounded.
 #[tokio::test]
 async fn oversized_response_is_rejected() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -420,7 +421,7 @@ async fn oversized_response_is_rejected() {
     assert!(error.to_string().contains("longer than"), "{error}");
 }
 
-/// Whoever spawns needs futures that may change threads.
+/// Callers pass these futures to `tokio::spawn`, which requires `Send`.
 #[tokio::test]
 async fn futures_are_send() {
     fn is_send<T: Send>(_: T) {}

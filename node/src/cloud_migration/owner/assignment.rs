@@ -16,17 +16,20 @@ use tracing::warn;
 use super::stall::StallDetector;
 use super::tasks::{JobOwner, TaskOutcome, job_failure};
 
-/// Once writes go on, whoever has what is left to send is waited for this many times longer.
+/// Multiplies the node timeout after the thaw. Writes are no longer blocked then, and the unresponsive node
+/// may hold the only copy of the files, so a longer wait is worthwhile.
 const SOLE_HOLDER_TIMEOUT_FACTOR: u64 = 30;
 
 impl JobOwner {
-    /// What a node says of its work; none if it does not answer.
+    /// Returns the status of the worker on `node`, or `None` if the node does not respond.
     pub async fn worker_status(&self, node: u64) -> Option<GetWorkerStatusResponse> {
         self.job_client.worker_status(node, GetWorkerStatusRequest { id: self.id, flush: false }).await
     }
 
-    /// Gives a group to the best node that answers: one whose replica is not just coming or going, that has it open and does not lead
-    /// it, with the least to do.
+    /// Assigns group `gid` to the best responsive node other than `excluded_node` (0 excludes none).
+    ///
+    /// In order of priority, it prefers a node whose replica is not newly added, that has the replica open,
+    /// that does not lead the group, and that has the fewest groups assigned.
     pub async fn assign(&self, job: &Job, gid: u64, excluded_node: u64) -> TaskOutcome {
         let Some(group) = job.group(gid) else { return TaskOutcome::Done };
         let mut best: Option<(bool, bool, bool, usize, u64, u64)> = None;
@@ -37,7 +40,7 @@ impl JobOwner {
             let hosted = status.groups.iter().find(|hosted| hosted.gid == gid);
             let is_leader = hosted.is_some_and(|hosted| hosted.is_leader);
             let load = job.groups.iter().filter(|group| group.node == node).count();
-            // Groups that are given away at the same moment are to go to different nodes.
+            // Concurrent assignments all see the same load, so use the gid to spread them over the nodes.
             let tiebreak = node.wrapping_add(gid) % group.nodes.len().max(1) as u64;
             let rank = (
                 !has_established_replica(&cached.registry, gid, node),
@@ -50,14 +53,15 @@ impl JobOwner {
             best = Some(best.map_or(rank, |best| best.min(rank)));
         }
         let Some((.., node)) = best else {
-            return TaskOutcome::Retry(format!("no node of group {gid} answers"));
+            return TaskOutcome::Retry(format!("no eligible node of group {gid} is responding"));
         };
         let assign = Assign { gid, node, previous_assignment: group.assignment };
         self.propose(Kind::Assign(assign)).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 }
 
-/// Whether a node has a replica of the group that is not new: one that is may wait for its snapshot for long.
+/// Returns whether `node` has a replica of the group that is not just being added. A new replica may wait a
+/// long time for its snapshot.
 fn has_established_replica(registry: &Registry, gid: u64, node: u64) -> bool {
     registry.group(gid).is_some_and(|group| {
         let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new_member);
@@ -65,7 +69,7 @@ fn has_established_replica(registry: &Registry, gid: u64, node: u64) -> bool {
     })
 }
 
-/// Watches over the nodes at work.
+/// Detects assigned workers that are unresponsive or stalled.
 pub(super) struct WorkerMonitor {
     owner: Arc<JobOwner>,
     last_seen: Arc<Mutex<BTreeMap<u64, Instant>>>,
@@ -77,7 +81,8 @@ impl WorkerMonitor {
         Self { owner, last_seen: Arc::default(), stalls: StallDetector::default() }
     }
 
-    /// Asks every node that has something to do, in the background, and gives the work of the silent ones to others.
+    /// Polls the worker of every unfinished group in the background. Reassigns the groups of a node that has
+    /// not responded within the node timeout, and fails the job if a worker has stalled.
     pub fn poll(&self, job: &Job) {
         if !matches!(job.state(), JobState::Dump | JobState::Upload) {
             return;
@@ -106,11 +111,15 @@ impl WorkerMonitor {
 }
 
 impl JobOwner {
-    /// While the group is read-only, or where every replica has pinned it, another one can make the same files. Else only this
-    /// node has them, and it is waited for. Nobody is waited for without end.
+    /// Moves `group` from its unresponsive node to another one, if possible.
+    ///
+    /// Another replica can produce the same files while the group is frozen, or if every replica took a
+    /// checkpoint. Otherwise only the unresponsive node has the files, and the owner waits for it. If the
+    /// group cannot be reassigned within [`node_lost_timeout`], the job fails.
     async fn reassign(&self, job: &Job, group: &JobGroup, unresponsive_for: Duration) {
         let freeze_until = job.options.clone().unwrap_or_default().freeze_until();
-        // Every replica has pinned then; one that has not says so, and the next one is asked.
+        // In this mode every replica should have a checkpoint. One that does not reports a failure, and the
+        // group is assigned to the next.
         let has_other_replica =
             freeze_until == FreezeUntil::Pinned && group.readers().any(|node| node != group.node);
         let reason = if job.needs_freeze() || has_other_replica {
@@ -118,30 +127,34 @@ impl JobOwner {
                 migration = job.id,
                 node = group.node,
                 gid = group.gid,
-                "a silent node's work goes to another one"
+                "node is unresponsive; reassigning its group to another node"
             );
             match self.assign(job, group.gid, group.node).await {
                 TaskOutcome::Retry(reason) => reason,
                 TaskOutcome::Done | TaskOutcome::Fail(_) => return,
             }
         } else {
-            format!("it alone holds files of group {}", group.gid)
+            format!("no other node has the dump files of group {}", group.gid)
         };
         if unresponsive_for <= node_lost_timeout(job) {
             return;
         }
-        let message =
-            format!("node {} has been silent for {} s, and {reason}", group.node, unresponsive_for.as_secs());
+        let message = format!(
+            "node {} has been unresponsive for {} s, and {reason}",
+            group.node,
+            unresponsive_for.as_secs()
+        );
         self.fail_node_lost(job, message).await;
     }
 
     async fn fail_node_lost(&self, job: &Job, message: String) {
         if let Err(error) = self.propose(Kind::Fail(job_failure("node_lost", job, message, true))).await {
-            tracing::debug!(%error, "failure not recorded");
+            tracing::debug!(%error, "cannot record the failure in the job");
         }
     }
 
-    /// The end of a task that has come to nothing for so long, if nobody is to wait for it any longer: its group is gone.
+    /// Returns a `node_lost` failure if `task` has been waiting for its group for longer than
+    /// [`node_lost_timeout`]. Returns `None` for tasks other than `VerifyFreeze` and `Assign`.
     pub fn task_timeout_failure(
         &self,
         job: &Job,
@@ -150,12 +163,13 @@ impl JobOwner {
         reason: &str,
     ) -> Option<JobFailure> {
         let (OwnerTask::VerifyFreeze(gid) | OwnerTask::Assign(gid)) = task else { return None };
-        let message = format!("group {gid} has not answered for {} s: {reason}", unresponsive_for.as_secs());
+        let message =
+            format!("group {gid} has been unresponsive for {} s: {reason}", unresponsive_for.as_secs());
         (unresponsive_for > node_lost_timeout(job)).then(|| job_failure("node_lost", job, message, true))
     }
 }
 
-/// How long somebody silent without whom it cannot go on is waited for.
+/// Returns how long to wait for an unresponsive node or group that the job cannot finish without.
 fn node_lost_timeout(job: &Job) -> Duration {
     let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().node_timeout_ms;
     Duration::from_millis(

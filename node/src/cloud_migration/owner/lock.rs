@@ -8,46 +8,50 @@ use flotilla_shardctrler::api::{Code, Command, Response};
 
 use super::tasks::{JobOwner, TaskOutcome, job_failure};
 
-/// Its name.
 const LOCK_NAME: &str = "cloud-migration";
-/// How long it outlives an owner: longer than finding a new one takes.
+/// The lock's time to live. It is longer than an owner failover, so the migration keeps the lock across one.
 const LOCK_TTL: Duration = Duration::from_secs(15);
-/// How long a migration waits for somebody else to give it back, or for clocks that are trusted: longer than an earlier migration,
-/// whose owner died, has it.
+/// How long a migration waits for the lock. The controller also refuses locks while it detects clock skew.
+/// This is longer than [`LOCK_TTL`], so a lock left by an earlier migration whose owner died expires in time.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl JobOwner {
-    /// Takes the lock, or waits for it a while. None: the migration has it.
+    /// Tries once to acquire the lock. Returns `None` on success. Otherwise returns `Retry`, or `Fail` once
+    /// `waited` has reached [`ACQUIRE_TIMEOUT`].
     pub(super) async fn acquire_lock(&self, job: &Job, waited: Duration) -> Option<TaskOutcome> {
         match self.renew_lock().await {
             Ok(()) => None,
             Err(reason) if waited < ACQUIRE_TIMEOUT => Some(TaskOutcome::Retry(reason)),
             Err(reason) => {
                 let message =
-                    format!("the lock for migrations was not to be had for {ACQUIRE_TIMEOUT:?}: {reason}");
+                    format!("could not acquire the lock {LOCK_NAME:?} within {ACQUIRE_TIMEOUT:?}: {reason}");
                 Some(TaskOutcome::Fail(job_failure("locked", job, message, true)))
             }
         }
     }
 
-    /// Takes the lock, or lets its time begin anew; not once it was given back: it would be taken for nobody.
+    /// Acquires the lock or restarts its time to live.
+    ///
+    /// # Errors
+    /// Fails if the controller does not grant the lock. Also fails after [`Self::release_lock`], so that a
+    /// late renewal cannot reacquire the lock for a finished migration.
     pub(super) async fn renew_lock(&self) -> Result<(), String> {
         match *self.lock_released.lock().await {
-            true => Err("the migration is over".to_owned()),
+            true => Err("the migration has ended".to_owned()),
             false => self.propose_lock().await.map(drop),
         }
     }
 
-    /// Answers its token.
+    /// Acquires or renews the lock, and returns its fencing token.
     async fn propose_lock(&self) -> Result<u64, String> {
         let ttl_ms = u64::try_from(LOCK_TTL.as_millis()).unwrap_or(u64::MAX);
-        // In the migration's name, so that the next owner goes on with it.
+        // The holder is the migration and not this node, so that the next owner can renew the lock.
         let holder = format!("migration {}", self.id);
         let lock = Lock { name: LOCK_NAME.to_owned(), holder, ttl_ms, maybe_duplicate: false };
         self.propose_lock_command(Kind::Lock(lock)).await.map(|response| response.token)
     }
 
-    /// Gives it back, if the migration has it.
+    /// Releases the lock if the migration holds it. Renews it first, to learn the token that unlocking needs.
     pub(super) async fn release_lock(&self) {
         let mut is_released = self.lock_released.lock().await;
         *is_released = true;
@@ -56,12 +60,12 @@ impl JobOwner {
             self.propose_lock_command(Kind::Unlock(Unlock { name: LOCK_NAME.to_owned(), token })).await
         };
         if let Err(reason) = release.await {
-            tracing::debug!(migration = self.id, reason, "lock not given back: it runs out");
+            tracing::debug!(migration = self.id, reason, "cannot release the migration lock; it will expire");
         }
     }
 
     async fn propose_lock_command(&self, kind: Kind) -> Result<Response, String> {
-        let group = self.replicas.controller().ok_or("this node has no controller any more")?;
+        let group = self.replicas.controller().ok_or("this node no longer hosts a controller replica")?;
         let now_ms = group.command_timestamp().await;
         let command = Command { request_id: 0, now_ms, kind: Some(kind) };
         let response = group.propose(command).await.map_err(|error| error.to_string())?;

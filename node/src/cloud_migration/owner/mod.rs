@@ -33,7 +33,7 @@ use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::peers::GroupClient;
 
-/// How often it is looked whether there is something to own.
+/// How often the supervisor checks for jobs that need an owner.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts an owner for every migration that needs one, while this node leads the controller.
@@ -70,7 +70,7 @@ impl OwnerSupervisor {
     }
 }
 
-/// The migrations that this node is to own.
+/// Returns the ids of the jobs that need an owner. It is empty unless this node leads the controller.
 fn jobs_to_own(replicas: &Replicas) -> Vec<u64> {
     let Some(group) = replicas.controller().filter(flotilla_raft_store::Group::is_leader) else {
         return Vec::new();
@@ -78,7 +78,7 @@ fn jobs_to_own(replicas: &Replicas) -> Vec<u64> {
     group.machine().migrations().values().filter(|job| needs_owner(job)).map(|job| job.id).collect()
 }
 
-/// Whether an owner has anything to do. What only nodes have to tidy up needs none.
+/// Returns whether the job has work for an owner. Workers remove their local files without one.
 fn needs_owner(job: &Job) -> bool {
     !job.state().is_terminal() || !owner_tasks(job).is_empty()
 }

@@ -19,16 +19,18 @@ use super::{OwnerSupervisor, needs_owner};
 use crate::cloud_migration::job_client::JobRpcError;
 use crate::replica::Replicas;
 
-/// How long a lease may stand still before somebody else ends it, and how long an owner goes on whose renewals nobody takes.
+/// The owner's lease. A new leader revokes a lease that it has not seen renewed for this long, and an owner
+/// stops if none of its renewals has succeeded for this long.
 const OWNER_LEASE: Duration = Duration::from_secs(3);
 /// How often a lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the record is looked at when nothing else wakes the owner.
+/// How often the owner rereads the job when no event wakes it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a task that came to nothing waits.
+/// The delay before a failed task is retried.
 const TASK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Owns a migration until nothing is left to do, the record says that somebody else does, or this node leads no more.
+/// Owns migration `id` until it has no work left, another owner claims it, or this node stops leading the
+/// controller.
 pub(super) async fn run_owner(supervisor: &OwnerSupervisor, id: u64) {
     let Some(epoch) = claim(supervisor, id).await else { return };
     info!(migration = id, epoch, "migration claimed");
@@ -43,19 +45,22 @@ pub(super) async fn run_owner(supervisor: &OwnerSupervisor, id: u64) {
         cleanup_not_before: Instant::now(),
     };
     run.run(&supervisor.replicas).await;
-    // What was still under way ends before somebody else is let in.
+    // Cancel the running tasks before releasing the lease to the next owner.
     drop(run);
-    // In the background: this node may lead again at once, and is to own it again then.
+    // Release in the background: this node may be re-elected at once, and must then be able to claim the job
+    // again without delay.
     supervisor.env.spawner.spawn(release_lease(owner));
-    info!(migration = id, epoch, "migration let go");
+    info!(migration = id, epoch, "migration ownership ended");
 }
 
-/// Ends an owner's lease, so that whoever comes next need not wait for that. An owner goes when its node leads no more, and
-/// just then there may be no leader to be told: it is tried until there is one, or the lease would be over anyhow.
+/// Releases the lease, so that the next owner does not have to wait for it to expire.
+///
+/// An owner often stops because its node lost leadership, and the controller may have no leader just then.
+/// The release is therefore retried until the lease would have expired anyway.
 async fn release_lease(owner: Arc<JobOwner>) {
     let release = async {
         loop {
-            // One controller that does not answer is not to take all of the time.
+            // Bound each attempt, so that one unresponsive controller replica cannot use up the whole time.
             let result = timeout(RENEW_INTERVAL, owner.propose(Kind::Release(Empty {}))).await;
             if !matches!(result, Err(_) | Ok(Err(JobRpcError::Unreachable(_)))) {
                 return;
@@ -66,7 +71,8 @@ async fn release_lease(owner: Arc<JobOwner>) {
     let _ = timeout(OWNER_LEASE, release).await;
 }
 
-/// The next epoch, once no lease stands; none if that is not for this node to have.
+/// Waits until the previous lease is released or can be revoked, claims the job, and returns the new epoch.
+/// Returns `None` if this node no longer leads, the job needs no owner, or the claim fails.
 async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
     let (node, replicas, job_client) = (supervisor.node.get(), &supervisor.replicas, &supervisor.job_client);
     let mut observed: Option<(u64, u64, Instant)> = None;
@@ -93,7 +99,7 @@ async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
                 migration = id,
                 epoch = owner.epoch,
                 node = owner.node,
-                "the lease on the migration is over"
+                "revoking the previous owner's lease on the migration"
             );
             if job_client.propose(command(owner.epoch, Kind::Release(Empty {}))).await.is_ok() {
                 continue;
@@ -103,16 +109,17 @@ async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
     }
 }
 
-/// Whether `node`, which leads now, ends the lease of whoever drove this before and has not renewed it for so long.
+/// Returns whether `node`, the current leader, should revoke the lease of the previous owner.
 fn should_revoke_lease(job: &Job, node: u64, unrenewed_for: Duration) -> bool {
-    // A lease of this very node is of its earlier life, or of one that has just let go.
+    // A lease held by this node dates from before a restart, or from an owner that has just stopped.
     let is_own_lease = job.owner.is_some_and(|owner| owner.node == node);
-    // Groups are read-only for nothing, and to thaw one twice does no harm. All else waits ([`OwnerLoop::cleanup_not_before`]).
+    // The job has ended but still blocks writes, and thawing twice is harmless. The other cleanup steps still
+    // wait, until `OwnerLoop::cleanup_not_before`.
     let urgent = job.state().is_terminal() && job.holds_freeze();
     is_own_lease || urgent || unrenewed_for >= OWNER_LEASE
 }
 
-/// The record as the local replica has it, if that one leads.
+/// Returns the job from the local controller replica, if that replica is the leader.
 fn leader_job(replicas: &Replicas, id: u64) -> Option<Job> {
     let group = replicas.controller().filter(Group::<ShardCtrler>::is_leader)?;
     group.machine().migrations().get(&id).cloned()
@@ -127,23 +134,25 @@ struct OwnerLoop {
     delayed: Vec<(OwnerTask, Instant)>,
     failing: FailingTasks,
     state: Option<JobState>,
-    /// Until then others may still be at work on what is over, as they have not heard that it is: an earlier owner, nodes that send
-    /// files. Groups are thawed, and nothing else is done. What arrived at the store last would otherwise stay there.
+    /// The earliest time for cleanup steps other than thawing. Until then a previous owner or a worker may
+    /// not know that the job has ended, and may still upload. An object that arrived after the cleanup would
+    /// stay in the object store.
     cleanup_not_before: Instant,
 }
 
-/// Tasks that have come to nothing, and since when: what deadlines count from.
+/// The tasks that are failing, each with the time of its first failure. Task timeouts count from that time.
 #[derive(Default)]
 struct FailingTasks(Vec<(OwnerTask, Instant)>);
 
 impl FailingTasks {
-    /// How long a task has come to nothing; no time at all before it has once.
+    /// Returns the time since `task` first failed, or zero if it is not failing.
     fn failing_for(&self, task: &OwnerTask) -> Duration {
         let since = self.0.iter().find(|(failing, _)| failing == task);
         since.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// A task ended. One that fails for good goes on failing until the record says so.
+    /// Records the outcome of a task. `Fail` keeps the entry, because recording the failure in the job may
+    /// itself fail, and the task's timeout must not restart then.
     fn observe(&mut self, task: &OwnerTask, outcome: &TaskOutcome) {
         match outcome {
             TaskOutcome::Done => self.0.retain(|(failing, _)| failing != task),
@@ -170,7 +179,8 @@ impl OwnerLoop {
             if job.epoch() != self.owner.epoch {
                 return;
             }
-            // The end is looked at too, also if it leaves nothing to do: it is told, and the lock given back.
+            // This must run even for a finished job with no tasks left: it logs the outcome and releases the
+            // lock.
             self.start_tasks(&job);
             if !needs_owner(&job) {
                 return;
@@ -178,7 +188,7 @@ impl OwnerLoop {
             if renewed.elapsed() >= OWNER_LEASE {
                 return warn!(
                     migration = job.id,
-                    "no controller takes the renewals: somebody else may own the migration"
+                    "lease expired without a successful renewal; this node stops owning the migration"
                 );
             }
             tokio::select! {
@@ -190,13 +200,14 @@ impl OwnerLoop {
                     self.spawn_lock_renewal(&job);
                     monitor.poll(&job);
                 }
-                // Not awaited where it begins: the migration may be called off while a controller is slow to answer.
+                // Renewals are awaited here and not where they are sent, so that a slow controller cannot
+                // delay the handling of a cancellation.
                 Some(response) = renewals.next() => match response {
                     Ok(sent) => renewed = renewed.max(sent),
                     Err(error) if error.is_terminal_or_fenced() => {
-                        return warn!(migration = job.id, %error, "the migration has another owner");
+                        return warn!(migration = job.id, %error, "lease renewal refused; this node stops owning the migration");
                     }
-                    Err(error) => debug!(migration = job.id, %error, "lease not renewed"),
+                    Err(error) => debug!(migration = job.id, %error, "cannot renew the owner's lease; will retry"),
                 },
                 Some((task, outcome)) = self.running.next() => self.on_task_finished(&job, task, outcome).await,
                 () = wait_for_change(&mut progress) => {}
@@ -205,26 +216,28 @@ impl OwnerLoop {
         }
     }
 
-    /// Holds the lock while the migration goes on, in the background: nothing waits for it.
+    /// Renews the cluster lock in the background while the migration is running.
     fn spawn_lock_renewal(&self, job: &Job) {
         if matches!(job.state(), JobState::Setup | JobState::Dump | JobState::Upload) {
             let owner = self.owner.clone();
             self.owner.env.spawner.spawn(async move {
                 if let Err(reason) = owner.renew_lock().await {
-                    debug!(migration = owner.id, reason, "lock not renewed");
+                    debug!(migration = owner.id, reason, "cannot renew the migration lock; will retry");
                 }
             });
         }
     }
 
-    /// Starts what the record calls for. What it no longer calls for is dropped with the state it belonged to.
+    /// Starts the tasks that the job needs and that are not running yet. A change of the job's state first
+    /// cancels all tasks of the previous state.
     fn start_tasks(&mut self, job: &Job) {
         if self.state != Some(job.state()) {
             self.running.clear();
             self.started.clear();
             self.delayed.clear();
             let is_first_poll = self.state.replace(job.state()).is_none();
-            // An end that came under an earlier owner was told, and counted, by that one.
+            // If the job ended under a previous owner, that owner has logged the outcome and updated its
+            // metrics.
             if !(is_first_poll && job.state().is_terminal() && self.owner.epoch > 1) {
                 self.owner.on_state_entered(job);
             }
@@ -258,8 +271,9 @@ impl OwnerLoop {
         match self.apply_task_timeout(job, &task, outcome) {
             TaskOutcome::Done => {}
             TaskOutcome::Retry(reason) => {
-                debug!(migration = self.owner.id, ?task, reason, "not yet");
-                // Clients wait for a thaw, and its group may only be between two leaders.
+                debug!(migration = self.owner.id, ?task, reason, "owner task did not complete; will retry");
+                // Retry a thaw sooner: it blocks clients' writes, and the group may only be electing a
+                // leader.
                 let delay = if is_thaw(&task) { POLL_INTERVAL } else { TASK_RETRY_DELAY };
                 self.delayed.push((task, Instant::now() + delay));
             }
@@ -268,17 +282,17 @@ impl OwnerLoop {
                     migration = self.owner.id,
                     code = failure.code,
                     message = failure.message,
-                    "the migration fails"
+                    "owner task failed; failing the migration"
                 );
                 if let Err(error) = self.owner.propose(Kind::Fail(failure)).await {
-                    debug!(migration = self.owner.id, %error, "failure not recorded");
+                    debug!(migration = self.owner.id, %error, "cannot record the failure in the job; will retry");
                     self.delayed.push((task, Instant::now() + TASK_RETRY_DELAY));
                 }
             }
         }
     }
 
-    /// What came to nothing for too long has failed.
+    /// Turns `Retry` into `Fail` if the task has been failing for too long.
     fn apply_task_timeout(&mut self, job: &Job, task: &OwnerTask, outcome: TaskOutcome) -> TaskOutcome {
         self.failing.observe(task, &outcome);
         let TaskOutcome::Retry(reason) = outcome else { return outcome };
@@ -311,7 +325,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn task_timeout_counts_from_first_failure() {
         let (mut failing, task) = (FailingTasks::default(), OwnerTask::Finish);
-        // A long upload went before.
+        // Time that passed before the first failure, such as a long upload, does not count.
         sleep(Duration::from_secs(3600)).await;
         assert_eq!(failing.failing_for(&task), Duration::ZERO);
         for seconds in 0..3 {
@@ -320,7 +334,7 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
         }
         failing.observe(&task, &TaskOutcome::Fail(flotilla_cloud_migration::JobFailure::default()));
-        assert_eq!(failing.failing_for(&task).as_secs(), 3, "the record may not have heard of it");
+        assert_eq!(failing.failing_for(&task).as_secs(), 3, "the failure may not be recorded in the job yet");
         failing.observe(&task, &TaskOutcome::Done);
         assert_eq!(failing.failing_for(&task), Duration::ZERO);
     }
@@ -332,7 +346,7 @@ mod tests {
         let mut job = Job { owner: Some(owner), freeze: Some(freeze), ..Job::default() };
         let revokes_immediately = |job: &Job| should_revoke_lease(job, 2, Duration::ZERO);
         job.set_state(JobState::Upload);
-        assert!(!revokes_immediately(&job), "its owner may be alive");
+        assert!(!revokes_immediately(&job), "the previous owner may still be alive");
         assert!(should_revoke_lease(&job, 2, OWNER_LEASE) && should_revoke_lease(&job, 1, Duration::ZERO));
 
         job.set_state(JobState::Cancelled);
@@ -341,8 +355,8 @@ mod tests {
             Compensation::new(CompensationKind::Thaw, 1),
             Compensation::new(CompensationKind::CleanStore, 0),
         ];
-        assert!(revokes_immediately(&job), "group 1 is read-only for nothing");
+        assert!(revokes_immediately(&job), "group 1 is still frozen for a cancelled job");
         job.compensations.remove(0);
-        assert!(!revokes_immediately(&job), "the store can wait");
+        assert!(!revokes_immediately(&job), "cleaning up the object store is not urgent");
     }
 }

@@ -12,20 +12,23 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A node that answers may stand still so many times longer than one may be silent.
+/// The stall timeout, as a multiple of the node timeout.
 const STALL_TIMEOUT_FACTOR: u64 = 30;
-/// To plan, a node reads its large shards, at least so fast, and nothing shows it. Its other groups may have to wait for that.
+/// The lowest scan rate assumed for planning. Planning scans the large shards without reporting progress, and
+/// may delay the node's other groups, so it extends the stall timeout.
 const PLAN_BYTES_PER_SECOND: u64 = 10_000_000;
 
-/// How far the dump of a group is: its assignment and files made; and of its node, groups to plan and all bytes dumped.
+/// Values that change when a dump makes progress: the group's assignment number and dumped files, and its
+/// node's unplanned groups and total dumped bytes.
 type DumpProgress = (u32, u32, usize, u64);
 
-/// Since when the dump of each group has stood where it is, and how long it may; cheap to clone.
+/// For each gid, the last progress seen, the time when it changed, and the stall timeout. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct StallDetector(Arc<Mutex<BTreeMap<u64, (DumpProgress, Instant, Duration)>>>);
 
 impl StallDetector {
-    /// Takes note of what a group's node says. If it has dumped nothing for too long, says so in words.
+    /// Records the status of the group's worker. Returns an error message if the dump has made no progress
+    /// within the stall timeout.
     pub fn check(&self, job: &Job, group: &JobGroup, status: &GetWorkerStatusResponse) -> Option<String> {
         let JobGroup { gid, node, .. } = *group;
         let mut stalls = self.0.lock();
@@ -45,12 +48,13 @@ impl StallDetector {
             *previous = current;
         }
         let stalled_for = previous.1.elapsed();
-        // Shards may leave the node after the thaw; what it has pinned stays as large.
+        // Never shorten the timeout: shards may move off the node after the thaw, but its checkpoint stays as
+        // large.
         previous.2 = previous.2.max(stall_timeout(job, to_plan > 0, status));
         (stalled_for > previous.2).then(|| {
             format!(
-                "node {node} answers, but has dumped nothing of group {gid} for {} s: see its log, its disk, and whether it reaches the \
-                 controller, then retry; a longer --node-timeout-ms gives it more",
+                "node {node} is responding, but its dump of group {gid} has made no progress for {} s: check its log, \
+                 its disk and its connection to the controller, then retry; raise --node-timeout-ms to wait longer",
                 stalled_for.as_secs()
             )
         })
@@ -61,7 +65,7 @@ fn stall_timeout(job: &Job, is_planning: bool, status: &GetWorkerStatusResponse)
     let options = job.options.clone().unwrap_or_default().with_defaults();
     let held = status.groups.iter().fold(0, |sum, held| held.bytes.saturating_add(sum));
     let planning_seconds = if is_planning { held / PLAN_BYTES_PER_SECOND } else { 0 };
-    // Under a limit, one large row is followed by a long rest.
+    // With a rate limit, the dumper sleeps for a long time after one large row.
     let rate_limit_seconds = (VALUE_BYTES_MAX as u64).checked_div(options.dump_bytes_per_second).unwrap_or(0);
     Duration::from_millis(options.node_timeout_ms.saturating_mul(STALL_TIMEOUT_FACTOR))
         + Duration::from_secs(planning_seconds + rate_limit_seconds)
@@ -74,7 +78,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether the dump of the first of a node's groups is given up, if the node gets on by so many bytes in 400 s.
+    /// Returns whether the first of a node's groups is reported as stalled if the node dumps `bytes_dumped`
+    /// bytes in 400 s.
     async fn is_stalled(groups: &[JobGroup], dump_bytes_per_second: u64, bytes_dumped: u64) -> bool {
         let options = Some(JobOptions { dump_bytes_per_second, ..JobOptions::default() });
         let job = Job { state: JobState::Dump.into(), options, groups: groups.to_vec(), ..Job::default() };
@@ -97,10 +102,13 @@ mod tests {
             ..JobGroup::default()
         };
         assert!(is_stalled(&[group(true, 1)], 0, 0).await);
-        assert!(!is_stalled(&[group(true, 1)], 0, 1).await, "it gets on");
-        assert!(!is_stalled(&[group(true, 2)], 0, 0).await, "it is done");
-        assert!(!is_stalled(&[group(false, 0)], 0, 0).await, "it has much to plan");
-        assert!(!is_stalled(&[group(true, 1), group(false, 0)], 0, 0).await, "another group has");
-        assert!(!is_stalled(&[group(true, 1)], 10_000, 0).await, "it may be resting");
+        assert!(!is_stalled(&[group(true, 1)], 0, 1).await, "the node makes progress");
+        assert!(!is_stalled(&[group(true, 2)], 0, 0).await, "the group is fully dumped");
+        assert!(!is_stalled(&[group(false, 0)], 0, 0).await, "planning extends the timeout");
+        assert!(
+            !is_stalled(&[group(true, 1), group(false, 0)], 0, 0).await,
+            "planning another group extends the timeout"
+        );
+        assert!(!is_stalled(&[group(true, 1)], 10_000, 0).await, "a rate limit extends the timeout");
     }
 }

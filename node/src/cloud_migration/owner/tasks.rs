@@ -30,14 +30,14 @@ use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::peers::GroupClient;
 
-/// How long a group stays read-only when it hears nothing of the owner: longer than finding a new one takes.
+/// How long a group stays frozen without a renewal. It is longer than an owner failover.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);
-/// How long a target that does not answer is asked before the migration gives up, while no writer waits for it.
+/// How long the owner retries an unavailable target before it fails the job, if no group is frozen.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long after a thaw its freeze comes again on a simulation's bad days.
+/// The delay after which the `LATE_FREEZE` failpoint resends a freeze that was already thawed.
 const LATE_FREEZE_DELAY: Duration = Duration::from_millis(300);
 
-/// An owner of one migration, under one epoch.
+/// The owner of one migration, for one epoch.
 pub(super) struct JobOwner {
     pub env: Environment,
     pub replicas: Replicas,
@@ -47,17 +47,17 @@ pub(super) struct JobOwner {
     pub job_client: JobClient,
     pub id: u64,
     pub epoch: u64,
-    /// Held while the cluster's lock is renewed or given back; true once it was.
+    /// Whether the cluster lock was released. The mutex also serializes renewals with the release.
     pub lock_released: Mutex<bool>,
 }
 
-/// What became of a task.
+/// The result of one attempt at a task.
 pub(super) enum TaskOutcome {
-    /// The record says so.
+    /// The task is complete, and its result is recorded in the job.
     Done,
-    /// Not yet, for this reason: try again.
+    /// The attempt failed for the given reason, and should be retried.
     Retry(String),
-    /// The migration cannot go on.
+    /// The migration must fail.
     Fail(JobFailure),
 }
 
@@ -82,26 +82,29 @@ impl JobOwner {
         }
     }
 
-    /// One command in this owner's name.
+    /// Proposes a command for the job, fenced by this owner's epoch.
+    ///
+    /// # Errors
+    /// Fails like [`JobClient::propose`].
     pub async fn propose(&self, kind: Kind) -> Result<ChangeResponse, JobRpcError> {
         self.job_client.propose(Command { id: self.id, epoch: self.epoch, kind: Some(kind) }).await
     }
 
-    /// A state was seen for the first time.
+    /// Logs the job's new state, and updates the metrics if the state is terminal.
     pub fn on_state_entered(&self, job: &Job) {
         let (state, progress) = (job.state(), job.progress);
-        info!(migration = job.id, epoch = self.epoch, %state, progress, "migration state");
+        info!(migration = job.id, epoch = self.epoch, %state, progress, "migration entered a new state");
         if let Some(error) = job.error.as_ref().filter(|_| state == JobState::Error) {
             warn!(migration = job.id, code = error.code, phase = %error.phase(), message = error.message, "migration failed");
         }
         if state.is_terminal() {
             let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
-            info!(migration = job.id, %state, seconds, "migration over");
+            info!(migration = job.id, %state, seconds, "migration ended");
             self.metrics.record_finished_job(job);
         }
     }
 
-    /// Performs one task. `waited` is how long it has come to nothing.
+    /// Makes one attempt at `task`. `waited` is the time since the task first failed.
     pub fn execute<'a>(
         &'a self,
         job: &'a Job,
@@ -128,7 +131,8 @@ impl JobOwner {
             .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 
-    /// The target is there and free; a migration store has given a name.
+    /// Takes the cluster lock, checks that the target holds no dump yet, and advances the job to `Setup`. If
+    /// the target is a migration store, registers the migration there and records the id that it assigns.
     async fn prepare(&self, job: &Job, waited: Duration) -> TaskOutcome {
         if let Some(outcome) = self.acquire_lock(job, waited).await {
             return outcome;
@@ -150,14 +154,16 @@ impl JobOwner {
             }
             Err(error) => return self.target_error_outcome(job, &error, waited),
         }
-        // What is not written yet when the groups are pinned is written while they are read-only. Who took a dump over pins nothing.
+        // A checkpoint flushes the memtables while writes are blocked, so flush most of the data beforehand.
+        // A retry that reuses an earlier dump already has a freeze, and takes no checkpoints.
         if job.freeze.is_none() {
             self.job_client.flush_all().await;
         }
         self.advance(JobState::Setup).await
     }
 
-    /// A target that does not answer is given time; one that says no is believed.
+    /// Maps an error from the target to an outcome. A permanent error fails the job at once. A retryable one
+    /// fails it after [`TARGET_TIMEOUT`], or after the job's own timeout while groups are frozen.
     fn target_error_outcome(&self, job: &Job, error: &ObjstoreError, waited: Duration) -> TaskOutcome {
         let phase = job.state();
         if !error.is_retryable() {
@@ -176,12 +182,12 @@ impl JobOwner {
     async fn pin_config(&self, job: &Job, waited: Duration) -> TaskOutcome {
         match self.propose(Kind::PinConfig(Empty {})).await {
             Ok(_) => TaskOutcome::Done,
-            Err(JobRpcError::Refused { verdict: ChangeCode::Refused, message }) => {
+            Err(JobRpcError::Refused { code: ChangeCode::Refused, message }) => {
                 let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().drain_timeout_ms;
                 if waited < Duration::from_millis(timeout_ms) {
                     return TaskOutcome::Retry(message);
                 }
-                let message = format!("moves did not end within {timeout_ms} ms: {message}");
+                let message = format!("shard moves did not finish within {timeout_ms} ms: {message}");
                 TaskOutcome::Fail(job_failure("drain_timeout", job, message, true))
             }
             Err(error) => error.into(),
@@ -189,7 +195,9 @@ impl JobOwner {
     }
 
     async fn freeze(&self, job: &Job, gid: u64, waited: Duration) -> TaskOutcome {
-        let Some(job_freeze) = job.freeze else { return TaskOutcome::Retry("nothing is pinned".to_owned()) };
+        let Some(job_freeze) = job.freeze else {
+            return TaskOutcome::Retry("the config is not pinned yet".to_owned());
+        };
         match self.request_freeze(job, gid, job_freeze).await {
             Ok(ack) => {
                 let frozen = GroupFrozen { gid, freeze: job_freeze.id, ack: Some(ack) };
@@ -230,7 +238,7 @@ impl JobOwner {
 
     async fn prove(&self, job: &Job, gid: u64) -> TaskOutcome {
         let (Some(job_freeze), Some(group)) = (job.freeze, job.group(gid)) else {
-            return TaskOutcome::Retry("nothing is frozen".to_owned());
+            return TaskOutcome::Retry("the job has no freeze for this group".to_owned());
         };
         let Some(ack) = group.ack else {
             return TaskOutcome::Retry(format!("group {gid} has not acknowledged the freeze"));
@@ -243,7 +251,7 @@ impl JobOwner {
             }
             Ok(false) => {
                 let message = format!(
-                    "group {gid} was thawed or written to during the freeze: there is no single moment to carry"
+                    "group {gid} was thawed or written to during the freeze: the dump would not be consistent; retry the migration"
                 );
                 TaskOutcome::Fail(job_failure("freeze_broken", job, message, true))
             }
@@ -251,7 +259,8 @@ impl JobOwner {
         }
     }
 
-    /// The plan is complete: it goes first, so that what lies in the store can be told to be whole.
+    /// Uploads the plan, which lists all files, and advances the job to `Upload`. The plan is uploaded before
+    /// the files, so that a reader of the object store can tell which files are missing.
     async fn upload_plan(&self, job: &Job, waited: Duration) -> TaskOutcome {
         let files = match self.job_client.files(self.id).await {
             Ok(files) => files,
@@ -265,7 +274,8 @@ impl JobOwner {
         }
     }
 
-    /// Everything is there: the manifest makes it a dump.
+    /// Checks the uploaded objects, writes the manifest and advances the job to `Done`. The manifest is the
+    /// commit point: without it the objects are not a dump.
     async fn upload_manifest(&self, job: &Job, waited: Duration) -> TaskOutcome {
         let files = match self.job_client.files(self.id).await {
             Ok(files) => files,
@@ -276,15 +286,15 @@ impl JobOwner {
             Err(error) => return TaskOutcome::Fail(job_failure("manifest", job, error.to_string(), false)),
         };
         let put = async {
-            // No reason to fail a dump that is whole.
+            // Best effort: leftover empty uploads are no reason to fail a complete dump.
             match target::open_fail_fast(&self.env, job)?.abort_empty_uploads(&job.directory()).await {
                 Ok(aborted) => self.metrics.add_aborted_uploads(aborted),
                 Err(error) => {
-                    warn!(migration = job.id, %error, "empty uploads may stay: see migration gc")
+                    warn!(migration = job.id, %error, "cannot abort empty multipart uploads; remove them with `flotilla migration gc`")
                 }
             }
             let target = target::open(&self.env, job)?;
-            // The first of them may have been sent hours ago.
+            // The first files may have been uploaded hours ago, so check that they are still intact.
             target.check_lengths_and_etags(&manifest).await?;
             target.put_manifest(&manifest.to_json()).await?;
             target.seal().await
@@ -293,7 +303,7 @@ impl JobOwner {
             Ok(()) => self.advance(JobState::Done).await,
             Err(error @ (ObjstoreError::NotFound { .. } | ObjstoreError::ManifestMismatch { .. })) => {
                 let message = format!(
-                    "what was uploaded is not there any more ({error}): see who else removes or writes objects there, then retry"
+                    "an uploaded object is missing or was changed ({error}): check what else writes to or deletes from the target, then retry"
                 );
                 TaskOutcome::Fail(job_failure(error.code(), job, message, true))
             }
@@ -318,7 +328,7 @@ impl JobOwner {
                 migration = job.id,
                 gid = compensation.id,
                 reason,
-                "a silent group is left to thaw by itself"
+                "cannot confirm the thaw; the group will thaw itself when its freeze lease expires"
             );
         }
         let done = CompensationDone { undo: compensation.undo, id: compensation.id, thaw_unconfirmed };
@@ -336,7 +346,7 @@ impl JobOwner {
         if self.env.faults.fires(failpoint::LATE_FREEZE) {
             sleep(LATE_FREEZE_DELAY).await;
             let refused = self.request_freeze(job, gid, job_freeze).await;
-            tracing::debug!(gid, ?refused, "a freeze after its thaw");
+            tracing::debug!(gid, ?refused, "failpoint resent a freeze after its thaw");
         }
         Ok(())
     }
@@ -352,7 +362,7 @@ impl JobOwner {
         Ok(())
     }
 
-    /// Lets the groups' leases begin anew while the freeze is on, in the background: nothing waits for it.
+    /// Renews the freeze lease of every frozen group in the background, while the job needs the freeze.
     pub fn renew_freezes(&self, job: &Job) {
         let Some(job_freeze) = job.freeze.filter(|_| job.needs_freeze()) else { return };
         for group in job.groups.iter().filter(|group| JobGroup::is_frozen(group)) {
@@ -361,15 +371,17 @@ impl JobOwner {
                 if let Err(reason) =
                     freeze::renew(&peers, gid, ConfigNum(job_freeze.config), job_freeze.id).await
                 {
-                    tracing::debug!(%gid, %reason, "freeze not renewed");
+                    tracing::debug!(%gid, %reason, "cannot renew the freeze; will retry");
                 }
             });
         }
     }
 }
 
-/// Whether a thaw that has come to nothing for so long is nobody's business any more. The group's own lease has ended the freeze by now, or
-/// does so when it comes back; and joins, leaves and moves wait for this.
+/// Returns whether to stop retrying a thaw that has been failing for `waited`.
+///
+/// By then the group's freeze lease has expired, or will expire when the group comes back. Retrying forever
+/// would block joins, leaves and moves, which wait for all thaws.
 fn is_freeze_lease_expired(compensation: &Compensation, waited: Duration) -> bool {
     compensation.undo() == CompensationKind::Thaw && waited >= 2 * FREEZE_LEASE
 }
@@ -390,6 +402,9 @@ mod tests {
         );
         let minute = Duration::from_secs(60);
         assert!(is_freeze_lease_expired(&thaw, minute) && !is_freeze_lease_expired(&thaw, FREEZE_LEASE));
-        assert!(!is_freeze_lease_expired(&store, 60 * minute), "what lies there stays there");
+        assert!(
+            !is_freeze_lease_expired(&store, 60 * minute),
+            "objects do not expire, so their cleanup is never skipped"
+        );
     }
 }

@@ -16,12 +16,13 @@ use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
 use super::{RestoreError, Restorer};
 use crate::cloud_migration::target;
 
-/// Groups that get files at a time.
+/// The maximum number of groups that import files concurrently.
 const CONCURRENT_GROUPS_MAX: usize = 128;
 
 type ImportFuture<'a> = BoxFuture<'a, Result<(), RestoreError>>;
 
-/// Starts a restore, which goes on whether or not anybody listens to its progress, and keeps its turn until it has ended.
+/// Spawns a restore, or abandons the open one if the request says so, and returns a channel of its progress.
+/// The task continues if the receiver is dropped, and holds `permit` until it ends.
 pub fn start(
     restorer: Restorer,
     request: RunRequest,
@@ -45,12 +46,12 @@ pub fn start(
 }
 
 async fn abandon(restorer: &Restorer) -> Result<RestoreProgress, RestoreError> {
-    abandon_open_restore(restorer, "somebody gave it up").await?;
-    tracing::info!("restore given up");
+    abandon_open_restore(restorer, "an operator abandoned it").await?;
+    tracing::info!("restore abandoned on request");
     Ok(RestoreProgress { phase: "abandoned".to_owned(), done: true, ..RestoreProgress::default() })
 }
 
-/// Where a client says that the dump is.
+/// Returns the location of the dump that `request` names.
 pub(super) fn location(request: &RunRequest) -> Location {
     let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
     let credentials_file = non_empty(&request.credentials_file).map(Into::into);
@@ -71,18 +72,23 @@ async fn run(
     let restore = RestoreRun::open(restorer, manifest, &request.url).await?;
     if restore.was_published() {
         restore.await_served().await?;
-        return Ok(RestoreProgress { phase: "done before".to_owned(), done: true, ..reporter.current() });
+        return Ok(RestoreProgress {
+            phase: "already restored".to_owned(),
+            done: true,
+            ..reporter.current()
+        });
     }
     let readers = ReaderPool::new(restore.importer(), request, &target);
     match import_and_publish(&restore, &readers, reporter).await {
         Err(error) if error.is_permanent() => roll_back(&restore, reporter, error).await,
-        // Whether that was published is not known.
+        // The publish command may have been applied, so do not report the restore as still open.
         Err(error) if reporter.current().phase == "publish" => Err(error),
         result => result.map_err(|error| RestoreError::LeftOpen(error.into())),
     }
 }
 
-/// The cluster begins anew; unless somebody who was faster has published the very same.
+/// Abandons the restore after a permanent error, which leaves the cluster empty. Succeeds instead if another
+/// driver has published the same restore in the meantime.
 async fn roll_back(
     restore: &RestoreRun,
     reporter: &ProgressReporter,
@@ -93,7 +99,7 @@ async fn roll_back(
         restore.await_served().await?;
         return Ok(RestoreProgress { phase: "done".to_owned(), done: true, ..reporter.current() });
     }
-    tracing::warn!(%error, "restore given up");
+    tracing::warn!(%error, "restore abandoned after a permanent error");
     abandoned.and(Err(error))
 }
 
@@ -106,7 +112,7 @@ async fn import_and_publish(
     tracing::info!(
         cluster = restore.manifest().cluster,
         files = restore.manifest().files.len(),
-        "restore begun"
+        "restore started"
     );
     import_all_files(restore, readers, reporter).await?;
     reporter.enter_phase("count").await;
@@ -118,19 +124,22 @@ async fn import_and_publish(
     Ok(RestoreProgress { phase: "done".to_owned(), keys, done: true, ..reporter.current() })
 }
 
-/// All groups at once: each commits and applies one thing after another, and in the manifest's order the others would wait for it.
+/// Imports the files of all groups concurrently. A group commits and applies its batches serially, so
+/// importing in manifest order would leave the other groups idle.
 async fn import_all_files(
     restore: &RestoreRun,
     readers: &ReaderPool<'_>,
     reporter: &ProgressReporter,
 ) -> Result<(), RestoreError> {
     let importer = restore.importer();
-    // Boxed: a future that borrows what is iterated here could not change threads otherwise.
+    // The futures are boxed because the compiler otherwise cannot prove that a future borrowing the iterated
+    // items is `Send`.
     let mut groups: BTreeMap<Option<GroupId>, Vec<ImportFuture<'_>>> = BTreeMap::new();
     for (file, index) in restore.manifest().files.iter().zip(0..) {
         let gid = importer.target_shards(file).next().map(|shard| importer.config.owner(shard));
         groups.entry(gid).or_default().push(Box::pin(async move {
-            // Boxed: large, and there are thousands that have not begun.
+            // This future is large. Boxing it allocates only once the file starts, not for thousands of
+            // queued files.
             Box::pin(readers.import_file(index, file)).await?;
             reporter.file_imported(file.length).await;
             Ok(())
@@ -144,14 +153,13 @@ fn run_concurrently(imports: Vec<ImportFuture<'_>>, concurrency: usize) -> Impor
     Box::pin(stream::iter(imports).buffer_unordered(concurrency).try_collect())
 }
 
-/// Tells how far it is.
+/// Tracks the progress of a restore and streams it to the client.
 struct ProgressReporter {
     progress: Mutex<RestoreProgress>,
     sender: mpsc::Sender<RestoreProgress>,
 }
 
 impl ProgressReporter {
-    /// What there is to do is known.
     fn set_totals(&self, manifest: &Manifest) {
         let mut progress = self.progress.lock();
         progress.files_total = manifest.files.len() as u64;
@@ -176,7 +184,7 @@ impl ProgressReporter {
         self.report().await;
     }
 
-    // Whether anybody listens makes no difference.
+    // A send error is ignored: the restore continues if the client has disconnected.
     async fn report(&self) {
         let progress = self.current();
         let _ = self.sender.send(progress).await;

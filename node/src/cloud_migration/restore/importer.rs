@@ -18,10 +18,10 @@ use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
 use crate::replica::peers::PeerResponse;
 use crate::replica::reconciler::ActionError;
 
-/// How long this node's own replica may take for a piece before the group is asked like any other.
+/// How long a proposal to the local leader may take before the batch is sent by RPC instead.
 const LOCAL_PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The groups of an open restore.
+/// Sends the steps of an open restore to the groups of one config.
 pub struct Importer {
     pub(super) restorer: Restorer,
     pub(super) id: u64,
@@ -31,7 +31,10 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Restores one file, unless every shard has all of it.
+    /// Imports one file, unless all of its target shards have already imported it.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or a group is unreachable or refuses a batch.
     #[cfg(test)]
     pub async fn import_file<P: super::ChunkSource>(
         &self,
@@ -45,17 +48,21 @@ impl Importer {
         }
     }
 
-    /// How many shards this cluster has.
+    /// Returns the number of shards in this cluster.
     pub(super) fn shard_count(&self) -> u32 {
         u32::try_from(self.config.shards.len()).expect("at most 16384")
     }
 
-    /// The shards here that a file's rows go to.
+    /// Returns the shards of this cluster that may receive rows of `file`.
     pub(super) fn target_shards(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<> {
         overlapping_shards(ShardId(file.shard), self.dumped_shards, self.shard_count())
     }
 
-    /// Commits a piece. Where this node leads it spares the network; whatever goes wrong there is found out the usual way.
+    /// Commits an encoded batch to group `gid`. If this node leads the group, proposes it locally to avoid an
+    /// RPC. Any local failure falls back to [`Self::send_step`].
+    ///
+    /// # Errors
+    /// Fails like [`Self::send_step`].
     pub(super) async fn commit_batch(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
         if let Some(group) = self.restorer.replicas.shard_group(gid).filter(Group::is_leader)
             && let Ok(command) = decode_batch(self.id, encoded.clone())
@@ -67,6 +74,11 @@ impl Importer {
         self.send_step(gid, Step::Rows(encoded)).await.map(drop)
     }
 
+    /// Returns how much of `file` the shard has imported, and whether the restore is published.
+    ///
+    /// # Errors
+    /// Fails like [`Self::send_step`]. The group refuses the query if the restore is neither open nor
+    /// published there.
     pub(super) async fn import_position(
         &self,
         gid: GroupId,
@@ -76,12 +88,16 @@ impl Importer {
         self.send_step(gid, Step::FileProgress(FileShard { file, shard: shard.get() })).await
     }
 
-    // Tries again what may pass: every step may be repeated.
+    /// Sends a step to the leader of group `gid`. Retries transient failures, since every step is idempotent.
+    ///
+    /// # Errors
+    /// Returns [`RestoreError::Refused`] if the group rejects the step permanently, and
+    /// [`RestoreError::GroupUnreachable`] after [`ATTEMPTS_MAX`] failed attempts.
     pub(super) async fn send_step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
         let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
         let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
         let (config, peers) = (ConfigNum(self.config.num), &self.restorer.peers);
-        let mut last_error = ActionError(format!("group {gid} was not asked"));
+        let mut last_error = ActionError(format!("no request was sent to group {gid}"));
         for attempt in 1..=ATTEMPTS_MAX {
             match peers.call(gid, config, |peer| peer.restore(request.clone())).await {
                 Ok(response) if response.code() == Code::Ok => return Ok(response),
@@ -100,10 +116,15 @@ impl Importer {
     }
 }
 
-/// The command that an encoded piece is.
+/// Decodes a batch into a command for the restore with id `restore`.
+///
+/// # Errors
+/// Returns an `Invalid` reply if `encoded` is not a `RestoreRows` message.
 pub fn decode_batch(restore: u64, encoded: Bytes) -> Result<Command, Reply> {
     let rows = RestoreRows::decode(encoded);
-    let rows = rows.map_err(|error| Reply::refused(Code::Invalid, format!("rows: {error}")))?;
+    let rows = rows.map_err(|error| {
+        Reply::refused(Code::Invalid, format!("cannot decode the restore batch: {error}"))
+    })?;
     Ok(Command { kind: Some(command::Kind::RestoreRows(RestoreRows { restore, ..rows })) })
 }
 
@@ -112,7 +133,7 @@ impl PeerResponse for StepResponse {
         (self.code(), self.hint.as_ref(), &self.message)
     }
 
-    // A leader that is not ready has the last word: the others only know who leads.
+    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
     fn should_try_other_replica(&self) -> bool {
         self.code() == Code::WrongLeader
     }

@@ -44,7 +44,7 @@ use crate::replica::reconciler::ActionError;
 pub use protocol::RestoreRun;
 pub use service::RestoreHandler;
 
-/// How often a step is attempted. Leaders change, and some steps wait for the disk.
+/// The maximum number of attempts at one step. It allows for leader elections and slow disks.
 const ATTEMPTS_MAX: u32 = 12;
 /// The delays between those attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(64), Duration::from_millis(2048));
@@ -64,36 +64,40 @@ pub struct Restorer {
     pub bulk_bytes_min: usize,
 }
 
-/// Why a restore did not come to its end.
+/// The reason why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The dump cannot be read, or is not what its manifest says.
+    /// The dump cannot be read, or does not match its manifest.
     #[error(transparent)]
     Dump(#[from] ObjstoreError),
-    /// A group or the controller says no: the cluster is not empty, or not as the restore found it.
+    /// A group or the controller refused a step: the cluster is not empty, or has changed since the restore
+    /// was opened.
     #[error("{0}")]
     Refused(String),
-    /// A group does not answer.
+    /// A group or the controller did not respond in time.
     #[error(transparent)]
     GroupUnreachable(#[from] ActionError),
-    /// The cluster holds something else than the dump.
-    #[error("the cluster holds {found} after the restore, the dump {expected}: it is not published")]
+    /// The imported data does not match the checksum in the manifest.
+    #[error(
+        "the restored data does not match the dump and was not published: expected {expected}, found {found}"
+    )]
     ChecksumMismatch {
-        /// What the manifest says.
+        /// The row count and checksum in the manifest.
         expected: String,
-        /// What was counted.
+        /// The row count and checksum computed from the cluster.
         found: String,
     },
-    /// One of the others, which may pass or be mended: what has been taken so far is kept.
+    /// Wraps an error that is transient, or that the operator can fix. The imported data is kept, so that the
+    /// restore can resume.
     #[error(
-        "{0}; the restore stays open and the cluster serves nothing: ask for the same again, which goes on where this broke off, or \
-         give it up with `flotilla migration restore --abandon`"
+        "{0}; the restore stays open and the cluster serves no requests: run the same command again to resume it, \
+         or abandon it with `flotilla restore --abandon`"
     )]
     LeftOpen(Box<Self>),
 }
 
 impl RestoreError {
-    /// A word for programs.
+    /// Returns a machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Dump(error) => error.code(),
@@ -104,7 +108,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether the same may go well later, without anything being changed.
+    /// Returns whether a retry can succeed without operator intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Dump(error) => error.is_retryable(),
@@ -114,7 +118,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether the same restore can never come to its end here: then it is given up at once.
+    /// Returns whether this restore can never succeed in this cluster. The driver then abandons it at once.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
@@ -130,15 +134,18 @@ impl From<JobRpcError> for RestoreError {
         match error {
             JobRpcError::Refused { message, .. } => Self::Refused(message),
             JobRpcError::Unreachable(reason) => {
-                Self::GroupUnreachable(ActionError(format!("the controller does not answer: {reason}")))
+                Self::GroupUnreachable(ActionError(format!("the controller is unreachable: {reason}")))
             }
         }
     }
 }
 
-/// Where the pieces of a file come from.
+/// A stream of the items of one dump file: its header, its blocks of rows, and its end marker.
 pub trait ChunkSource: Send {
-    /// The next one; none after the last.
+    /// Returns the next item, or `None` after the last one.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is corrupt.
     fn next(&mut self) -> impl Future<Output = Result<Option<DumpItem>, ObjstoreError>> + Send;
 }
 

@@ -18,16 +18,16 @@ use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
 use crate::cloud_migration::job_client::JobRpcError;
 use crate::replica::reconciler::ActionError;
 
-/// How long this node may take to hear of the configuration that the controller named.
+/// How long to wait for a config to reach this node, or for a group to learn that the restore was abandoned.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the groups may take to serve what is published.
+/// How long to wait for all groups to serve the data after it is published.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long this node may take to hear what became of a restore.
+/// How long to wait for this node's job cache to show that the restore was published.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often they are asked meanwhile.
+/// How often a group is polled while waiting for it to apply the outcome.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A restore of one dump into this cluster, at one configuration.
+/// A restore of one dump into this cluster, at one config.
 pub struct RestoreRun {
     importer: Importer,
     manifest: Manifest,
@@ -35,10 +35,14 @@ pub struct RestoreRun {
 }
 
 impl RestoreRun {
-    /// A restore of the dump with this manifest, which is at `url`.
+    /// Opens or resumes the restore of the dump at `url`, first in the controller and then in every group.
+    /// The cluster then refuses client requests until the restore is published or abandoned.
     ///
-    /// From now on the cluster takes nothing but its rows; unless it is not empty, or takes another dump: then nothing has
-    /// changed.
+    /// # Errors
+    /// - [`RestoreError::Refused`] if the cluster is not empty or is restoring another dump. Its data is
+    ///   unchanged.
+    /// - [`RestoreError::GroupUnreachable`] if a group or the controller does not respond.
+    /// - [`RestoreError::LeftOpen`] if the controller opened the restore, but a group could not be reached.
     pub async fn open(restorer: &Restorer, manifest: Manifest, url: &str) -> Result<Self, RestoreError> {
         let id = restore_id(&manifest);
         let config = (*restorer.topology.current().config).clone();
@@ -58,12 +62,13 @@ impl RestoreRun {
         let opened = restore.propose_step(step_command).await?;
         restore.importer.config = wait_for_config(restorer, opened.token).await?;
         restore.published = opened.count > 0;
-        // Where it is published, others may have followed.
+        // The config cannot change while the restore is open, but it can once the restore is published.
         if !restore.published {
             let (num, opened_at) = (restore.importer.config.num, opened.token);
             if num > opened_at {
-                let message =
-                    format!("configuration {num} followed {opened_at}: this restore is over; ask again");
+                let message = format!(
+                    "the restore opened at config {opened_at} has ended, and the cluster is now at config {num}; run `flotilla restore` again"
+                );
                 return Err(RestoreError::Refused(message));
             }
             restore.open_groups().await?;
@@ -71,12 +76,14 @@ impl RestoreRun {
         Ok(restore)
     }
 
-    /// Whether this very dump was published here before; nothing is left to do then but to wait until it is served.
+    /// Returns whether this dump had already been published in this cluster when the restore was opened. If
+    /// so, only [`Self::await_served`] remains to be done.
     pub fn was_published(&self) -> bool {
         self.published
     }
 
-    /// Whether this node hears shortly that somebody has published it.
+    /// Waits up to [`OUTCOME_TIMEOUT`] to see the restore published, by any driver. Returns `false` on
+    /// timeout.
     pub async fn wait_published(&self) -> bool {
         let mut jobs_rx = self.importer.restorer.jobs.watch();
         let is_published = |latest: &Arc<RestoreRecord>| {
@@ -86,7 +93,8 @@ impl RestoreRun {
         timeout(OUTCOME_TIMEOUT, wait).await.is_ok()
     }
 
-    // That it is open is known here, or may be: then the groups are not empty.
+    // Returns whether the job cache shows this restore as open or published. The groups need not be empty
+    // then.
     fn is_already_open(&self) -> bool {
         let cached = self.importer.restorer.jobs.current().latest_restore;
         cached.is_some_and(|cached| {
@@ -94,7 +102,7 @@ impl RestoreRun {
         })
     }
 
-    // So that a cluster in use notices nothing of a restore that it refuses.
+    // Runs before the restore is opened, so that refusing it does not disturb a cluster that is in use.
     async fn check_groups_empty(&self) -> Result<(), RestoreError> {
         for gid in self.groups() {
             self.importer.send_step(gid, Step::CheckEmpty(true)).await?;
@@ -105,7 +113,7 @@ impl RestoreRun {
     async fn open_groups(&self) -> Result<(), RestoreError> {
         for gid in self.groups() {
             match self.importer.send_step(gid, Step::Open(self.importer.config.num)).await {
-                // Published in the meantime, by somebody else.
+                // Another driver has published the restore in the meantime.
                 Err(_)
                     if self
                         .importer
@@ -123,12 +131,12 @@ impl RestoreRun {
         Ok(())
     }
 
-    /// The dump's manifest.
+    /// Returns the dump's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The way in for its files.
+    /// Returns the importer for the dump's files.
     pub fn importer(&self) -> &Importer {
         &self.importer
     }
@@ -140,14 +148,20 @@ impl RestoreRun {
         groups
     }
 
-    /// Counts what the cluster holds, and compares it with the dump. Answers the number of keys.
+    /// Checksums all keys in the cluster, compares the result with the manifest, and returns the number of
+    /// keys.
+    ///
+    /// # Errors
+    /// Returns [`RestoreError::ChecksumMismatch`] if they differ. Also fails if a group is unreachable or the
+    /// restore is no longer open.
     pub async fn verify(&self) -> Result<u64, RestoreError> {
         let checksums = self.groups().into_iter().map(|gid| self.checksum_group(gid));
         let mut actual = Sums::default();
         for sums in futures::future::try_join_all(checksums).await? {
             actual.add(&sums);
         }
-        // Sessions may be in several shards here, and of several there one: only keys can be compared.
+        // Compare only the data rows. With a different shard count, session rows are copied to several shards
+        // or merged into one, so their checksum changes.
         let (actual, expected) = (actual.data, self.manifest.sums.data);
         if actual != expected {
             return Err(RestoreError::ChecksumMismatch {
@@ -158,14 +172,16 @@ impl RestoreRun {
         Ok(actual.rows)
     }
 
-    // A page at a time, so that no answer takes long. Nothing changes meanwhile.
+    // Checksums one page per RPC, so that each responds quickly. The data does not change between pages.
     async fn checksum_group(&self, gid: GroupId) -> Result<Sums, RestoreError> {
         let mut sums = Sums::default();
         let mut page = ChecksumCursor::default();
         loop {
             let response = self.importer.send_step(gid, Step::Checksum(page)).await?;
             let page_sums = Sums::from_bytes(&response.sums);
-            sums.add(&page_sums.ok_or_else(|| ActionError(format!("group {gid} does not count")))?);
+            sums.add(
+                &page_sums.ok_or_else(|| ActionError(format!("group {gid} returned an invalid checksum")))?,
+            );
             match response.next {
                 Some(next) => page = next,
                 None => return Ok(sums),
@@ -173,13 +189,18 @@ impl RestoreRun {
         }
     }
 
-    /// The whole cluster serves the dump: decided in one command, which every group follows.
+    /// Publishes the restore with one controller command, and waits until every group serves the data.
+    ///
+    /// # Errors
+    /// Fails if the controller is unreachable or this attempt is no longer open, and like
+    /// [`Self::await_served`]. The restore may be published despite a [`RestoreError::GroupUnreachable`].
     pub async fn publish(&self) -> Result<(), RestoreError> {
         self.propose_step(self.step_command(RestoreStep::Publish)).await?;
         self.await_served().await
     }
 
-    // Of this very try: somebody may have given it up, and begun the same dump anew.
+    // The config number fences the command to this attempt: the restore may have been abandoned and reopened
+    // for the same dump, which gives it the same id.
     fn step_command(&self, step: RestoreStep) -> RestoreCommand {
         RestoreCommand {
             restore: self.importer.id,
@@ -189,14 +210,17 @@ impl RestoreRun {
         }
     }
 
-    /// Waits until every group serves what is published.
+    /// Waits until every group serves the published data.
+    ///
+    /// # Errors
+    /// Returns [`RestoreError::GroupUnreachable`] if a group does not respond, or after [`PUBLISH_TIMEOUT`].
     pub async fn await_served(&self) -> Result<(), RestoreError> {
         let served = async {
             for gid in self.groups() {
                 loop {
                     match self.importer.import_position(gid, 0, ShardId(0)).await {
                         Ok(position) if !position.published => sleep(POLL_INTERVAL).await,
-                        // Refused: it joined later, and never knew of the restore.
+                        // A group that refuses the query joined after the restore, and took no part in it.
                         Ok(_) | Err(RestoreError::Refused(_)) => break,
                         Err(error) => return Err(error),
                     }
@@ -204,12 +228,16 @@ impl RestoreRun {
             }
             Ok(())
         };
-        let timed_out =
-            |_| ActionError("published, but not every group has heard of it yet: they will".to_owned());
+        let timed_out = |_| {
+            ActionError("the restore is published, but some groups do not serve it yet; they will catch up by themselves".to_owned())
+        };
         timeout(PUBLISH_TIMEOUT, served).await.map_err(timed_out)?
     }
 
-    /// The restore comes to nothing: every group begins anew, empty. Answers when they all do.
+    /// Abandons the restore, which resets every group to empty. Waits a limited time for each group to do so.
+    ///
+    /// # Errors
+    /// Fails if the controller is unreachable, or if the restore was published or another attempt is open.
     pub async fn abandon(&self, reason: &str) -> Result<(), RestoreError> {
         self.propose_step(RestoreCommand {
             reason: reason.to_owned(),
@@ -217,7 +245,7 @@ impl RestoreRun {
         })
         .await?;
         for gid in self.groups() {
-            // One that does not answer hears of it when it comes back.
+            // An unreachable group learns of the outcome when it comes back.
             let closed = async {
                 while self.importer.import_position(gid, 0, ShardId(0)).await.is_ok() {
                     sleep(POLL_INTERVAL).await;
@@ -233,7 +261,10 @@ impl RestoreRun {
     }
 }
 
-/// Gives up whichever restore is open.
+/// Abandons whichever restore is open.
+///
+/// # Errors
+/// Fails if no restore is open, or the controller is unreachable.
 pub async fn abandon_open_restore(restorer: &Restorer, reason: &str) -> Result<(), RestoreError> {
     let step_command = RestoreCommand {
         step: RestoreStep::Abandon.into(),
@@ -248,11 +279,12 @@ async fn propose_step(
     step_command: RestoreCommand,
 ) -> Result<ChangeResponse, RestoreError> {
     let command = Command { id: 0, epoch: 0, kind: Some(Kind::Restore(step_command)) };
-    let mut last_error = RestoreError::Refused("the controller was not asked".to_owned());
+    let mut last_error = RestoreError::Refused("no request was sent to the controller".to_owned());
     for attempt in 1..=ATTEMPTS_MAX {
         match restorer.job_client.propose(command.clone()).await {
             Ok(response) => return Ok(response),
-            // What is not refused for good may pass: groups that joined a moment ago have not settled yet.
+            // Some refusals are transient, for example while groups that have just joined are not settled
+            // yet.
             Err(error) if is_transient(&error) => last_error = error.into(),
             Err(error) => return Err(error.into()),
         }
@@ -262,19 +294,20 @@ async fn propose_step(
 }
 
 fn is_transient(error: &JobRpcError) -> bool {
-    matches!(error, JobRpcError::Unreachable(_) | JobRpcError::Refused { verdict: ChangeCode::Refused, .. })
+    matches!(error, JobRpcError::Unreachable(_) | JobRpcError::Refused { code: ChangeCode::Refused, .. })
 }
 
 async fn wait_for_config(restorer: &Restorer, num: u64) -> Result<ShardConfig, RestoreError> {
     let mut topology_rx = restorer.topology.watch();
     let wait = topology_rx.wait_for(|cached| cached.config.num >= num);
-    let timed_out = |_| ActionError(format!("this node has not heard of configuration {num} yet: try again"));
+    let timed_out = |_| ActionError(format!("this node has not received config {num} yet: retry"));
     let config =
         timeout(CONFIG_TIMEOUT, wait).await.map_err(timed_out)?.map(|cached| (*cached.config).clone());
-    Ok(config.map_err(|_| ActionError("the node stops".to_owned()))?)
+    Ok(config.map_err(|_| ActionError("the node is shutting down".to_owned()))?)
 }
 
-/// From the manifest, so that whoever restores the same dump in the same pieces means the same restore.
+/// Derives the restore id from the manifest and [`BATCHING_VERSION`], so that all attempts that split the
+/// same dump into the same batches share one id.
 fn restore_id(manifest: &Manifest) -> u64 {
     let mut hasher = FileHasher::default();
     hasher.update(&manifest.to_json());

@@ -26,27 +26,29 @@ use super::{RestoreError, Restorer};
 use crate::cloud_migration::target;
 use crate::replica::reconciler::ActionError;
 
-/// Files that a node reads at a time: the memory of a restore is so many times some megabytes, whatever the dump's size.
+/// The number of small files that a node reads concurrently for one restore. Each buffers some megabytes, so
+/// this bounds the memory use regardless of the dump's size.
 pub const CONCURRENT_FILES_MAX: usize = 6;
-/// A large file counts as so many.
+/// The number of small files that a large file counts as.
 const LARGE_FILE_PERMITS: u32 = 2;
-/// A file is large from so many times the rows that make a table (8 MiB). A smaller one is not worth another connection to the store.
+/// A file is large if its uncompressed size is at least this multiple of `bulk_bytes_min`, which makes 8 MiB
+/// by default. A smaller file is not worth another connection to the object store.
 const LARGE_FILE_SSTS_MIN: u64 = 16;
-/// The most that a manifest says of one file, in bytes: two keys in hexadecimal digits, and a little.
+/// The maximum size of a file's manifest entry: two hex-encoded keys and the remaining fields.
 const MANIFEST_ENTRY_BYTES_MAX: usize = 4 * KEY_BYTES_MAX + 4096;
-/// How often a node that reads for another says so.
+/// How often a node that reads a delegated file sends a heartbeat to the driver.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long it may be silent.
+/// How long the driver waits for a heartbeat before it reads the file itself.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it is not asked again after it failed.
+/// How long the driver delegates no files to a node after a failure.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(30);
 
-/// The nodes that read for one driver, itself among them.
+/// The nodes that read files for one driver, including the driver's own node.
 pub(super) struct ReaderPool<'r> {
     importer: &'r Importer,
     dump: RunRequest,
     target: &'r Target,
-    /// By address.
+    /// The state of each reader, by address.
     nodes: Mutex<BTreeMap<String, ReaderNode>>,
     delegated_files: AtomicU64,
 }
@@ -57,17 +59,21 @@ struct ReaderNode {
 }
 
 impl<'r> ReaderPool<'r> {
-    /// For the dump that a client named, which is `target`.
+    /// Creates a pool for the dump that `dump` names. `target` is that dump's location, opened on this node.
     pub fn new(importer: &'r Importer, dump: RunRequest, target: &'r Target) -> Self {
         Self { importer, dump, target, nodes: Mutex::default(), delegated_files: AtomicU64::new(0) }
     }
 
-    /// How many files the driver did not have to read.
+    /// Returns the number of files that were delegated successfully.
     pub fn delegated_files(&self) -> u64 {
         self.delegated_files.load(Ordering::Relaxed)
     }
 
-    /// Restores one file, unless every shard has all of it.
+    /// Imports one file, unless all of its target shards have already imported it.
+    ///
+    /// # Errors
+    /// Fails if this node cannot read the file, or a group is unreachable or refuses a batch. A failed
+    /// delegation is only logged.
     pub async fn import_file(&self, index: u32, file: &ManifestFile) -> Result<(), RestoreError> {
         let restorer = &self.importer.restorer;
         let is_large = file.raw_bytes / LARGE_FILE_SSTS_MIN >= restorer.bulk_bytes_min as u64;
@@ -75,7 +81,7 @@ impl<'r> ReaderPool<'r> {
             let Some(repartitioner) = Repartitioner::begin(self.importer, index, file).await? else {
                 return Ok(());
             };
-            // It has just answered.
+            // `begin` has just queried the group, so its preferred address is the current leader.
             if let Some(leader) =
                 repartitioner.main_group().and_then(|gid| restorer.peers.preferred_address(gid))
             {
@@ -94,7 +100,7 @@ impl<'r> ReaderPool<'r> {
         let new =
             || ReaderNode { permits: Arc::new(Semaphore::new(CONCURRENT_FILES_MAX)), cooldown_until: None };
         let permits = self.nodes.lock().entry(address.to_owned()).or_insert_with(new).permits.clone();
-        permits.acquire_many_owned(count).await.expect("never closed")
+        permits.acquire_many_owned(count).await.expect("the semaphore is never closed")
     }
 
     async fn delegate(&self, address: &str, index: u32, file: &ManifestFile) {
@@ -106,8 +112,8 @@ impl<'r> ReaderPool<'r> {
             self.delegated_files.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        let next = "it is only slower: see that the node runs, has the credentials and reaches the store";
-        tracing::warn!(address, file = file.key, %error, for_s = FAILURE_COOLDOWN.as_secs(), next, "a node does not read its files of the restore: this one does for a while");
+        let hint = "the restore continues more slowly; check that the node is running, has the credentials and can reach the object store";
+        tracing::warn!(address, file = file.key, %error, cooldown_s = FAILURE_COOLDOWN.as_secs(), hint, "delegated read failed; the driver reads that node's files during the cooldown");
         if let Some(reader) = self.nodes.lock().get_mut(address) {
             reader.cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
         }
@@ -123,7 +129,7 @@ impl<'r> ReaderPool<'r> {
             index,
             file: file.to_json().into(),
         };
-        let timed_out = |_| ActionError(format!("silent for {} s", HEARTBEAT_TIMEOUT.as_secs()));
+        let timed_out = |_| ActionError(format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()));
         let failed = |status: Status| ActionError(status.message().to_owned());
         let call = self.importer.restorer.peers.connect(address)?.read_file(request);
         let mut heartbeats = timeout(HEARTBEAT_TIMEOUT, call).await.map_err(timed_out)?.map_err(failed)?;
@@ -137,7 +143,8 @@ impl<'r> ReaderPool<'r> {
     }
 }
 
-/// Reads a file for the node that drives, for as long as the beats are listened to. They end when the shards have it.
+/// Imports a file on behalf of the driver, and returns a stream of heartbeats. The stream ends when the file
+/// is imported, or with an error. Dropping the stream cancels the import.
 pub fn serve_read_file(
     restorer: Restorer,
     request: ReadFileRequest,
@@ -152,7 +159,7 @@ pub fn serve_read_file(
             .await
         {
             Some(result) => result.map_err(|error| Status::aborted(error.to_string())),
-            None => Err(Status::unavailable("the node stops")),
+            None => Err(Status::unavailable("the node is shutting down")),
         }
     });
     let heartbeats = stream::unfold(Some(import), |import| async move {
@@ -169,13 +176,16 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
     let ReadFileRequest { dump, restore, config: num, batching_version, shards, index, file } = request;
     if batching_version != u32::from(BATCHING_VERSION) || shards > SHARDS_MAX {
         let message = format!(
-            "cuts {batching_version} of {shards} shards: this node knows cuts {BATCHING_VERSION}, of {SHARDS_MAX} at most"
+            "unsupported batching version {batching_version} or shard count {shards}: this node supports version {BATCHING_VERSION} and at most {SHARDS_MAX} shards"
         );
         return Err(RestoreError::Refused(message));
     }
-    // Errors quote it.
+    // Bound the entry's size before parsing it, because error messages quote it.
     if file.len() > MANIFEST_ENTRY_BYTES_MAX {
-        let message = format!("{} bytes describe the file, {MANIFEST_ENTRY_BYTES_MAX} may", file.len());
+        let message = format!(
+            "the file's manifest entry has {} bytes; the limit is {MANIFEST_ENTRY_BYTES_MAX}",
+            file.len()
+        );
         return Err(RestoreError::Refused(message));
     }
     let file = ManifestFile::from_json(&file, shards);
@@ -183,14 +193,14 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
     let config = (*restorer.topology.current().config).clone();
     if config.num != num {
         return Err(RestoreError::Refused(format!(
-            "this node is at configuration {}, not {num}",
+            "this node is at config {}, but the restore is at config {num}",
             config.num
         )));
     }
     let importer = Importer { restorer: restorer.clone(), id: restore, config, dumped_shards: shards };
-    // The store is not touched unless this restore is open.
+    // This fails unless the restore is open, so a stray request cannot make the node contact an object store.
     let Some(repartitioner) = Repartitioner::begin(&importer, index, &file).await? else { return Ok(()) };
-    // Patience is the driver's matter.
+    // Fail fast: the driver falls back to reading the file itself, with the full retry policy.
     let target =
         target::open_location(&restorer.env, &location(&dump.unwrap_or_default()), target::FAIL_FAST)?;
     repartitioner.import(target.read_file(&file)).await

@@ -17,27 +17,30 @@ use prost::Message;
 use super::importer::Importer;
 use super::{ChunkSource, RestoreError};
 
-/// Grows whenever pieces are cut otherwise. Shards count pieces, so no software may go on with a restore that other cuts began.
+/// The version of the rules that determine batch boundaries. Increment it whenever they change: shards track
+/// their progress by batch index, so a restore must not be resumed with different boundaries.
 pub(super) const BATCHING_VERSION: u8 = 3;
-/// About how many bytes of rows go to a shard in one command.
+/// The approximate size of the rows in one batch.
 const BATCH_BYTES: usize = 3 << 20;
-/// How many bytes of rows of one file wait at most, over all the shards they go to.
+/// The maximum size of the buffered rows of one file, summed over its target shards.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
-/// Room for the row that fills a piece, as a rule, and for the rest of its command.
+/// Extra buffer capacity for the command's other fields and for a typical row that overshoots
+/// [`BATCH_BYTES`].
 const BATCH_HEADROOM_BYTES: usize = 32 << 10;
 
-/// What goes to one shard here: which piece is being filled.
+/// The batch that is being filled for one target shard.
 struct ShardBuffer {
     gid: GroupId,
-    /// Pieces below this one are there.
+    /// The number of batches that the shard has already imported, or `u64::MAX` if it has the whole file.
     imported_batches: u64,
     batch_index: u64,
-    /// Its rows, encoded: they keep no block of the file in memory. Messages one after the other are read as one.
+    /// The batch's rows, encoded at once so that they keep no block of the file in memory. Each row is a
+    /// `RestoreRows` message; protobuf decodes concatenated messages as one.
     encoded: Vec<u8>,
     bytes: usize,
 }
 
-/// One file on its way.
+/// The state of one file's import.
 pub(super) struct Repartitioner<'r> {
     importer: &'r Importer,
     index: u32,
@@ -45,12 +48,16 @@ pub(super) struct Repartitioner<'r> {
     buffers: BTreeMap<ShardId, ShardBuffer>,
     buffered_bytes: usize,
     facts: ShardFacts,
-    /// All keys of clients were read.
+    /// Whether all data rows have been read. Only session rows follow them.
     in_sessions: bool,
 }
 
 impl<'r> Repartitioner<'r> {
-    /// None: every shard has all of the file.
+    /// Queries each target shard for its progress on `file`. Returns `None` if all have imported the whole
+    /// file.
+    ///
+    /// # Errors
+    /// Fails if a group is unreachable, or the restore is not open there.
     pub async fn begin(
         importer: &'r Importer,
         index: u32,
@@ -81,18 +88,22 @@ impl<'r> Repartitioner<'r> {
         }))
     }
 
-    /// The group that takes the file's rows; of several, that of the shard in the middle.
+    /// Returns the group that receives the file's rows. If there are several, returns the owner of the middle
+    /// target shard.
     pub fn main_group(&self) -> Option<GroupId> {
         self.buffers.values().nth(self.buffers.len() / 2).map(|buffer| buffer.gid)
     }
 
-    /// Sends everything.
+    /// Reads the file from `chunks`, and commits every batch that the shards have not imported yet.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
     pub async fn import(mut self, mut chunks: impl ChunkSource) -> Result<(), RestoreError> {
         while let Some(chunk) = chunks.next().await? {
             match chunk {
                 DumpItem::Header(header) => self.facts = header.facts,
                 DumpItem::Rows(block) => self.add_block(block).await?,
-                // Only now it is known that the file is whole.
+                // The file is verified only at its end, so only now can the last batches be marked as such.
                 DumpItem::End(_) => self.send_all(true).await?,
             }
         }
@@ -101,7 +112,8 @@ impl<'r> Repartitioner<'r> {
 
     async fn add_block(&mut self, block: Block) -> Result<(), RestoreError> {
         for row in block.rows {
-            // Sessions come last, and in pieces of their own: a piece with one of them could not travel as a table.
+            // Session rows come last and get their own batches, because a batch that contains one cannot be
+            // replicated as an SST.
             if row.kind == RowKind::Session && !std::mem::replace(&mut self.in_sessions, true) {
                 self.send_all(false).await?;
             }
@@ -118,9 +130,10 @@ impl<'r> Repartitioner<'r> {
         Ok(())
     }
 
-    // What is there already is counted like the rest, so that the cuts fall where they fell before.
+    // Rows that are already imported still count toward the sizes, so that batch boundaries are the same in
+    // every attempt.
     async fn add_row(&mut self, shard: ShardId, row: Row) -> Result<(), RestoreError> {
-        // The fullest of many has about twice its share.
+        // With many target shards, the fullest buffer is sent at about twice the average size.
         let capacity = (BATCH_BYTES + BATCH_HEADROOM_BYTES).min(2 * BUFFERED_BYTES_MAX / self.buffers.len());
         let Some(buffer) = self.buffers.get_mut(&shard) else { return Ok(()) };
         let bytes = row.key.len() + row.value.as_ref().map_or(0, bytes::Bytes::len) + 16;

@@ -27,17 +27,20 @@ use crate::cloud_migration::dumper;
 use crate::error::error_chain;
 use crate::kv::reply::{applied_reply, read_refusal};
 
-/// How many bytes of rows are counted in one answer.
+/// Bytes of rows checksummed in one RPC.
 const PAGE_BYTES: usize = 16 << 20;
-/// To read a row takes as long as to read so many bytes more. An answer must come in time, also while all groups count.
+/// The fixed cost of reading a row, expressed in bytes. It keeps a page of small rows within the RPC timeout,
+/// even while all groups compute checksums at once.
 const ROW_OVERHEAD_BYTES: usize = 256;
-/// How many restores this node drives at a time. Each has its own way to a store and a manifest in memory, goes on if nobody listens,
-/// and anybody may ask for one.
+/// The maximum number of restores that this node drives concurrently. Any client can start one, and each
+/// holds an object store client and a manifest in memory, even after its client has disconnected.
 const CONCURRENT_RESTORES_MAX: usize = 8;
-/// How many files it reads for others. Twice as many as a driver asks for, since they are large: those of one that died take a moment to end.
+/// The maximum number of delegated files that this node reads concurrently. Delegated files are large, so
+/// this is twice what one driver requests. The slack covers the reads of a failed driver, which take a moment
+/// to end.
 const DELEGATED_FILES_MAX: usize = CONCURRENT_FILES_MAX;
 
-/// The service.
+/// The server side of `RestoreService`.
 pub struct RestoreHandler {
     restorer: Restorer,
     run_permits: Arc<Semaphore>,
@@ -62,10 +65,11 @@ impl RestoreService for RestoreHandler {
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
         let permit = self.run_permits.clone().try_acquire_owned().ok();
-        // Giving up is the way out: it needs no store, and no turn.
+        // Abandoning needs no permit: it does not use the object store, and must work when the node is at its
+        // limit.
         if permit.is_none() && !request.abandon {
             let message = format!(
-                "this node drives {CONCURRENT_RESTORES_MAX} restores already: retry when one has ended"
+                "this node is already running the maximum of {CONCURRENT_RESTORES_MAX} restores: retry when one has finished"
             );
             return Err(Status::resource_exhausted(message));
         }
@@ -76,7 +80,7 @@ impl RestoreService for RestoreHandler {
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
         let request = request.into_inner();
         let Some(group) = self.restorer.replicas.shard_group(GroupId(request.gid)) else {
-            let message = "this node hosts no replica of the group: ask another";
+            let message = "this node hosts no replica of the group: retry on another node";
             return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
         };
         Ok(Response::new(apply_step(&group, request).await.unwrap_or_else(refusal_response)))
@@ -86,8 +90,11 @@ impl RestoreService for RestoreHandler {
         &self,
         request: Request<ReadFileRequest>,
     ) -> Result<Response<Self::ReadFileStream>, Status> {
-        let busy =
-            |_| Status::resource_exhausted(format!("this node reads {DELEGATED_FILES_MAX} files already"));
+        let busy = |_| {
+            Status::resource_exhausted(format!(
+                "this node is already reading the maximum of {DELEGATED_FILES_MAX} delegated files"
+            ))
+        };
         let permit = self.file_permits.clone().try_acquire_owned().map_err(busy)?;
         Ok(Response::new(Box::pin(serve_read_file(self.restorer.clone(), request.into_inner(), permit))))
     }
@@ -96,7 +103,7 @@ impl RestoreService for RestoreHandler {
 async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<StepResponse, Reply> {
     let restore = request.restore;
     let Some(step) = request.step else {
-        return Err(Reply::refused(Code::Invalid, "a request without a step"));
+        return Err(Reply::refused(Code::Invalid, "the request has no step"));
     };
     let command = match step {
         Step::FileProgress(position) => {
@@ -111,7 +118,7 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
             if crc32c::crc32c(&rows) != request.crc32c {
                 return Err(Reply::refused(
                     Code::NotReady,
-                    "rows of a restore arrived damaged: send them again",
+                    "the restore batch failed its CRC32C check: resend it",
                 ));
             }
             decode_batch(restore, rows)?
@@ -135,16 +142,17 @@ async fn import_position(
         QueryResult::Restore(RestoreState::Open { batches, complete: is_complete }) => {
             Ok(StepResponse { batches, complete: is_complete, ..ok_response() })
         }
-        _ => Err(Reply::refused(Code::OutDated, "this restore is not open here")),
+        _ => Err(Reply::refused(Code::OutDated, "this restore is not open in this group")),
     }
 }
 
-// Whether the group could take a dump, asked before anything is changed.
+// Checks, without changing anything, that the group is empty and can accept a restore.
 async fn check_empty(group: &Group<ShardKv>, restore: u64) -> Result<StepResponse, Reply> {
     group.read(Query::Status).await.map_err(|error| read_refusal(group.id().gid, error))?;
     let machine = group.machine();
     match machine.first_written_shard() {
-        // Published, it is no obstacle: a node that has just started does not know of it yet, and asks.
+        // Data from this same restore is allowed: a driver that has just started may not know yet that it was
+        // published.
         Some(shard) if !machine.has_restore(restore) => {
             let message = format!("shard {shard} was written to: restore into an empty cluster");
             Err(Reply::refused(Code::Invalid, message))
@@ -153,7 +161,7 @@ async fn check_empty(group: &Group<ShardKv>, restore: u64) -> Result<StepRespons
     }
 }
 
-// A linearizable read first: what is seen after it holds all that was committed before.
+// Starts with a linearizable read, so that the scan sees every batch that was committed before the request.
 async fn checksum_page(
     group: &Group<ShardKv>,
     restore: u64,
@@ -165,7 +173,7 @@ async fn checksum_page(
     let checksum = dumper::run_blocking(move || {
         group.with_scan_view(|machine, rows| {
             if machine.restoring_id() != restore {
-                return Err(Reply::refused(Code::OutDated, "this restore is not open here"));
+                return Err(Reply::refused(Code::OutDated, "this restore is not open in this group"));
             }
             checksum_rows(machine, rows, page)
                 .map_err(|error| Reply::refused(Code::NotReady, error_chain(&error)))

@@ -1,4 +1,4 @@
-//! Work in many steps, on a group of one replica.
+//! Tests of pipelined actions, on a group with one replica.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::{ActionError, ActionExecutor, run_action};
 
-/// Counts up to an end, one step at a time.
+/// A state machine that counts up to `END`, with one action per step.
 #[derive(Clone, Debug)]
 struct Counter(u64);
 
@@ -22,9 +22,9 @@ const END: u64 = 20;
 
 #[derive(Clone, Copy, Debug)]
 enum Command {
-    /// From this number to the next.
+    /// Increments the counter if it has this value.
     Step(u64),
-    /// To the end, wherever it is.
+    /// Sets the counter to `END`.
     End,
 }
 
@@ -80,10 +80,10 @@ impl StateMachine for Counter {
     }
 }
 
-/// Does every step, and says what follows without a look at the state.
+/// Executes every step, and predicts the next one without reading the state.
 struct StepExecutor {
     group: Group<Counter>,
-    /// While this step is being done, somebody else brings the state to its end.
+    /// The step during which a competing proposal sets the counter to `END`.
     preempt_at: u64,
     done: Arc<Mutex<Vec<u64>>>,
 }
@@ -111,18 +111,18 @@ async fn pipeline_stops_when_state_diverges() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let env = Environment::real();
         let store = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
-        let store = Store::open(store, &env).expect("a new directory");
+        let store = Store::open(store, &env).expect("open the store");
         let replica = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
-        let group = Group::open(GroupOptions::new(replica, ()), &store, &env).await.expect("a new group");
+        let group = Group::open(GroupOptions::new(replica, ()), &store, &env).await.expect("open the group");
         let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
-        group.initialize([(MemberId(1), peer)].into()).await.expect("initialised");
-        group.watch().wait_for(|now| now.role == Role::Leader).await.expect("it leads");
+        group.initialize([(MemberId(1), peer)].into()).await.expect("initialise the group");
+        group.watch().wait_for(|now| now.role == Role::Leader).await.expect("the replica becomes leader");
 
         let done = Arc::default();
         let executor = StepExecutor { group: group.clone(), preempt_at, done: Arc::clone(&done) };
         assert_eq!(run_action(&group, &executor, 0, &env).await, Ok(()));
         assert_eq!(*done.lock(), (0..steps).collect::<Vec<_>>());
-        assert!(group.actions().is_empty(), "all steps that were done are recorded");
+        assert!(group.actions().is_empty(), "all executed steps are applied");
 
         group.shutdown().await;
         env.spawner.stop().await;

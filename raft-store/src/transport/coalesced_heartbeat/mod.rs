@@ -8,7 +8,8 @@
 //!         <--                                        <=HeartbeatReplies=                   <--
 //! ```
 //!
-//! Each heartbeat has a number that its reply repeats, so a slow replica delays no other.
+//! Each heartbeat has an id that its reply repeats. Replies can therefore arrive out of order, and a slow
+//! replica does not delay the others.
 
 pub(crate) mod receiver;
 pub(crate) mod sender;

@@ -14,24 +14,27 @@ use tonic::{Status, Streaming};
 use crate::ids::ReplicaId;
 use crate::transport::server::{HELLO_TIMEOUT, RaftServer, RoutedHeartbeat};
 
-/// Whoever asked has given up long before.
+/// The timeout for a local replica to handle a heartbeat. The leader times out well before this.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Past so many open ones no more are read. Replicas whose disk hangs answer late, and must not hold up the others before that.
+/// The number of pending replies above which the stream is no longer read. It is large, so that replicas with
+/// a hung disk do not block the heartbeats of other groups.
 const PENDING_REPLIES_MAX: usize = 8 * GROUPS_MAX;
-/// Whoever has heard nothing for so long follows somebody else.
+/// When the stream closes, only replicas that got a heartbeat on it this recently are notified. The others
+/// follow a leader on another node by now.
 const RECENT_HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// A stream of heartbeats.
+/// The receiving side of one peer node's heartbeat stream.
 pub(crate) struct HeartbeatReceiver {
     server: RaftServer,
     heartbeats: Streaming<pb::Heartbeats>,
-    /// By when some replica here must have been meant.
+    /// The stream is closed unless a heartbeat has been routed to a local replica by this time.
     hello_deadline: Instant,
-    /// What is being answered.
+    /// The heartbeats that local replicas are still handling.
     pending: FuturesUnordered<BoxFuture<'static, pb::HeartbeatReply>>,
-    /// Whether the last message spoke to several replicas: they answer in the same moment.
+    /// Whether the last message held several heartbeats. If so, their replies are ready at about the same
+    /// time and are worth batching.
     is_batched: bool,
-    /// When each replica heard the last one.
+    /// When each replica last got a heartbeat on this stream.
     last_heartbeat: BTreeMap<ReplicaId, Instant>,
 }
 
@@ -42,7 +45,7 @@ impl HeartbeatReceiver {
         Self { server, heartbeats, hello_deadline, pending, is_batched: false, last_heartbeat }
     }
 
-    /// The answers, until the node says no more.
+    /// Returns the stream of reply batches. It ends when the peer's stream does.
     pub fn replies(self) -> impl Stream<Item = Result<pb::HeartbeatReplies, Status>> + Send + 'static {
         stream::unfold(self, |mut receiver| async move {
             let replies = receiver.next_replies().await?;
@@ -70,10 +73,11 @@ impl HeartbeatReceiver {
         }
     }
 
-    /// Passes heartbeats on to those that they are for.
+    /// Routes each heartbeat to its replica. A heartbeat that cannot be routed or handled gets an empty
+    /// reply.
     fn dispatch(&mut self, message: pb::Heartbeats) {
         self.is_batched = message.heartbeats.len() > 1;
-        // A node has one for each group at most, and one for the controller.
+        // A node sends at most one heartbeat per group, plus one for the controller.
         for pb::Heartbeat { id, request } in message.heartbeats.into_iter().take(GROUPS_MAX + 1) {
             let routed = request.and_then(|request| self.server.route_heartbeat(request).ok());
             if let Some(routed) = &routed {
@@ -92,7 +96,8 @@ impl HeartbeatReceiver {
     }
 }
 
-/// With a leader's process all of its streams end.
+/// Notifies the replicas that this stream served. A closed stream may mean that their leader's process has
+/// died, which triggers the fast failover check.
 impl Drop for HeartbeatReceiver {
     fn drop(&mut self) {
         for (replica, _) in

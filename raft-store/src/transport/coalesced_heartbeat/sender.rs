@@ -16,24 +16,27 @@ use tonic::Status;
 use crate::group::heartbeat::is_at_tick;
 use crate::transport::peer_client::{PeerClient, RaftClient};
 
-/// Messages that HTTP/2 has not taken yet: more than a few mean that nothing goes.
+/// The number of messages that may wait for HTTP/2 to accept them. A larger backlog means that the stream is
+/// stuck.
 const UNSENT_MESSAGES_MAX: usize = 16;
 
-/// One heartbeat, and who waits for its answer.
+/// A queued heartbeat and its reply channel.
 struct PendingHeartbeat {
     request: pb::AppendRequest,
     reply: ReplySender,
 }
 
-/// Takes an answer, or none if there is no such replica; or why the stream has ended.
+/// Delivers the reply, `None` if the peer has no such replica or it did not respond, or the error that ended
+/// the stream.
 type ReplySender = oneshot::Sender<Result<Option<pb::AppendReply>, Status>>;
 
-/// The ways to other nodes, by their addresses. Shared by all groups of a node.
+/// The heartbeat queue of each peer node, keyed by address. Shared by all groups of a node.
 #[derive(Default)]
 pub(crate) struct HeartbeatSenders(Mutex<BTreeMap<String, mpsc::Sender<PendingHeartbeat>>>);
 
 impl HeartbeatSenders {
-    /// The way that a link takes, and whether it is a new one.
+    /// Returns the queue for the peer's address, spawning its stream task if there is none. The flag is
+    /// `true` if the stream is new.
     fn get_or_spawn(
         &self,
         peer_client: &PeerClient,
@@ -48,19 +51,20 @@ impl HeartbeatSenders {
         let (queue, receiver) = mpsc::channel(GROUPS_MAX);
         let schedule = HeartbeatSchedule::from_client(peer_client);
         peer_client.peers.spawner.spawn(run_stream(client, receiver, schedule));
-        // Nodes come back at other addresses.
+        // Remove closed queues. Nodes may restart at new addresses, so the map would otherwise keep growing.
         heartbeat_senders.retain(|_, queue| !queue.is_closed());
         heartbeat_senders.insert(address, queue.clone());
         Ok((queue, true))
     }
 }
 
-/// When heartbeats come.
+/// The node-wide heartbeat ticks and the stream's timeout.
 struct HeartbeatSchedule {
-    /// Those of all groups come every `interval`, counted from here.
+    /// Ticks are `interval` apart, starting at this instant.
     origin: Instant,
     interval: Duration,
-    /// A little less than a group waits for an answer before it asks again.
+    /// The timeout for opening the stream and for getting any reply. It is slightly shorter than a group's
+    /// heartbeat timeout, so that the group's next attempt finds a silent stream expired.
     timeout: Duration,
 }
 
@@ -75,7 +79,8 @@ impl HeartbeatSchedule {
     }
 }
 
-/// Sends one heartbeat, which says whom it is for, and waits for its answer.
+/// Sends one heartbeat on the stream to the peer's node and waits for the reply. `request` must include its
+/// route.
 pub(crate) async fn send_heartbeat(
     peer_client: &PeerClient,
     request: &pb::AppendRequest,
@@ -84,27 +89,28 @@ pub(crate) async fn send_heartbeat(
     for _ in 0..2 {
         let (queue, is_new_stream) = peer_client.peers.heartbeat_senders.get_or_spawn(peer_client)?;
         let (reply, reply_receiver) = oneshot::channel();
-        // What cannot be sent is dropped, and its reply with it.
+        // If the queue is closed, the reply sender is dropped with the heartbeat, which fails the wait below.
         drop(queue.send(PendingHeartbeat { request: request.clone(), reply }).await);
         result = reply_receiver.await.unwrap_or_else(|_| Err(stream_ended_error()));
-        // A stream that was open may have broken since: that says nothing of the node as it is now.
+        // Retry once if an existing stream failed. It may have broken earlier, and the peer may be up again.
         if is_new_stream || result.is_ok() {
             break;
         }
     }
-    let not_found = || format!("replica {} is not there, or has stopped", peer_client.route().to);
+    let not_found =
+        || format!("replica {} is missing, stopped or unresponsive on its node", peer_client.route().to);
     result?.ok_or_else(|| Status::failed_precondition(not_found()))
 }
 
 fn stream_ended_error() -> Status {
-    Status::unavailable("the stream of heartbeats has ended")
+    Status::unavailable("the heartbeat stream has ended")
 }
 
 fn timeout_error() -> Status {
-    Status::deadline_exceeded("the node does not answer heartbeats")
+    Status::deadline_exceeded("the heartbeat stream to the peer node timed out")
 }
 
-/// Carries heartbeats to one node until the stream breaks. Whoever waits then is told why.
+/// Runs the heartbeat stream to one node until it fails, then sends the error to every waiting caller.
 async fn run_stream(
     client: RaftClient,
     mut receiver: mpsc::Receiver<PendingHeartbeat>,
@@ -112,31 +118,29 @@ async fn run_stream(
 ) {
     let (requests, outbound) = futures::channel::mpsc::channel(UNSENT_MESSAGES_MAX);
     let in_flight = BTreeMap::new();
-    let mut sender =
-        HeartbeatSender { requests, in_flight, last_sequence: 0, unanswered_since: None, schedule };
+    let mut sender = HeartbeatSender { requests, in_flight, last_id: 0, unanswered_since: None, schedule };
     let reason = sender.run(client, outbound, &mut receiver).await;
     receiver.close();
     let unsent = from_fn(|| receiver.try_recv().ok()).map(|heartbeat| heartbeat.reply);
     for reply in sender.in_flight.into_values().chain(unsent) {
-        // Whoever has gone needs no answer.
+        // The caller may have timed out.
         let _ = reply.send(Err(reason.clone()));
     }
 }
 
-/// One stream.
+/// The sending side of one heartbeat stream.
 struct HeartbeatSender {
     requests: futures::channel::mpsc::Sender<pb::Heartbeats>,
-    /// Who waits, by the number of the heartbeat.
+    /// The reply channels of the heartbeats in flight, keyed by heartbeat id.
     in_flight: BTreeMap<u64, ReplySender>,
-    /// The last number.
-    last_sequence: u64,
-    /// Since when nothing was answered of what was sent.
+    last_id: u64,
+    /// When the first message after the latest reply was sent. `None` if nothing was sent since that reply.
     unanswered_since: Option<Instant>,
     schedule: HeartbeatSchedule,
 }
 
 impl HeartbeatSender {
-    /// Runs until the stream breaks, and says why it did.
+    /// Runs until the stream fails, and returns the error.
     async fn run(
         &mut self,
         mut client: RaftClient,
@@ -161,7 +165,7 @@ impl HeartbeatSender {
                 first = receiver.recv() => {
                     let Some(first) = first else { return stream_ended_error() };
                     if is_at_tick(self.schedule.origin, self.schedule.interval, Instant::now()) {
-                        // The other groups are about to say theirs.
+                        // Yield, so that the other groups can queue their heartbeats for this tick.
                         tokio::task::yield_now().await;
                     }
                     if !self.send(once(first).chain(from_fn(|| receiver.try_recv().ok()))) {
@@ -172,14 +176,15 @@ impl HeartbeatSender {
         }
     }
 
-    /// Sends what is asked. False: nothing gets through. This call may hang where another one would pass.
+    /// Sends `pending` in one message. Returns `false` if the stream is backlogged or has been silent for too
+    /// long. The caller then closes it, because a new stream may work where this one hangs.
     fn send(&mut self, pending: impl Iterator<Item = PendingHeartbeat>) -> bool {
         self.in_flight.retain(|_, reply| !reply.is_closed());
         let mut heartbeats = Vec::new();
         for PendingHeartbeat { request, reply } in pending {
-            self.last_sequence += 1;
-            self.in_flight.insert(self.last_sequence, reply);
-            heartbeats.push(pb::Heartbeat { id: self.last_sequence, request: Some(request) });
+            self.last_id += 1;
+            self.in_flight.insert(self.last_id, reply);
+            heartbeats.push(pb::Heartbeat { id: self.last_id, request: Some(request) });
         }
         let silence = self.unanswered_since.get_or_insert_with(Instant::now).elapsed();
         silence < self.schedule.timeout && self.requests.try_send(pb::Heartbeats { heartbeats }).is_ok()
@@ -221,7 +226,7 @@ mod tests {
         let mut sender = HeartbeatSender {
             requests,
             in_flight: BTreeMap::new(),
-            last_sequence: 0,
+            last_id: 0,
             unanswered_since: None,
             schedule,
         };
@@ -235,12 +240,12 @@ mod tests {
             replies: vec![pb::HeartbeatReply { id: 2, reply: None }],
         });
         assert!(matches!(replies[1].try_recv(), Ok(Ok(None))));
-        assert!(replies[0].try_recv().is_err(), "the first one still waits");
+        assert!(replies[0].try_recv().is_err(), "the first heartbeat is still pending");
 
-        assert!(send(&mut sender, 1).0, "something was answered");
+        assert!(send(&mut sender, 1).0, "a reply resets the timeout");
         advance(timeout / 2).await;
         assert!(send(&mut sender, 1).0);
         advance(timeout / 2).await;
-        assert!(!send(&mut sender, 1).0, "nothing was answered for too long");
+        assert!(!send(&mut sender, 1).0, "the silent stream times out");
     }
 }

@@ -17,8 +17,8 @@ use crate::state::snapshot::{META_FILE, SnapshotHandle, StoredSnapshot};
 const FILES_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 255;
 
-/// Receives the files that `begin` announced into the guarded directory, which must not exist. It goes with the handle
-/// unless the snapshot is installed.
+/// Receives the files listed in `begin` into `guard`'s directory, which must not exist yet. `timeout` applies
+/// to each frame. Dropping the returned handle deletes the directory, unless the snapshot was installed.
 pub(crate) async fn receive(
     guard: DirGuard,
     begin: &pb::SnapshotBegin,
@@ -31,21 +31,23 @@ pub(crate) async fn receive(
     let mut receiver = blocking(|| SnapshotReceiver::create(guard, begin))?;
     loop {
         let frame = tokio::time::timeout(timeout, frames.message()).await;
-        let frame = frame.map_err(|_| Status::deadline_exceeded("no snapshot chunk in time"))??;
+        let frame =
+            frame.map_err(|_| Status::deadline_exceeded("timed out waiting for a snapshot chunk"))??;
         match frame.and_then(|frame| frame.frame) {
             Some(Frame::Chunk(chunk)) => blocking(|| receiver.write(&chunk))?,
             Some(Frame::End(end)) => return blocking(|| receiver.finish(&end, meta)),
-            Some(Frame::Begin(_)) => return Err(Status::invalid_argument("a snapshot begins twice")),
-            None => return Err(Status::aborted("the snapshot ended before its last frame")),
+            Some(Frame::Begin(_)) => return Err(Status::invalid_argument("duplicate snapshot begin frame")),
+            None => return Err(Status::aborted("the snapshot stream ended without an end frame")),
         }
     }
 }
 
-/// The files received so far.
+/// Validates the chunks of a snapshot and writes them to its files.
 pub(crate) struct SnapshotReceiver {
     guard: DirGuard,
     expected: Vec<pb::SnapshotFile>,
-    /// The file being written, and how many bytes of it are there.
+    /// The index in `expected` of the file being written. `offset` is the number of its bytes received so
+    /// far.
     current: usize,
     offset: u64,
     open_file: Option<Box<dyn File>>,
@@ -54,7 +56,8 @@ pub(crate) struct SnapshotReceiver {
 impl SnapshotReceiver {
     pub(crate) fn create(guard: DirGuard, begin: &pb::SnapshotBegin) -> Result<Self, Status> {
         if begin.files.len() > FILES_MAX || !begin.files.iter().all(|file| is_safe_file_name(&file.name)) {
-            return Err(Status::invalid_argument("a snapshot's file names must be plain, and not too many"));
+            let message = format!("a snapshot has an invalid file name or more than {FILES_MAX} files");
+            return Err(Status::invalid_argument(message));
         }
         guard.files().create_dir(guard.path())?;
         guard.mark_for_removal();
@@ -69,10 +72,10 @@ impl SnapshotReceiver {
         let in_order = chunk.file as usize == self.current && chunk.offset == self.offset;
         let fits = expected.is_some_and(|bytes| self.offset + chunk.data.len() as u64 <= bytes);
         if !in_order || !fits || chunk.data.is_empty() {
-            return Err(Status::invalid_argument("a snapshot chunk is out of order"));
+            return Err(Status::invalid_argument("a snapshot chunk is out of order, empty or too long"));
         }
         if crc32c::crc32c(&chunk.data) != chunk.checksum {
-            return Err(Status::data_loss("a snapshot chunk fails its checksum"));
+            return Err(Status::data_loss("checksum mismatch in a snapshot chunk"));
         }
         let file = match self.open_file.take() {
             Some(file) => file,
@@ -88,7 +91,8 @@ impl SnapshotReceiver {
         self.guard.files().open(&self.guard.path().join(name), OpenMode::CreateNew)
     }
 
-    /// Goes on to the next file while the present one is whole. An empty one is made here.
+    /// Fsyncs the current file and advances to the next, for as long as the current file is complete. Empty
+    /// files get no chunks, so they are created here.
     fn sync_completed_files(&mut self) -> Result<(), Status> {
         while let Some(expected) = self.expected.get(self.current)
             && self.offset == expected.bytes
@@ -106,7 +110,7 @@ impl SnapshotReceiver {
     pub(crate) fn finish(self, end: &pb::SnapshotEnd, meta: SnapshotMeta) -> Result<SnapshotHandle, Status> {
         let bytes = self.expected.iter().try_fold(0u64, |sum, file| sum.checked_add(file.bytes));
         if self.current != self.expected.len() || bytes != Some(end.bytes) {
-            return Err(Status::data_loss("a snapshot ended before its last file"));
+            return Err(Status::data_loss("the received snapshot is incomplete"));
         }
         self.guard.files().sync_dir(self.guard.path())?;
         Ok(Arc::new(StoredSnapshot { meta, guard: self.guard }))
@@ -115,7 +119,7 @@ impl SnapshotReceiver {
 
 fn is_safe_file_name(name: &str) -> bool {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    // The file that says what a snapshot holds is written here, never received.
+    // The receiver writes the metadata file itself and never accepts one from a peer.
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name != META_FILE
         && !name.starts_with('.')
@@ -155,17 +159,17 @@ mod tests {
         receiver.write(&chunk(0, 2, b"cd")).expect("second");
         receiver.write(&chunk(2, 0, b"xy")).expect("third");
         let snapshot =
-            receiver.finish(&pb::SnapshotEnd { bytes: 6 }, SnapshotMeta::default()).expect("whole");
+            receiver.finish(&pb::SnapshotEnd { bytes: 6 }, SnapshotMeta::default()).expect("complete");
         assert_eq!(snapshot.files().expect("list").len(), 3);
         assert_eq!(std::fs::read(path.join("a")).expect("read"), b"abcd");
         drop(snapshot);
-        assert!(!path.exists(), "what is not installed goes");
+        assert!(!path.exists(), "a snapshot that was not installed is deleted");
         let truncated = create(&begin(&[("a", 4)])).expect("create");
         assert!(truncated.finish(&pb::SnapshotEnd { bytes: 4 }, SnapshotMeta::default()).is_err());
         let overflowing = create(&begin(&[("a", u64::MAX), ("b", u64::MAX)])).expect("create");
         assert!(
             overflowing.finish(&pb::SnapshotEnd { bytes: 0 }, SnapshotMeta::default()).is_err(),
-            "no sum overflows"
+            "the total size must not overflow"
         );
         for name in ["", "../a", "a/b", ".hidden", "a b", "META"] {
             assert!(create(&begin(&[(name, 1)])).is_err(), "{name}");

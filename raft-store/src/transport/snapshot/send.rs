@@ -1,5 +1,5 @@
 //! Sends the files of a snapshot in checksummed chunks. Chunks are read as the peer accepts them, so HTTP/2
-//! flow control is the back-pressure and no file is held in memory.
+//! flow control provides back-pressure and no whole file is held in memory.
 
 use std::io;
 use std::sync::Arc;
@@ -28,9 +28,10 @@ use crate::transport::peer_client::{PeerClient, network_error, rpc_error};
 use flotilla_env::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
-/// Before it installs a snapshot a peer reads all of it, at least so fast.
+/// The assumed minimum rate at which a follower verifies a snapshot before installing it. Extends the install
+/// timeout.
 const VERIFY_BYTES_PER_SECOND: u64 = 5_000_000;
-/// A chunk and a pause of a simulation's bad days.
+/// The chunk size and delay used by the `TINY_SNAPSHOT_CHUNK` and `SLOW_SNAPSHOT_CHUNK` failpoints.
 const FAILPOINT_CHUNK_BYTES: u64 = 100;
 const FAILPOINT_CHUNK_DELAY: Duration = Duration::from_millis(700);
 
@@ -79,10 +80,11 @@ pub(crate) async fn send(
     Ok(SnapshotResponse::new(convert::vote_from_pb(&vote)))
 }
 
-/// How far a transfer has got.
+/// State shared between the frame stream and the task that waits for the transfer.
 #[derive(Default)]
 struct TransferProgress {
-    /// When the last frame was taken; after the last one of all, none.
+    /// When the latest frame was handed to HTTP/2. `None` before the first frame, and `Some(None)` after the
+    /// end frame.
     last_frame_at: Mutex<Option<Option<Instant>>>,
     read_error: Mutex<Option<io::Error>>,
 }
@@ -93,7 +95,8 @@ impl TransferProgress {
     }
 }
 
-/// Returns when the peer has taken nothing for too long, takes longer than `install_timeout` for that, or is not waited for any more.
+/// Returns an error once the transfer must be aborted: the follower accepted no frame within the chunk
+/// timeout, did not finish installing within `install_timeout`, or was abandoned by log retention.
 async fn wait_for_stall(
     peer_client: &PeerClient,
     progress: &TransferProgress,
@@ -109,7 +112,7 @@ async fn wait_for_stall(
             Some(None) => (*installing.get_or_insert_with(Instant::now), install_timeout),
         };
         if peer_client.peers.snapshot_progress.take_abandoned(peer_client.target) {
-            return network_error("the log after this snapshot was purged: a newer one is sent").into();
+            return network_error("snapshot aborted: the log after it is no longer retained").into();
         }
         let deadline = since + timeout;
         if deadline <= Instant::now() {
@@ -119,7 +122,7 @@ async fn wait_for_stall(
     }
 }
 
-/// Where the reading of the files stands.
+/// Reads a snapshot's files chunk by chunk.
 struct ChunkReader {
     snapshot: SnapshotHandle,
     files: Vec<(String, u64)>,
@@ -155,7 +158,7 @@ fn frames(
                     Ok(Some(chunk)) => (Frame::Chunk(chunk), SendState::Chunks(reader)),
                     Ok(None) => (Frame::End(pb::SnapshotEnd { bytes: reader.bytes() }), SendState::Done),
                     Err(error) => {
-                        // A stream that ends without its last frame is refused by the peer.
+                        // End the stream without an end frame, so that the follower rejects the snapshot.
                         *progress.read_error.lock() = Some(error);
                         return None;
                     }

@@ -1,4 +1,4 @@
-//! RocksDB on a disk that does what a test says before each write of a log: it takes its time, or fails.
+//! A RocksDB disk that calls a hook before each log write, so that a test can delay or fail the write.
 
 use std::io;
 use std::path::Path;
@@ -10,14 +10,14 @@ use flotilla_types::{EngineError, WriteBatch};
 
 type Hook = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// The disk of any number of nodes.
+/// A disk with a hook before log writes. Several nodes may share one.
 pub struct HookedDisk {
     disk: RocksDisk,
     before_write: Hook,
 }
 
 impl HookedDisk {
-    /// Where `before_write` fails, nothing is written.
+    /// Creates the disk. If `before_write` fails, the log write fails without writing anything.
     pub fn new(before_write: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Self {
         Self { disk: RocksDisk::new(&RocksOptions::default()), before_write: Arc::new(before_write) }
     }

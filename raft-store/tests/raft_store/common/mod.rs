@@ -22,7 +22,7 @@ use tonic::service::Routes;
 pub const CLUSTER: ClusterId = ClusterId(42);
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The replica of member `n` of group 1.
+/// Returns the id of the replica that is member `n` of group 1.
 pub fn replica(n: u64) -> ReplicaId {
     ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(n) }
 }
@@ -40,12 +40,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts node `n` in `dir`; at a free port unless `address` says which.
+    /// Starts node `n` in `dir`, listening on `address` or else on a free port.
     pub async fn start(n: u64, dir: &Path, address: Option<String>, limits: &GroupLimits) -> Self {
         Self::start_on(StoreOptions::new(dir, CLUSTER, NodeId(n)), address, limits).await
     }
 
-    /// The same with whatever storage.
+    /// Like [`Node::start`], with the given store options.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
         let (n, env) =
             (store.node.get(), Environment { faults: Failpoints::probes_only(), ..Environment::real() });
@@ -74,13 +74,14 @@ impl Node {
         Peer { node: NodeId(self.n), address: self.address.clone() }
     }
 
-    /// Stops politely.
+    /// Shuts down gracefully, transferring leadership first.
     pub async fn stop(self) {
         self.group.shutdown().await;
         self.close().await;
     }
 
-    /// Stops without handing over, like a process that is killed (but for what the databases do when they close).
+    /// Stops without a leader transfer, like a killed process. Unlike in a real crash, the databases close
+    /// cleanly.
     pub async fn kill(self) {
         self.serving.abort();
         self.group.crash().await;
@@ -101,27 +102,27 @@ impl Node {
             }
         })
         .await
-        .expect("everything of the node is dropped");
+        .expect("all references to the store are dropped");
     }
 }
 
-/// Nodes 1, 2, ... of one group.
+/// The nodes of one group, numbered from 1.
 pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub addresses: BTreeMap<u64, String>,
     pub limits: GroupLimits,
-    /// What the nodes that are started keep their databases on; none: each has its own.
+    /// The disk for nodes started from now on. With `None`, each node gets its own default disk.
     pub disk: Option<Arc<dyn Disk>>,
     dir: TempDir,
 }
 
 impl Cluster {
-    /// Starts `count` nodes and makes a group of them.
+    /// Starts `count` nodes and initializes a group with all of them as voters.
     pub async fn start(count: u64, limits: GroupLimits) -> Self {
         Self::start_on(None, count, limits).await
     }
 
-    /// The same on this disk.
+    /// Like [`Cluster::start`], with all nodes on `disk`.
     pub async fn start_on(disk: Option<Arc<dyn Disk>>, count: u64, limits: GroupLimits) -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut cluster = Self { nodes: BTreeMap::new(), addresses: BTreeMap::new(), limits, disk, dir };
@@ -137,7 +138,7 @@ impl Cluster {
         self.dir.path().join(n.to_string())
     }
 
-    /// Starts a node, at the address it had.
+    /// Starts node `n`, on its previous address if it has one.
     pub async fn start_node(&mut self, n: u64) {
         let address = self.addresses.get(&n).cloned();
         let mut store = StoreOptions::new(self.dir(n), CLUSTER, NodeId(n));
@@ -153,7 +154,7 @@ impl Cluster {
         self.nodes.remove(&n).expect("a running node").kill().await;
     }
 
-    /// The node that leads, once there is one.
+    /// Waits for a leader and returns its node.
     pub async fn leader(&self) -> &Node {
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
@@ -165,7 +166,8 @@ impl Cluster {
         }
     }
 
-    /// Proposes until somebody applies it. Retries only what is known not to have been submitted.
+    /// Proposes `command` on the leader and returns its response. Retries only after errors that guarantee
+    /// that the command was not submitted.
     pub async fn propose(&self, command: Command) -> Response {
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
@@ -180,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// Reads at whoever leads.
+    /// Runs a linearizable read on the leader, retrying until it succeeds.
     pub async fn read(&self, query: Query) -> QueryResponse {
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
@@ -192,7 +194,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until node `n` has applied as many commands as the machine of `other` has now.
+    /// Waits until node `n` has applied as many commands as node `other` had at the time of the call.
     pub async fn wait_caught_up(&self, n: u64, other: u64) {
         let target = self.nodes[&other].group.machine().applied();
         eventually("the node catches up", || self.nodes[&n].group.machine().applied() >= target).await;
@@ -205,37 +207,38 @@ impl Cluster {
     }
 }
 
-/// Waits until something holds.
+/// Polls `condition` until it holds. Panics after [`TEST_TIMEOUT`], with `what` in the message.
 pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "not in time: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Copies a running node's directory: what a crash of the machine would leave, had everything written been synced.
-/// What only the data database's memory held is not in it.
+/// Copies a running node's directory. The copy is what a host crash would leave if all file writes had been
+/// fsynced. It lacks the data database's unflushed writes.
 pub fn crash_image(from: &Path) -> TempDir {
     loop {
         let image = tempfile::tempdir().expect("temporary directory");
         let before = listing(from);
-        // The mark must not lead the log, nor the log's start the data.
+        // Copy in this order, so that the sync marker is not ahead of the log, and the log is not purged past
+        // the data.
         let mut copied =
             ["mark", "log"].iter().try_for_each(|name| copy(&from.join(name), &image.path().join(name)));
         copied = copied.and_then(|()| copy(from, image.path()));
         match copied {
-            // A copy takes time; a crash does not: nothing may have changed meanwhile.
+            // A crash is instantaneous but a copy is not, so retry if any file changed during the copy.
             Ok(()) if listing(from) == before => return image,
             Ok(()) => {}
-            // A snapshot went away meanwhile.
+            // A file, such as an old snapshot's, was deleted during the copy.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => panic!("{error}"),
         }
     }
 }
 
-/// The files below a directory with their sizes.
+/// Returns the size of every file under `dir`, recursively.
 fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -247,7 +250,7 @@ fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
     files
 }
 
-/// Copies what is not there yet.
+/// Copies `from` to `to` recursively, skipping directory entries that already exist in `to`.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     if !from.is_dir() {
         return std::fs::copy(from, to).map(drop);
@@ -262,11 +265,11 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A group of one, with a few commands applied.
+/// Starts a single-member group and waits until its replica is the leader.
 pub async fn start_single_node(dir: &Path, limits: &GroupLimits) -> Node {
     let node = Node::start(1, dir, None, limits).await;
     node.group.initialize([(MemberId(1), node.peer())].into()).await.expect("initialize");
     node.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-    eventually("it leads", || node.group.is_leader()).await;
+    eventually("the replica is the leader", || node.group.is_leader()).await;
     node
 }

@@ -1,5 +1,6 @@
-//! What must hold after every command, whatever the commands: what memory mirrors, counts and indexes, monotone numbers.
-//! Does not check what any answer was.
+//! Structural invariants that must hold after every command: the in-memory state matches the stored rows,
+//! counts and indexes are exact, and counters never decrease. Replies are checked against the `model`
+//! instead.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +14,13 @@ use flotilla_types::{Reader, ShardId, StateMachine, Wire};
 
 use super::Replica;
 
-/// The rows in a range.
+/// Returns the stored rows with `start <= key < end`. An empty `end` means no upper bound.
 pub fn rows(replica: &Replica, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
     let view = replica.engine.view();
-    view.scan(start, end).map(|row| row.expect("memory does not fail")).collect()
+    view.scan(start, end).map(|row| row.expect("MemEngine is infallible")).collect()
 }
 
-/// The rows of one shard prefix, counted and compared with each other.
+/// The counts and indexes of one shard prefix, recomputed from its stored rows.
 #[derive(Default)]
 struct RowCounts {
     keys: u64,
@@ -37,7 +38,7 @@ impl RowCounts {
         let mut counts = Self::default();
         let start = prefix.encode();
         for (key, value) in rows(replica, &start, &flotilla_types::engine::prefix_end(&start)) {
-            counts.count(RowKey::decode(&key).expect("every key is a row key"), &value);
+            counts.count(RowKey::decode(&key).expect("every stored key decodes"), &value);
         }
         counts
     }
@@ -53,7 +54,7 @@ impl RowCounts {
                 }
             }
             RowKey::Expiry { at_ms, key, .. } => {
-                assert!(self.expiry_index.insert(key, at_ms).is_none(), "one expiry row for a key");
+                assert!(self.expiry_index.insert(key, at_ms).is_none(), "a key has two expiry index entries");
             }
             RowKey::Session { client, lane, .. } => {
                 let row = SessionRow::decode(value).expect("a session row");
@@ -61,31 +62,31 @@ impl RowCounts {
             }
             RowKey::SessionAge { bucket, client, lane, .. } => {
                 let old = self.session_index.insert((client.get(), lane), bucket);
-                assert!(old.is_none(), "one age row for a session");
+                assert!(old.is_none(), "a session has two age index entries");
             }
             RowKey::Change { number, .. } => {
                 let change = ChangeRow::decode(value).expect("a change row");
                 let old = self.changes.insert((change.kind, change.key), number);
-                assert!(old.is_none(), "one change row for a row");
+                assert!(old.is_none(), "a row has two change-log entries");
             }
             RowKey::ChangeIndex { kind, key, .. } => {
                 let number = u64::from_be_bytes(value.as_ref().try_into().expect("8 bytes"));
                 self.change_index.insert((kind, key), number);
             }
-            other => panic!("{other:?} is not in a prefix"),
+            other => panic!("{other:?} must not be stored under a shard prefix"),
         }
     }
 }
 
-/// Checks everything about one replica.
+/// Checks all invariants of one replica's current state.
 pub fn check(replica: &Replica) {
     let view = replica.engine.view();
-    let reopened = ShardKv::open(&replica.options, &view).expect("own rows open");
-    assert_eq!(reopened, replica.kv, "a machine opened over the rows is the machine");
-    let QueryResult::Status(status) = replica.query(Query::Status) else { panic!("not a status") };
+    let reopened = ShardKv::open(&replica.options, &view).expect("the stored rows are valid");
+    assert_eq!(reopened, replica.kv, "the reopened state differs from the state in memory");
+    let QueryResult::Status(status) = replica.query(Query::Status) else { panic!("expected a status") };
     for shard in &status.shards {
         let key = RowKey::Shard { shard: ShardId(shard.shard) }.encode();
-        let state = view.get(&key).expect("memory").expect("a present shard has a row");
+        let state = view.get(&key).expect("MemEngine is infallible").expect("a present shard has a row");
         check_shard(replica, ShardId(shard.shard), &ShardState::decode_from(state).expect("a state row"));
     }
     check_garbage(replica, &status);
@@ -95,20 +96,22 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     let counts = RowCounts::scan(replica, state.prefix(shard));
     assert_eq!((state.keys, state.bytes), (counts.keys, counts.bytes), "keys and bytes of shard {shard}");
     assert_eq!(state.sessions, counts.sessions.len() as u64, "sessions of shard {shard}");
-    assert_eq!(counts.sessions, counts.session_index, "sessions by age");
-    assert_eq!(counts.expiries, counts.expiry_index, "keys by expiry");
-    assert_eq!(counts.changes, counts.change_index, "changes by row");
+    assert_eq!(counts.sessions, counts.session_index, "the age index does not match the sessions");
+    assert_eq!(counts.expiries, counts.expiry_index, "the expiry index does not match the keys");
+    assert_eq!(counts.changes, counts.change_index, "the change index does not match the change log");
     let oldest = counts.session_index.values().min();
-    assert!(oldest.is_none_or(|oldest| state.oldest_bucket <= *oldest), "eviction starts at the oldest");
+    assert!(oldest.is_none_or(|oldest| state.oldest_bucket <= *oldest), "oldest_bucket is too high");
     match counts.expiry_index.values().min() {
         None => {}
-        Some(first) => assert!((1..=*first).contains(&state.next_expiry_ms), "the next expiry is not late"),
+        Some(first) => {
+            assert!((1..=*first).contains(&state.next_expiry_ms), "next_expiry_ms is 0 or too late")
+        }
     }
 }
 
-// Every shard prefix is alive or garbage, and none is both.
+// Checks that every shard row is either live or reported as garbage, but not both.
 fn check_garbage(replica: &Replica, status: &GroupStatus) {
-    let garbage = replica.kv.garbage(&replica.engine.view()).expect("memory does not fail");
+    let garbage = replica.kv.garbage(&replica.engine.view()).expect("MemEngine is infallible");
     let is_garbage = |key: &Bytes| garbage.iter().any(|(start, end)| start <= key && key < end);
     for (key, _) in rows(replica, &RowKey::SHARD_ROWS, b"") {
         let prefix = RowKey::prefix_of(&key).expect("a prefix");
@@ -122,32 +125,35 @@ fn check_garbage(replica: &Replica, status: &GroupStatus) {
     }
 }
 
-/// What a dump would hold: the shards' states and every row of their shard prefixes, dead ones included.
+/// Returns the rows that must not change during a freeze: all shard states and shard rows, including garbage.
 pub fn frozen_rows(replica: &Replica) -> Vec<(Bytes, Bytes)> {
     let mut all = rows(replica, &RowKey::SHARDS, &flotilla_types::engine::prefix_end(&RowKey::SHARDS));
     all.extend(rows(replica, &RowKey::SHARD_ROWS, b""));
     all
 }
 
-/// Checks what one command may not do: numbers only grow.
+/// Checks that one command did not decrease a config number or a write counter.
 pub fn check_step(before: &ShardKv, after: &ShardKv) {
     let (QueryResult::Status(old), QueryResult::Status(new)) = (status(before), status(after)) else {
-        panic!("not a status")
+        panic!("expected a status")
     };
-    assert!(old.config <= new.config && new.config <= old.config + 1, "configurations grow one by one");
-    assert!(old.settled <= new.settled, "what is settled stays settled: {} -> {}", old.settled, new.settled);
-    assert!(new.settled <= new.config, "nothing settles early");
+    assert!(
+        old.config <= new.config && new.config <= old.config + 1,
+        "the config must advance by at most one"
+    );
+    assert!(old.settled <= new.settled, "the settled config decreased: {} -> {}", old.settled, new.settled);
+    assert!(new.settled <= new.config, "the settled config is ahead of the latest config");
     for shard in &new.shards {
         let previous = old.shards.iter().find(|previous| previous.shard == shard.shard);
-        // What came in while a dump was restored nobody has seen: given up, it was never there.
+        // Abandoning a restore resets the write counter. No client has seen the restored versions.
         let was_reset = before.is_restoring() && shard.version == 0;
         assert!(
             was_reset || previous.is_none_or(|previous| previous.version <= shard.version),
-            "versions only grow"
+            "the write counter decreased"
         );
         assert!(
             previous.is_none_or(|previous| previous.config <= shard.config),
-            "a shard's configuration only grows"
+            "a shard's config decreased"
         );
     }
 }

@@ -1,5 +1,7 @@
-//! A tiny world for tests: groups without Raft, clocks or networks. Commands are applied at once; whatever travels is
-//! a value in the test's hand. After each command every law that can be checked from outside is checked.
+//! An in-memory cluster of shard groups, without Raft, real clocks or a network.
+//!
+//! A command is applied as soon as it is committed, and the invariants are checked after each one. Messages
+//! between groups are plain values, so a test can drop, delay or duplicate them.
 
 pub mod invariants;
 pub mod model;
@@ -14,18 +16,18 @@ use flotilla_types::{
     shard_of_key,
 };
 
-/// One replica: a machine over its rows.
+/// One replica: a state machine and its in-memory engine.
 pub struct Replica {
     pub options: Options,
     pub kv: ShardKv,
     pub engine: MemEngine,
-    /// So many bytes of new rows travel beside their command.
+    /// The size from which a command's new rows are sideloaded.
     pub sideload_bytes_min: usize,
-    /// How often some did.
+    /// The number of sideloaded commands whose rows were ingested.
     pub sideloaded_count: usize,
 }
 
-/// A row with a few bytes: nearly every full piece of a base copy.
+/// The size of one small row, so that nearly every chunk of data rows is sideloaded.
 const SIDELOAD_BYTES_MIN: usize = 30;
 
 impl Replica {
@@ -35,82 +37,92 @@ impl Replica {
         Self { options, kv, engine, sideload_bytes_min: SIDELOAD_BYTES_MIN, sideloaded_count: 0 }
     }
 
-    /// Applies one command, as it arrives from the log: in bytes, and without its rows if they are many.
+    /// Applies one command as the Raft log would deliver it: encoded and decoded, with large row sets
+    /// sideloaded.
     pub fn apply(&mut self, command: &Command) -> Reply {
         let sideloaded = self.kv.split_sideloaded(command, self.sideload_bytes_min);
         let command = sideloaded.as_ref().map_or(command, |sideloaded| &sideloaded.command);
-        let command = Command::decode_from(command.to_bytes()).expect("what was encoded decodes");
+        let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
         let view = self.engine.view();
         let mut txn = Txn::new(&view);
         if sideloaded.is_some() {
             txn.offer_sideloaded();
         }
         let before = self.kv.clone();
-        let response = self.kv.apply(&mut txn, command).expect("memory does not fail");
+        let response = self.kv.apply(&mut txn, command).expect("MemEngine is infallible");
         self.kv.finish_batch(&mut txn);
         if let Some(sideloaded) = sideloaded
             && let Some(prefix) = txn.accepted_sideload_prefix()
         {
             assert!(
                 sideloaded.pairs.iter().all(|(key, _)| key.starts_with(prefix)),
-                "readers would miss a row"
+                "a sideloaded key is outside the accepted prefix"
             );
             self.ingest(&before, sideloaded.pairs);
         }
-        self.engine.write(txn.into_batch()).expect("memory does not fail");
+        self.engine.write(txn.into_batch()).expect("MemEngine is infallible");
         response.reply.expect("every response has a reply")
     }
 
-    /// Rows that came beside their command. A crash may leave them and take back all else: that must not be seen.
+    /// Ingests sideloaded rows. A crash can keep them but lose the command's other writes, so this also
+    /// checks that the state `before` the command cannot see them.
     fn ingest(&mut self, before: &ShardKv, rows: Vec<(Bytes, Bytes)>) {
         let observe = |engine: &MemEngine| {
             let rows = engine.view();
-            let digest = before.query(&rows, Query::Digest).expect("memory does not fail");
-            (digest, before.garbage(&rows).expect("memory does not fail"))
+            let digest = before.query(&rows, Query::Digest).expect("MemEngine is infallible");
+            (digest, before.garbage(&rows).expect("MemEngine is infallible"))
         };
         let observed = observe(&self.engine);
         let mut batch = WriteBatch::default();
         for (key, row) in rows {
-            assert_eq!(self.engine.view().get(&key).expect("memory"), None, "a key in use came in bulk");
+            assert_eq!(
+                self.engine.view().get(&key).expect("MemEngine is infallible"),
+                None,
+                "a sideloaded key already exists"
+            );
             batch.put(key, row);
         }
-        self.engine.write(batch).expect("memory does not fail");
-        assert_eq!(observe(&self.engine), observed, "rows that have only just come are seen");
+        self.engine.write(batch).expect("MemEngine is infallible");
+        assert_eq!(
+            observe(&self.engine),
+            observed,
+            "ingested rows are visible before their command is applied"
+        );
         self.sideloaded_count += 1;
     }
 
     pub fn query(&self, query: Query) -> QueryResult {
-        self.kv.query(&self.engine.view(), query).expect("memory does not fail")
+        self.kv.query(&self.engine.view(), query).expect("MemEngine is infallible")
     }
 
     pub fn digest(&self) -> u64 {
         match self.query(Query::Digest) {
             QueryResult::Digest(digest) => digest,
-            other => panic!("not a digest: {other:?}"),
+            other => panic!("expected a digest: {other:?}"),
         }
     }
 
-    /// The process died: only the rows remain.
+    /// Simulates a restart: rebuilds the state machine from the stored rows.
     pub fn restart(&mut self) {
-        self.kv = ShardKv::open(&self.options, &self.engine.view()).expect("own rows open");
+        self.kv = ShardKv::open(&self.options, &self.engine.view()).expect("the stored rows are valid");
     }
 
-    /// Sweeps what is dead; gives how many ranges there were.
+    /// Deletes all garbage ranges and returns their number.
     pub fn collect_garbage(&mut self) -> usize {
-        let garbage = self.kv.garbage(&self.engine.view()).expect("memory does not fail");
+        let garbage = self.kv.garbage(&self.engine.view()).expect("MemEngine is infallible");
         let mut batch = WriteBatch::default();
         garbage.iter().for_each(|(start, end)| batch.delete_range(start.clone(), end.clone()));
-        self.engine.write(batch).expect("memory does not fail");
+        self.engine.write(batch).expect("MemEngine is infallible");
         garbage.len()
     }
 
-    /// Another replica with a copy of the rows, as from a snapshot.
+    /// Returns a new replica with a copy of the rows, as if it had installed a snapshot.
     pub fn clone_from_rows(&self) -> Self {
         let engine = MemEngine::default();
         let mut batch = WriteBatch::default();
         invariants::rows(self, b"", b"").into_iter().for_each(|(key, value)| batch.put(key, value));
-        engine.write(batch).expect("memory does not fail");
-        let kv = ShardKv::open(&self.options, &engine.view()).expect("own rows open");
+        engine.write(batch).expect("MemEngine is infallible");
+        let kv = ShardKv::open(&self.options, &engine.view()).expect("the stored rows are valid");
         Self {
             options: self.options,
             kv,
@@ -121,11 +133,12 @@ impl Replica {
     }
 }
 
-/// A group: a leader, and a follower that is restarted before each command.
+/// A group of two replicas. The follower restarts before each command, which exposes state that is not
+/// stored.
 pub struct Group {
     pub leader: Replica,
     pub follower: Replica,
-    /// A replica that has stopped applying.
+    /// A copy of the leader at an earlier point, which applies no further commands.
     pub lagging: Option<Replica>,
 }
 
@@ -134,7 +147,7 @@ impl Group {
         Self { leader: Replica::new(options), follower: Replica::new(options), lagging: None }
     }
 
-    /// Commits one command: every replica applies it, and every law is checked.
+    /// Applies one command on both replicas, compares them, and checks all invariants.
     pub fn commit(&mut self, kind: Kind) -> Reply {
         let command = Command { kind: Some(kind) };
         let before = self.leader.kv.clone();
@@ -144,13 +157,13 @@ impl Group {
             assert_eq!(
                 invariants::frozen_rows(&self.leader),
                 frozen_rows,
-                "while frozen nothing changes: {command:?}"
+                "a command changed a frozen group: {command:?}"
             );
         }
         self.follower.restart();
-        assert_eq!(self.follower.apply(&command), reply, "replicas answer alike");
-        assert_eq!(self.follower.kv, self.leader.kv, "replicas are alike");
-        assert_eq!(self.follower.digest(), self.leader.digest(), "replicas hold the same rows");
+        assert_eq!(self.follower.apply(&command), reply, "the replicas' replies differ");
+        assert_eq!(self.follower.kv, self.leader.kv, "the replicas' states differ");
+        assert_eq!(self.follower.digest(), self.leader.digest(), "the replicas' digests differ");
         invariants::check(&self.leader);
         invariants::check_step(&before, &self.leader.kv);
         reply
@@ -160,7 +173,7 @@ impl Group {
         self.commit(Kind::Tick(Tick { shard, now_ms }))
     }
 
-    /// A linearizable read: ticks first if it must.
+    /// Reads a key as a leader would, committing a `Tick` first if the read needs one.
     pub fn get(&mut self, key: &Bytes, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.leader.options.shards);
         let query = Query::Get { shard, key: key.clone(), now_ms };
@@ -170,25 +183,25 @@ impl Group {
                 self.tick(shard.get(), now_ms);
                 match self.leader.query(query) {
                     QueryResult::Reply(reply) => reply,
-                    other => panic!("after a tick: {other:?}"),
+                    other => panic!("expected a reply after the tick: {other:?}"),
                 }
             }
-            other => panic!("not a reply: {other:?}"),
+            other => panic!("expected a reply: {other:?}"),
         }
     }
 }
 
-/// A chunk under way, to some group.
+/// A chunk that the source has built, and the target group that it is for.
 pub struct ChunkInFlight {
     pub to: GroupId,
     pub chunk: Chunk,
 }
 
-/// All groups, and what the controller knows.
+/// All groups, the controller's configs, and the shared clock.
 pub struct TestCluster {
     pub shards: u32,
     pub now_ms: u64,
-    /// Whether leaders trust their clocks.
+    /// Whether leaders trust their clocks. If not, writes carry no timestamp.
     pub has_trusted_clocks: bool,
     pub groups: Vec<Group>,
     pub configs: Vec<ShardConfig>,
@@ -216,30 +229,30 @@ impl TestCluster {
         self.groups.iter_mut().find(|group| group.leader.kv.gid() == gid)
     }
 
-    /// A client's write at a group.
+    /// Commits a write at group `gid`. Without an `id`, the write comes from a new client.
     pub fn write(&mut self, gid: GroupId, key: &[u8], id: Option<WriteId>, op: OpKind) -> Reply {
         let id = id.unwrap_or_else(|| self.fresh_id());
         let now_ms = if self.has_trusted_clocks { self.now_ms } else { 0 };
         self.write_at(gid, key, id, op, now_ms)
     }
 
-    /// A client's write at a group whose leader has a clock of its own.
+    /// Commits a write at group `gid`, with `now_ms` as the leader's clock.
     pub fn write_at(&mut self, gid: GroupId, key: &[u8], id: WriteId, op: OpKind, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.shards).get();
         let write = Write { shard, id: Some(id), op: Some(Op { kind: Some(op) }), now_ms };
         self.group(gid).expect("the group exists").commit(Kind::Write(write))
     }
 
-    /// The id of a client that writes once.
+    /// Returns the id of the first write of a new client.
     pub fn fresh_id(&mut self) -> WriteId {
         self.next_client += 1;
         WriteId { client: self.next_client, lane: 0, seq: 1, issued_at_ms: self.now_ms }
     }
 
-    /// What a source's replica answers to an action of a target.
+    /// Returns the reply of the replica `source` to a target's `Pull` action.
     pub fn query_transfer(&self, source: &Replica, action: &Action) -> TransferReply {
         let Action::Pull { shard, config, cursor, seal, .. } = action else {
-            panic!("not a pull: {action:?}")
+            panic!("expected a pull: {action:?}")
         };
         let query = Query::Transfer {
             shard: *shard,
@@ -250,13 +263,15 @@ impl TestCluster {
         };
         match source.query(query) {
             QueryResult::Transfer(answer) => answer,
-            other => panic!("not a transfer: {other:?}"),
+            other => panic!("expected a transfer: {other:?}"),
         }
     }
 
-    /// A source's service: seals when asked to, then answers.
+    /// Serves a `Pull` like the source's RPC handler: commits the seal first if the request needs it.
     pub fn serve_transfer(&mut self, from: GroupId, action: &Action) -> TransferReply {
-        let Action::Pull { shard, config, cursor, .. } = action else { panic!("not a pull: {action:?}") };
+        let Action::Pull { shard, config, cursor, .. } = action else {
+            panic!("expected a pull: {action:?}")
+        };
         let seal = Seal {
             shard: shard.get(),
             config: config.get(),
@@ -274,13 +289,13 @@ impl TestCluster {
         self.query_transfer(&self.groups[index].leader, action)
     }
 
-    /// The pull a group wants for a shard, if it does.
+    /// Returns the group's pending `Pull` action for `shard`, if any.
     pub fn pull_action(&mut self, gid: GroupId, shard: ShardId) -> Option<Action> {
         let actions = self.group(gid)?.leader.kv.actions();
         actions.into_iter().find(|action| matches!(action, Action::Pull { shard: s, .. } if *s == shard))
     }
 
-    /// Performs one action of a group.
+    /// Performs one action of a group, without committing its outcome.
     pub fn execute(&mut self, gid: GroupId, action: &Action) -> Outcome {
         match action {
             Action::FetchConfig { num } => Outcome::Config(self.configs.get(num.get() as usize).cloned()),
@@ -296,12 +311,12 @@ impl TestCluster {
                 let _ = gid;
                 Outcome::Now(self.now_ms)
             }
-            // Leases run out only where a test says so.
+            // Tests expire leases and finish restores explicitly.
             Action::AwaitFreezeExpiry { .. } | Action::AwaitRestore { .. } => Outcome::Nothing,
         }
     }
 
-    /// Performs and records one action; whether there was something to record.
+    /// Performs one action and commits its outcome. Returns whether a command was committed.
     pub fn step(&mut self, gid: GroupId, action: &Action) -> bool {
         let outcome = self.execute(gid, action);
         let group = self.group(gid).expect("the group exists");
@@ -314,7 +329,8 @@ impl TestCluster {
         }
     }
 
-    /// Lets every group act until none has anything left to do.
+    /// Performs the actions of all groups until none makes progress. Returns the number of outcomes
+    /// committed.
     pub fn settle(&mut self) -> usize {
         let gids: Vec<GroupId> = self.groups.iter().map(|group| group.leader.kv.gid()).collect();
         let mut steps = 0;
@@ -327,12 +343,13 @@ impl TestCluster {
             if steps == before {
                 return steps;
             }
-            assert!(steps < 100_000, "the world does not settle");
+            assert!(steps < 100_000, "the cluster did not settle");
         }
     }
 }
 
-/// Shorthands for operations.
+// Shorthands for building operations.
+
 pub fn put(key: &[u8], value: &[u8], ttl_ms: u64) -> OpKind {
     OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms })
 }

@@ -1,5 +1,5 @@
-//! What a sharded store must answer, as plainly as it can be said: one map, one counter and one clock for each shard, and
-//! the last answer of each lane. No groups, no moves, no rows.
+//! The reference model of a shard: a map, a write counter, a clock, and the last reply of each lane. It knows
+//! nothing of groups, moves or storage, and its sessions never expire.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ struct Value {
     expires_at_ms: u64,
 }
 
-/// One shard, as it must look to its clients.
+/// The client-visible state of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct ShardModel {
     keys: BTreeMap<Vec<u8>, Value>,
@@ -22,7 +22,7 @@ pub struct ShardModel {
     lanes: BTreeMap<(u64, u32), (u64, ModelReply)>,
 }
 
-/// What an answer says, without who says it.
+/// A reply without its routing metadata.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelReply {
     pub code: Code,
@@ -46,30 +46,30 @@ fn model_reply(code: Code, version: u64) -> ModelReply {
     ModelReply { code, value: None, version, batch: Vec::new() }
 }
 
-/// Whether an operation changes nothing.
+/// Returns whether `op` is a get or a batch of gets.
 pub fn is_read(op: &OpKind) -> bool {
     matches!(op, OpKind::Get(_))
         || matches!(op, OpKind::Batch(batch) if batch.ops.iter().all(|op| matches!(op.kind, Some(OpKind::Get(_)))))
 }
 
 impl ShardModel {
-    /// What a write was answered, if it is the last one of its lane.
+    /// Returns the recorded reply to `id`, if that is the last write of its lane.
     pub fn cached_reply(&self, id: WriteId) -> Option<&ModelReply> {
         let last = self.lanes.get(&(id.client, id.lane));
         last.filter(|(seq, _)| *seq == id.seq).map(|(_, reply)| reply)
     }
 
-    /// Time as the serving group's leader sees it.
+    /// Advances the shard's time to `now_ms` if that is later.
     pub fn advance_time(&mut self, now_ms: u64) {
         self.time_ms = self.time_ms.max(now_ms);
     }
 
-    /// The greatest time that any serving group's leader has seen.
+    /// Returns the shard's time.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// A write that reaches the serving group.
+    /// Applies a write that has reached the serving group, and returns the expected reply.
     pub fn write(&mut self, id: WriteId, op: &OpKind) -> ModelReply {
         if is_read(op) {
             return self.run(op);
@@ -93,7 +93,7 @@ impl ShardModel {
         }
     }
 
-    /// Every live key with its value and version.
+    /// Returns every unexpired key with its value and version.
     pub fn live_entries(&self) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
         let live = self.keys.iter().filter(|(key, _)| self.live(key).is_some());
         live.map(|(key, value)| (key.clone(), value.bytes.clone(), value.version)).collect()

@@ -1,36 +1,40 @@
-//! The language of the stories.
+//! The command language of the golden stories.
 
+/// One story command, written in snake case. A command for one group needs a prefix such as `g1:`.
+///
+/// A write takes an optional `id=client.seq`, `id=client/lane.seq` or `id=client.seq@issued_at`. Without one,
+/// it comes from a new client.
 #[derive(goldenscript::Command)]
-/// One command. Those about a group have a prefix such as `g1:`.
 pub enum Command {
-    /// How many shards the cluster has (before any group).
+    /// Sets the number of shards (default 1). Must precede all other commands.
     Shards(u32),
-    /// A new group; with its own bounds.
+    /// Creates a group. `incarnation` is the config of its `Join` (default 1). The other keys override the
+    /// `KvLimits` field of the same name.
     Group {
         gid: u64,
         #[arg(key, optional)]
-        inc: u64,
+        incarnation: u64,
         #[arg(key)]
-        sessions: Option<u64>,
+        session_rows_max: Option<u64>,
         #[arg(key)]
-        window: Option<u64>,
+        session_window_ms: Option<u64>,
         #[arg(key)]
-        rounds: Option<u32>,
+        delta_rounds_max: Option<u32>,
         #[arg(key)]
-        expire: Option<usize>,
+        expire_keys_max: Option<usize>,
         #[arg(key)]
-        seal: Option<u64>,
+        seal_threshold_bytes: Option<u64>,
     },
-    /// A configuration: its number and the owner of each shard.
+    /// Publishes a config at the controller: its number, then the owner of each shard.
     Config(u64, Vec<u64>),
-    /// The clock of every leader and client, in milliseconds after the start.
+    /// Sets the clock of all leaders and clients, in milliseconds after the start time of 1,000,000.
     Time(u64),
-    /// Whether leaders trust their clocks (`yes`) or stamp nothing (`no`).
-    Stamp(String),
-    /// The size of a chunk.
-    Chunk(usize),
-    /// The group adopts a configuration.
-    Adopt(u64),
+    /// Sets whether leaders trust their clocks (`yes`), or propose writes without a timestamp (`no`).
+    TrustClocks(String),
+    /// Sets the maximum chunk size.
+    ChunkBytes(usize),
+    /// Commits the config with this number.
+    Reconfigure(u64),
     Put {
         key: String,
         value: String,
@@ -50,7 +54,7 @@ pub enum Command {
         #[arg(key)]
         id: Option<String>,
     },
-    /// Compares with a value; `nil` stands for "absent".
+    /// Compare-and-set by value. `nil` means an absent key.
     Cas {
         key: String,
         old: String,
@@ -58,7 +62,7 @@ pub enum Command {
         #[arg(key)]
         id: Option<String>,
     },
-    /// Operations as `put/key/value`, `append/key/value`, `delete/key`, `get/key`, `cas/key/old/new`.
+    /// An atomic batch of `put/key/value`, `append/key/value`, `delete/key`, `get/key` and `cas/key/old/new`.
     Batch {
         ops: Vec<String>,
         #[arg(key)]
@@ -74,26 +78,27 @@ pub enum Command {
     },
     Tick(u32),
     Expire(u32),
-    /// The group asks the old owner for the next piece; `via=lagging`: its lagging replica.
+    /// Fetches the next chunk from the source, or with `via=lagging` from its lagging replica. The chunk
+    /// becomes a numbered message, which takes effect only when it is delivered.
     Pull {
         shard: u32,
         #[arg(key)]
         via: Option<String>,
     },
-    /// A message arrives (again).
+    /// Commits the chunk with this message number. A message can be delivered repeatedly.
     Deliver(usize),
-    /// The group is told to seal.
+    /// Commits `Seal` at the source. With `phase=rows` the request claims to be in the base phase.
     Seal {
         shard: u32,
         config: u64,
         #[arg(key)]
         phase: Option<String>,
     },
-    /// The group is told to delete.
+    /// Commits `DeleteShards` for a shard and config at the source.
     DeleteShards(u32, u64),
-    /// The group hears that the old owner has deleted.
-    Acknowledge(u32, u64),
-    /// The group becomes read-only for migration 9 at a configuration.
+    /// Commits `AckSourceGc` for a shard and config at the target.
+    AckSourceGc(u32, u64),
+    /// Freezes the group at a config. The default lease is 1 ms and the default migration id is 9.
     Freeze {
         freeze: u64,
         config: u64,
@@ -103,30 +108,32 @@ pub enum Command {
         migration: Option<u64>,
     },
     Thaw(u64),
-    Renew(u64),
-    /// The lease of a freeze runs out for a leader that saw so many renewals.
-    Lapse(u64, u64),
-    /// What the group says of a freeze.
-    Proof(u64),
-    /// What the leader's door says to a put.
-    Ahead {
+    RenewFreeze(u64),
+    /// Commits `ExpireFreeze` for a freeze id, as proposed by a leader that had seen the given number of
+    /// renewals.
+    ExpireFreeze(u64, u64),
+    /// Prints the group's proof of a freeze.
+    FreezeProof(u64),
+    /// Prints the result of the check that the leader runs before it proposes a put.
+    PrecheckPut {
         key: String,
         value: String,
         #[arg(key)]
         id: Option<String>,
     },
-    /// Every group acts until nothing is left to do.
+    /// Performs the actions of all groups until none makes progress.
     Settle,
-    /// Only this group acts, once.
-    Act,
-    /// What the group wants to do.
+    /// Performs the group's pending actions once.
+    RunActions,
+    /// Prints the group's pending actions.
     Actions,
     Status,
-    /// The rows of the group's engine.
-    Dump,
-    /// The process dies and starts again.
+    /// Prints the data, session and change-log rows in the group's engine, including garbage.
+    Rows,
+    /// Rebuilds the leader's state from its stored rows.
     Restart,
-    /// A replica stops applying here.
+    /// Creates a lagging replica, which stays at the group's current state.
     Lag,
-    Sweep,
+    /// Deletes the leader's garbage ranges.
+    CollectGarbage,
 }

@@ -1,6 +1,10 @@
 //! Golden stories: each file of `shardkv/tests/stories/` is one test. The commands are the variants of
-//! [`Command`]; a prefix such as `g1:` names the group. Regenerate with `UPDATE_GOLDENFILES=1` and read the
-//! difference.
+//! [`Command`], and a prefix such as `g1:` names the group. To regenerate the expected output, run with
+//! `UPDATE_GOLDENFILES=1` and review the diff.
+//!
+//! The output abbreviates group 1 as `g1`, shard 0 as `s0`, config 2 as `c2` and version 3 as `v3`. `s0@c2`
+//! is the prefix of shard 0 as acquired at config 2. A cursor is printed as `Phase(key, counter, rounds)`,
+//! and a tombstone as `-key`.
 
 mod commands;
 mod show;
@@ -40,23 +44,32 @@ impl goldenscript::Runner for StoryRunner {
         let gid = GroupId(gid.map_or(Ok(0), str::parse)?);
         match command {
             Command::Shards(shards) => self.cluster = TestCluster::new(*shards),
-            Command::Group { gid, inc, sessions, window, rounds, expire, seal } => {
-                let mut options = Options::new(GroupId(*gid), ConfigNum((*inc).max(1)), self.cluster.shards);
+            Command::Group {
+                gid,
+                incarnation,
+                session_rows_max,
+                session_window_ms,
+                delta_rounds_max,
+                expire_keys_max,
+                seal_threshold_bytes,
+            } => {
+                let mut options =
+                    Options::new(GroupId(*gid), ConfigNum((*incarnation).max(1)), self.cluster.shards);
                 let limits = &mut options.limits;
-                limits.session_rows_max = sessions.unwrap_or(limits.session_rows_max);
-                limits.session_window_ms = window.unwrap_or(limits.session_window_ms);
-                limits.delta_rounds_max = rounds.unwrap_or(limits.delta_rounds_max);
-                limits.seal_threshold_bytes = seal.unwrap_or(limits.seal_threshold_bytes);
-                limits.expire_keys_max = expire.unwrap_or(limits.expire_keys_max);
+                limits.session_rows_max = session_rows_max.unwrap_or(limits.session_rows_max);
+                limits.session_window_ms = session_window_ms.unwrap_or(limits.session_window_ms);
+                limits.delta_rounds_max = delta_rounds_max.unwrap_or(limits.delta_rounds_max);
+                limits.seal_threshold_bytes = seal_threshold_bytes.unwrap_or(limits.seal_threshold_bytes);
+                limits.expire_keys_max = expire_keys_max.unwrap_or(limits.expire_keys_max);
                 self.cluster.groups.push(Group::new(options));
             }
             Command::Config(num, owners) => {
-                assert_eq!(*num, self.cluster.configs.len() as u64, "configurations come in order");
+                assert_eq!(*num, self.cluster.configs.len() as u64, "configs must be numbered consecutively");
                 self.cluster.configs.push(ShardConfig { num: *num, shards: owners.clone() });
             }
             Command::Time(now_ms) => self.cluster.now_ms = 1_000_000 + now_ms,
-            Command::Stamp(answer) => self.cluster.has_trusted_clocks = answer == "yes",
-            Command::Chunk(bytes) => self.cluster.chunk_bytes = *bytes,
+            Command::TrustClocks(answer) => self.cluster.has_trusted_clocks = answer == "yes",
+            Command::ChunkBytes(bytes) => self.cluster.chunk_bytes = *bytes,
             Command::Settle => return Ok(format!("{} commands\n", self.cluster.settle())),
             other => return self.run_at_group(gid, other),
         }
@@ -85,9 +98,8 @@ impl StoryRunner {
             Command::Scan { shard, from, limit } => return self.scan(gid, *shard, from, *limit),
             Command::Tick(shard) => self.group(gid)?.tick(*shard, now_ms),
             Command::Expire(shard) => self.commit(gid, Kind::Expire(Tick { shard: *shard, now_ms }))?,
-            Command::Adopt(num) => {
-                let config =
-                    self.cluster.configs.get(*num as usize).cloned().ok_or("no such configuration")?;
+            Command::Reconfigure(num) => {
+                let config = self.cluster.configs.get(*num as usize).cloned().ok_or("no such config")?;
                 self.commit(gid, Kind::Reconfigure(config))?
             }
             Command::Deliver(message) => {
@@ -103,7 +115,7 @@ impl StoryRunner {
             Command::DeleteShards(shard, config) => {
                 self.commit(gid, Kind::DeleteShards(MoveId { shard: *shard, config: *config }))?
             }
-            Command::Acknowledge(shard, config) => {
+            Command::AckSourceGc(shard, config) => {
                 self.commit(gid, Kind::AckSourceGc(MoveId { shard: *shard, config: *config }))?
             }
             other => return self.run_freeze_command(gid, other),
@@ -122,8 +134,8 @@ impl StoryRunner {
                 now_ms,
             }),
             Command::Thaw(freeze) => Kind::Thaw(Thaw { freeze: *freeze }),
-            Command::Renew(freeze) => Kind::RenewFreeze(RenewFreeze { freeze: *freeze }),
-            Command::Lapse(freeze, renewals) => {
+            Command::RenewFreeze(freeze) => Kind::RenewFreeze(RenewFreeze { freeze: *freeze }),
+            Command::ExpireFreeze(freeze, renewals) => {
                 Kind::ExpireFreeze(ExpireFreeze { freeze: *freeze, renewals: *renewals })
             }
             other => return self.run_local_command(gid, other),
@@ -133,9 +145,9 @@ impl StoryRunner {
 
     fn proof(&mut self, gid: GroupId, freeze: u64) -> Result<String, Box<dyn Error>> {
         Ok(match self.group(gid)?.leader.query(Query::Freeze(freeze)) {
-            QueryResult::Freeze(None) => "not in force\n".to_owned(),
+            QueryResult::Freeze(None) => "not active\n".to_owned(),
             QueryResult::Freeze(Some(proof)) => format!(
-                "freeze {} of migration {} at c{} time {}: {} thaws before, {} writes, beat {}\n",
+                "freeze {} of migration {} at c{} time {}: {} earlier thaws, {} writes, {} renewals\n",
                 proof.freeze,
                 proof.migration,
                 proof.config,
@@ -161,17 +173,17 @@ impl StoryRunner {
         let op = Op { kind: Some(cluster::put(key.as_bytes(), value.as_bytes(), 0)) };
         let write = Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms };
         Ok(match self.group(gid)?.leader.query(Query::PrecheckWrite(write)) {
-            QueryResult::NoRefusal => "to the log\n".to_owned(),
+            QueryResult::NoRefusal => "not refused\n".to_owned(),
             QueryResult::Reply(reply) => format!("{}\n", show::reply(&reply)),
             other => return Err(format!("{other:?}").into()),
         })
     }
 
-    // What is not a command of the log.
+    // Runs the commands that do not map to a single log entry.
     fn run_local_command(&mut self, gid: GroupId, command: &Command) -> Result<String, Box<dyn Error>> {
         match command {
             Command::Pull { shard, via } => return self.pull(gid, ShardId(*shard), via.is_some()),
-            Command::Act => {
+            Command::RunActions => {
                 let actions = self.group(gid)?.leader.kv.actions();
                 let done = actions.iter().filter(|action| self.cluster.step(gid, action)).count();
                 return Ok(format!("{done} commands\n"));
@@ -181,22 +193,24 @@ impl StoryRunner {
                 return Ok(actions.iter().map(|action| format!("{}\n", show::action(action))).collect());
             }
             Command::Status => return self.status(gid),
-            Command::Proof(freeze) => return self.proof(gid, *freeze),
-            Command::Ahead { key, value, id } => return self.precheck(gid, key, value, id),
-            Command::Dump => return self.dump(gid),
+            Command::FreezeProof(freeze) => return self.proof(gid, *freeze),
+            Command::PrecheckPut { key, value, id } => return self.precheck(gid, key, value, id),
+            Command::Rows => return self.rows(gid),
             Command::Restart => self.group(gid)?.leader.restart(),
             Command::Lag => {
                 let group = self.group(gid)?;
                 group.lagging = Some(group.leader.clone_from_rows());
             }
-            Command::Sweep => return Ok(format!("{} ranges\n", self.group(gid)?.leader.collect_garbage())),
-            _ => return Err("this command needs no group, or another one".into()),
+            Command::CollectGarbage => {
+                return Ok(format!("{} ranges deleted\n", self.group(gid)?.leader.collect_garbage()));
+            }
+            _ => return Err("unhandled story command".into()),
         }
         Ok(String::new())
     }
 
     fn group(&mut self, gid: GroupId) -> Result<&mut Group, Box<dyn Error>> {
-        self.cluster.group(gid).ok_or_else(|| "no such group: give a prefix such as g1:".into())
+        self.cluster.group(gid).ok_or_else(|| "no such group; use a prefix such as g1:".into())
     }
 
     fn commit(&mut self, gid: GroupId, kind: Kind) -> Result<flotilla_shardkv::api::Reply, Box<dyn Error>> {
@@ -225,7 +239,7 @@ impl StoryRunner {
         };
         let page = match self.group(gid)?.leader.query(query) {
             QueryResult::Page(page) => page,
-            QueryResult::NeedsTick(_) => return Ok("tick first\n".to_owned()),
+            QueryResult::NeedsTick(_) => return Ok("NeedsTick\n".to_owned()),
             QueryResult::Reply(reply) => return Ok(format!("{}\n", show::reply(&reply))),
             other => return Err(format!("{other:?}").into()),
         };
@@ -242,10 +256,14 @@ impl StoryRunner {
         let Some(action) = self.cluster.pull_action(gid, shard) else {
             return Ok("nothing to pull\n".to_owned());
         };
-        let Action::Pull { from, .. } = &action else { return Err("not a pull".into()) };
+        let Action::Pull { from, .. } = &action else { return Err("expected a pull".into()) };
         let source = self.cluster.groups.iter().find(|group| group.leader.kv.gid() == *from);
         let source = source.ok_or("no such source")?;
-        let replica = if lagging { source.lagging.as_ref().ok_or("nothing lags")? } else { &source.leader };
+        let replica = if lagging {
+            source.lagging.as_ref().ok_or("the source has no lagging replica; run `lag` first")?
+        } else {
+            &source.leader
+        };
         let answer = self.cluster.query_transfer(replica, &action);
         let mut out = format!("{} -> ", show::action(&action));
         match answer {
@@ -260,38 +278,38 @@ impl StoryRunner {
 
     fn status(&mut self, gid: GroupId) -> Result<String, Box<dyn Error>> {
         let QueryResult::Status(status) = self.group(gid)?.leader.query(Query::Status) else {
-            return Err("not a status".into());
+            return Err("expected a status".into());
         };
         let mut out = format!(
-            "config {} settled {} debts {}\n",
+            "config {} settled {} pending_source_gcs {}\n",
             status.config, status.settled, status.pending_source_gcs
         );
         for freeze in &status.freezes {
-            writeln!(out, "frozen by {} for migration {}", freeze.freeze, freeze.migration)?;
+            writeln!(out, "frozen by freeze {} for migration {}", freeze.freeze, freeze.migration)?;
         }
         for shard in &status.shards {
             let phase: ShardPhase = shard.phase();
             write!(out, "s{} {phase:?} c{} v{}", shard.shard, shard.config, shard.version)?;
             write!(out, " keys {} bytes {} sessions {}", shard.keys, shard.bytes, shard.sessions)?;
             if let Some(moving) = &shard.moving {
-                write!(out, "; {} with g{} at c{}", moving.step, moving.peer, moving.config)?;
-                write!(out, ", {} done {} remain", moving.bytes_done, moving.bytes_remaining)?;
+                write!(out, "; move step {}, peer g{} at c{}", moving.step, moving.peer, moving.config)?;
+                write!(out, ", {} bytes done, {} remaining", moving.bytes_done, moving.bytes_remaining)?;
             }
             out.push('\n');
         }
         Ok(out)
     }
 
-    fn dump(&mut self, gid: GroupId) -> Result<String, Box<dyn Error>> {
+    fn rows(&mut self, gid: GroupId) -> Result<String, Box<dyn Error>> {
         let mut out = String::new();
         for (key, value) in invariants::rows(&self.group(gid)?.leader, b"", b"") {
-            let key = RowKey::decode(&key).ok_or("not a row key")?;
+            let key = RowKey::decode(&key).ok_or("expected a row key")?;
             let value = match &key {
                 RowKey::Data { .. } => DataRow::decode(&value).map(|row| {
                     let expiry = if row.expires_at_ms == 0 {
                         String::new()
                     } else {
-                        format!(" until {}", row.expires_at_ms)
+                        format!(" expires at {}", row.expires_at_ms)
                     };
                     format!("{} v{}{expiry}", show::text(&row.value), row.version)
                 }),
@@ -315,13 +333,13 @@ impl StoryRunner {
     }
 }
 
-// `client.seq`, `client.seq@issued`, `client/lane.seq`.
+// Parses `client.seq` or `client/lane.seq`, optionally followed by `@issued_at` (relative to the start time).
 fn parse_id(text: &str, now_ms: u64) -> Result<WriteId, Box<dyn Error>> {
     let (text, issued_at_ms) = match text.split_once('@') {
         Some((text, at)) => (text, 1_000_000 + at.parse::<u64>()?),
         None => (text, now_ms),
     };
-    let (client, seq) = text.split_once('.').ok_or("an id is client.seq")?;
+    let (client, seq) = text.split_once('.').ok_or("a write id must have the form client.seq")?;
     let (client, lane) = client.split_once('/').unwrap_or((client, "0"));
     Ok(WriteId { client: client.parse()?, lane: lane.parse()?, seq: seq.parse()?, issued_at_ms })
 }
@@ -340,7 +358,7 @@ fn parse_op(text: &str) -> Result<OpKind, Box<dyn Error>> {
         ["delete", key] => cluster::delete(key.as_bytes()),
         ["get", key] => cluster::get(key.as_bytes()),
         ["cas", key, old, new] => cas(key, old, new),
-        _ => return Err(format!("not an operation: {text}").into()),
+        _ => return Err(format!("invalid batch operation: {text}").into()),
     })
 }
 

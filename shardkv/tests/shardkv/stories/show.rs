@@ -1,4 +1,4 @@
-//! How a story shows things: short, one line each.
+//! Formats replies, chunks, actions and keys for story output, one line each.
 
 use flotilla_shardkv::Action;
 use flotilla_shardkv::api::{Chunk, Reply, RowKind, TransferCursor};
@@ -54,26 +54,26 @@ pub fn chunk(chunk: &Chunk) -> String {
         .collect();
     let next = chunk.next.as_ref().map_or("none".to_owned(), cursor);
     let last = chunk.last.as_ref().map_or(String::new(), |last| {
-        format!(", last: v{} time {} floor {}", last.counter, last.time_ms, last.floor_ms)
+        format!(", final: v{} time {} floor {}", last.counter, last.time_ms, last.floor_ms)
     });
-    format!("[{}] next {next}, {} remain{last}", rows.join(" "), chunk.remaining_bytes)
+    format!("[{}] next {next}, {} bytes remaining{last}", rows.join(" "), chunk.remaining_bytes)
 }
 
 pub fn action(action: &Action) -> String {
     match action {
-        Action::FetchConfig { num } => format!("fetch {num:?}"),
+        Action::FetchConfig { num } => format!("fetch config {num:?}"),
         Action::Pull { shard, config, from, cursor: at, seal } => {
             let seal = if *seal { " and seal" } else { "" };
             format!("pull {shard:?} at {config:?} from {from:?}, {}{seal}", cursor(at))
         }
         Action::DeleteAtSource { shard, config, from } => {
-            format!("delete {shard:?} at {config:?} at {from:?}")
+            format!("delete {shard:?} at {config:?} on source {from:?}")
         }
-        Action::Report { settled } => format!("report {settled:?}"),
+        Action::Report { settled } => format!("report settled {settled:?}"),
         Action::Expire { shard } => format!("expire {shard:?}"),
         Action::AwaitRestore { restore } => format!("await restore {restore}"),
         Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
-            format!("await freeze {freeze} beat {renewals}, {lease_ms} ms")
+            format!("await expiry of freeze {freeze}: {renewals} renewals, lease {lease_ms} ms")
         }
     }
 }

@@ -1,7 +1,8 @@
-//! How long the machine itself stands still: a thread that does nothing but nap notes when it wakes late (Tene's jHiccup does the same).
+//! Detects stalls of the host itself. As in Gil Tene's jHiccup, a thread that only sleeps records how late it
+//! wakes up.
 //!
-//! A virtual machine or a container that has used up its share of the processors is halted until the next period, and so is every server in
-//! it. Clients see a gap then, whatever the servers do. A disk that stands still is not seen here.
+//! A VM or container that exhausts its CPU quota is suspended until the next period, along with every server
+//! in it. Clients then see a gap that the servers did not cause. Disk stalls are not detected.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,23 +10,23 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const SLEEP_INTERVAL: Duration = Duration::from_millis(2);
-/// Only later wakes are counted: up to this the thread may merely have waited for a processor.
+/// The delay above which a wakeup counts as a hiccup. Shorter delays may be ordinary CPU scheduling latency.
 const HICCUP_THRESHOLD: Duration = Duration::from_millis(5);
 
-/// Those of a stretch of time.
+/// The hiccups in one interval.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hiccups {
-    /// How many were longer than 5 ms.
+    /// The number of wakeups that were later than [`HICCUP_THRESHOLD`].
     pub count: u64,
-    /// The longest.
+    /// The longest wakeup delay.
     pub longest: Duration,
 }
 
-/// The thread, which ends when this is dropped.
+/// A handle to the measuring thread, which exits when the handle is dropped.
 pub struct HiccupMeter(Arc<Mutex<Hiccups>>);
 
 impl HiccupMeter {
-    /// Begins to look.
+    /// Starts the measuring thread.
     pub fn start() -> Self {
         Self::start_with_sleep(std::thread::sleep)
     }
@@ -49,7 +50,7 @@ impl HiccupMeter {
         Self(hiccups)
     }
 
-    /// Those since the last call.
+    /// Returns the hiccups since the previous call.
     pub fn take(&self) -> Hiccups {
         std::mem::take(&mut self.0.lock())
     }

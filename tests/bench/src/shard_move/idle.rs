@@ -1,4 +1,4 @@
-//! How fast a shard moves while nobody else is at work.
+//! Measures the speed of shard moves in a cluster without client load.
 
 use std::time::{Duration, Instant};
 
@@ -8,22 +8,26 @@ use super::{MovePlan, ShardMover, TAG, mb_per_s};
 use crate::error::BenchError;
 use crate::fill::read_back;
 
-/// Moves of a shard in a cluster without clients.
+/// The results of [`measure_idle_moves`].
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct IdleMoveReport {
-    /// How many.
+    /// The number of moves.
     pub moves: u32,
-    /// How much was moved, together.
+    /// The total bytes moved.
     pub bytes: u64,
-    /// How fast, in millions of bytes a second: from the request until the old owner had deleted the shard.
+    /// The speed in MB/s (10^6 bytes), timed from each request until the source group had deleted the shard.
     pub mb_per_s: f64,
-    /// By how much the memory of any node grew at most, in MiB; none: they are not on this machine.
+    /// The largest growth of any node's memory in MiB, or `None` if the nodes are not on this host.
     pub memory_mib: Option<f64>,
-    /// How many of the shard's rows were read back in the end. One that is wrong is an error.
+    /// The number of rows that were verified after the last move.
     pub checks: u64,
 }
 
-/// Moves a shard to and fro, with the plan's peace before each move and without its writes; `log` is told what happens.
+/// Moves a shard back and forth without client load, waiting `plan.cooldown` before each move. `log` receives
+/// progress messages.
+///
+/// # Errors
+/// Fails for the same reasons as [`measure_moves`](super::measure_moves).
 pub async fn measure_idle_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<IdleMoveReport, BenchError> {
     let mover = ShardMover::prepare(plan, log).await?;
     let mut total_elapsed = Duration::ZERO;

@@ -1,15 +1,24 @@
-//! What clients see while a shard moves.
+//! Measures the effect of shard moves on clients.
 //!
 //! ```text
-//!   fill a shard, rest, let the writers warm up; then, over and over:
-//!     the shard moves to the other of two groups  -->  until all is settled, and a while more  -->  as long a peace (the baseline)
-//!   meanwhile, on a schedule: writes to the moving shard, and writes to all others
+//!   prefill the shard --> cooldown --> start the writers --> warm up --> for each move:
+//!
+//!   |------------------- move window --------------------|---- baseline window, equally long ----|
+//!   request --> served by target --> settled --> cooldown
 //! ```
 //!
-//! The hand-over is the time between the old owner's last acknowledgement and the new one's first; a pause is the longest time
-//! without an acknowledgement in the whole of a move, which may be the disk's doing. The longer one waits, the longer the longest
-//! pause: so the same is measured without a move, for as long. A move's speed counts from the request to the first
-//! acknowledgement by the new owner. Every write is noted and read back in the end.
+//! The shard alternates between two groups. Two open-loop [`Prober`]s write throughout, one to the moving
+//! shard and one to all other shards. The report distinguishes:
+//!
+//! * The *cutover*: the time between the source group's last acknowledgement and the target group's first.
+//! * The *pause*: the moving shard's longest gap between acknowledgements anywhere in the move window. It may
+//!   have another cause than the cutover, such as a slow fsync.
+//! * The *speed*: the shard's size divided by the time from the request to the target's first
+//!   acknowledgement.
+//!
+//! The longest gap in a window grows with the window's length even without a move. Each move is therefore
+//! compared with a baseline window of the same length. At the end, the watched keys and a sample of the
+//! prefilled rows are read back and verified.
 
 mod hiccups;
 mod idle;
@@ -35,45 +44,49 @@ use hiccups::HiccupMeter;
 use prober::{Prober, Window};
 use report::MoveStats;
 
-/// All keys of the moving shard carry this hashtag.
+/// The hashtag that places a key in the moving shard.
 const TAG: &str = "{bench-move}";
-/// How long the values are that fill the shard.
+/// The size of the prefilled values.
 const FILL_VALUE_BYTES: usize = 8 * 1024;
-/// So many keys are written at least, unless the plan says otherwise...
+/// The number of keys written in other shards, and the least that the moving shard gets by default.
 const KEYS_MIN: u32 = 1000;
-/// ... and at most.
+/// The maximum number of keys written in the moving shard.
 const KEYS_MAX: u32 = 10_000_000;
-/// A move that copies nothing for so long has failed. One that goes on may take any time: shards have any size.
+/// A move fails if it copies nothing for this long. There is no limit on its total time, because shards can
+/// have any size.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often to look whether a move is done.
+/// The interval at which the progress of a move is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// One write may take so long.
+/// The timeout of each write.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to measure.
+/// The parameters of a shard move benchmark.
 #[derive(Clone, Debug)]
 pub struct MovePlan {
-    /// Nodes of the cluster.
+    /// The addresses of the cluster's nodes.
     pub endpoints: Vec<String>,
-    /// How often the shard moves.
+    /// The number of moves.
     pub moves: u32,
-    /// How much it holds.
+    /// The amount of data with which the shard is prefilled.
     pub shard_bytes: u64,
-    /// Writes a second to the moving shard.
+    /// The writes per second to the moving shard.
     pub rate: f64,
-    /// On so many of its keys; none: as many as fill it.
+    /// The number of keys in the moving shard that receive writes. `None` means as many as it has prefilled
+    /// rows, but at least 1000.
     pub keys: Option<u32>,
-    /// Writes a second to the others.
+    /// The total writes per second to the other shards.
     pub other_rate: f64,
-    /// How long each of these is.
+    /// The value size of these writes.
     pub value_bytes: usize,
-    /// How long after each move what clients see still counts as its doing, the rest before the first, and the writers' warm-up; without clients, before each.
+    /// The time after a move has settled that still belongs to its window, to cover the compactions that it
+    /// causes. This is also the wait after prefilling, the writers' warm-up, and the wait before each idle
+    /// move.
     pub cooldown: Duration,
-    /// Whether the shard was filled by an earlier run.
+    /// Whether an earlier run has prefilled the shard.
     pub filled: bool,
-    /// Any number that no earlier process has used: tells its values from those that are there.
+    /// An id that distinguishes this process's values from those of earlier runs.
     pub run_id: u32,
-    /// How long connecting may take.
+    /// The timeout for connecting to the cluster.
     pub connect_timeout: Duration,
 }
 
@@ -81,21 +94,21 @@ impl MovePlan {
     fn validate(&self) -> Result<(), BenchError> {
         let checks = [
             ((1..=10_000).contains(&self.moves), "--moves must be from 1 to 10000"),
-            (self.shard_bytes <= 1 << 40, "--shard-bytes must be up to 1 TiB (1099511627776)"),
+            (self.shard_bytes <= 1 << 40, "--shard-bytes must be at most 1TiB"),
             (
                 (0.0..=200_000.0).contains(&self.rate) && self.rate > 0.0,
-                "--rate must be above 0, up to 200000",
+                "--rate must be above 0 and at most 200000",
             ),
             (
                 (0.0..=200_000.0).contains(&self.other_rate) && self.other_rate > 0.0,
-                "--other-rate must be above 0, up to 200000",
+                "--other-rate must be above 0 and at most 200000",
             ),
             (
                 self.keys.is_none_or(|keys| (1..=KEYS_MAX).contains(&keys)),
                 "--keys must be from 1 to 10000000",
             ),
             ((16..=1 << 20).contains(&self.value_bytes), "--value-size must be from 16 to 1048576"),
-            (!self.cooldown.is_zero(), "--peace must be some time: tidying up belongs to a move"),
+            (!self.cooldown.is_zero(), "--baseline must be above 0, to cover the cleanup after a move"),
         ];
         match checks.iter().find(|(is_valid, _)| !is_valid) {
             Some((_, message)) => Err(BenchError::InvalidPlan((*message).to_owned())),
@@ -103,27 +116,34 @@ impl MovePlan {
         }
     }
 
-    /// What the shard holds. It does not compress, so that the speed of a move is that of its bytes.
+    /// Returns the shard's initial data. It is incompressible, so that compression does not inflate the
+    /// speed.
     fn fill_spec(&self) -> FillSpec {
         FillSpec { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES, content: ValueContent::Random }
     }
 
-    /// How many keys of the moving shard are written. On few, a move has little to catch up with, however many writes there are.
+    /// Returns the number of keys in the moving shard that receive writes. With few keys the change log stays
+    /// small at any write rate, which makes the delta phase unrealistically easy.
     fn moving_keys(&self) -> u32 {
         let rows = u32::try_from(self.shard_bytes / FILL_VALUE_BYTES as u64).unwrap_or(KEYS_MAX);
         self.keys.unwrap_or(rows.clamp(KEYS_MIN, KEYS_MAX))
     }
 }
 
-/// Moves a shard to and fro and tells what clients saw; `log` is told what happens.
+/// Moves a shard back and forth under write load and reports the effect on clients. `log` receives progress
+/// messages.
+///
+/// # Errors
+/// Fails if the plan is invalid, the cluster is unreachable or has fewer than two groups, a move is refused
+/// or stalls, or the prefilled rows cannot be written or verified.
 pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveReport, BenchError> {
     let mover = ShardMover::prepare(plan, log).await?;
-    // What is tidied up after the filling is no move's doing.
+    // Let the compactions caused by prefilling finish, so that they are not attributed to the first move.
     tokio::time::sleep(plan.cooldown).await;
     let (client, shard) = (&mover.client, mover.shard);
     let moving = Prober::start(client, plan, (plan.rate, plan.moving_keys()), TAG, None);
     let others = Prober::start(client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));
-    // Nor are the cold caches that writers meet at first: no baseline has them.
+    // Warm up the caches. Otherwise only the first move would see cold caches, and no baseline would.
     tokio::time::sleep(plan.cooldown).await;
     let mut move_stats = Vec::new();
     for number in 1..=plan.moves {
@@ -144,12 +164,12 @@ pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveRe
     Ok(MoveReport::new(plan, &move_stats, [moving, others]))
 }
 
-/// A filled shard, and the two groups between which it moves.
+/// Moves a prefilled shard between two groups.
 struct ShardMover {
     client: Client,
     shard: ShardId,
     groups: [u64; 2],
-    /// The nodes' memory since the shard is filled.
+    /// The nodes' usage after prefilling, and its sampler. `None` if the nodes are not on this host.
     memory: Option<(UsageBaseline, ResourceSampler)>,
 }
 
@@ -166,7 +186,8 @@ impl ShardMover {
         Ok(Self { client, shard, groups, memory })
     }
 
-    /// Gives the shard to the group that does not have it: which that is, and by which configuration.
+    /// Requests a move to the group that does not own the shard. Returns that gid and the new config's
+    /// number.
     async fn request_move(&self) -> Result<(u64, u64), BenchError> {
         let Self { client, shard, groups, .. } = self;
         let owner = client.config().shards.get(shard.get() as usize).copied().unwrap_or(0);
@@ -175,24 +196,25 @@ impl ShardMover {
         Ok((to, client.admin().move_shard(*shard, GroupId(to)).await.map_err(move_error)?.config))
     }
 
-    /// Waits until nobody owes anything of that configuration.
+    /// Waits until every live group has settled `config`.
     async fn wait_settled(&self, config: u64) -> Result<(), BenchError> {
         let settled = || live_groups(&self.client.registry()).all(|group| group.settled >= config);
-        self.wait_until("is not settled", settled).await
+        self.wait_until("has not finished moving", settled).await
     }
 
-    /// Waits until `done`; `problem` says what is wrong with the shard before.
+    /// Waits until `is_done` returns true, or fails if the move stalls. `problem` goes into the error
+    /// message.
     async fn wait_until(&self, problem: &str, is_done: impl Fn() -> bool) -> Result<(), BenchError> {
         if wait_while_progressing(is_done, || self.bytes_copied()).await {
             return Ok(());
         }
         let (shard, seconds) = (self.shard, STALL_TIMEOUT.as_secs());
         Err(BenchError::Move(format!(
-            "shard {shard} {problem}, and nothing of it was copied for {seconds} s: see `flotilla status` for what holds it up"
+            "shard {shard} {problem}, and no data was copied for {seconds} s: run `flotilla status` to find the cause"
         )))
     }
 
-    /// How much of the shard its new owner has, by the replica that is furthest; 0 if none answers.
+    /// Returns the bytes copied so far, as the maximum over all replicas, or 0 if no replica reports a move.
     async fn bytes_copied(&self) -> u64 {
         let nodes = self.client.status().await.nodes.into_iter().filter_map(|node| node.response.ok());
         let groups = nodes.flat_map(|node| node.replicas).filter_map(|replica| replica.group);
@@ -200,7 +222,8 @@ impl ShardMover {
         replicas.filter_map(|shard| shard.moving).map(|moving| moving.bytes_done).max().unwrap_or(0)
     }
 
-    /// By how much any node's memory was above what it had when the shard was filled, at its peak since the last call.
+    /// Returns the largest growth of any node's memory over its level after prefilling, in MiB, at its peak
+    /// since the previous call.
     fn memory_mib(&self) -> Option<f64> {
         let (base, sampler) = self.memory.as_ref()?;
         let peak = sampler.usage_since(base).memory_mib();
@@ -209,7 +232,8 @@ impl ShardMover {
     }
 }
 
-/// Waits until `done`, for as long as `copied` grows. That is asked once in [`STALL_TIMEOUT`], so it disturbs no measurement.
+/// Waits until `is_done` returns true. Returns false if `copied` stops growing first. `copied` is called only
+/// once per [`STALL_TIMEOUT`], so that it does not disturb the measurement.
 async fn wait_while_progressing<F: Future<Output = u64>>(
     is_done: impl Fn() -> bool,
     copied: impl Fn() -> F,
@@ -228,7 +252,7 @@ async fn wait_while_progressing<F: Future<Output = u64>>(
     true
 }
 
-/// Millions of bytes a second.
+/// Returns a speed in MB/s (10^6 bytes).
 fn mb_per_s(bytes: u64, elapsed: Duration) -> f64 {
     bytes as f64 / 1e6 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
 }
@@ -242,20 +266,20 @@ async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
         timeout(plan.connect_timeout, Box::pin(Client::connect_with(options, &environment))).await;
     let connected = match connecting {
         Ok(connected) => connected.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {:?}", plan.connect_timeout)),
+        Err(_) => Err(format!("no response within {:?}", plan.connect_timeout)),
     };
     let endpoints = plan.endpoints.join(",");
     connected.map_err(|reason| BenchError::Connect { target: Target::Flotilla.name(), endpoints, reason })
 }
 
-/// Two groups between which the shard can move.
+/// Returns the gids of the first two live groups.
 fn pick_two_groups(client: &Client) -> Result<[u64; 2], BenchError> {
     let registry = client.registry();
     let mut gids = live_groups(&registry).map(|group| group.gid);
     match (gids.next(), gids.next()) {
         (Some(first), Some(second)) => Ok([first, second]),
         _ => Err(BenchError::Move(
-            "a shard needs two groups to move between: add one with `flotilla ctl join GID=NODE,NODE,NODE`"
+            "moving a shard requires two groups: add one with `flotilla ctl join GID=NODE,NODE,NODE`"
                 .to_owned(),
         )),
     }
@@ -272,17 +296,17 @@ async fn measure_one_move(
 ) -> Result<MoveStats, BenchError> {
     let windows = || probers.map(Prober::open_window);
     let close = |windows: [Window; 2]| windows.map(Window::close);
-    // The first acknowledgement tells who has the shard; without one there would be no hand-over.
+    // The cutover is timed from the source's last acknowledgement, so there must be one before the move.
     mover.wait_until("has acknowledged no write", || probers[0].served_by() != 0).await?;
     let (during, hiccup_meter) = (windows(), HiccupMeter::start());
     let start = Instant::now();
     let (to, config) = mover.request_move().await?;
-    mover.wait_until("is not served by its new owner", || probers[0].served_by() == to).await?;
+    mover.wait_until("is not served by the target group", || probers[0].served_by() == to).await?;
     let elapsed = start.elapsed();
     mover.wait_settled(config).await?;
     let settled_after = start.elapsed();
     let (cutover, writes) = (probers[0].cutover(), during[0].writes());
-    // What is tidied up now is the move's doing, and is not to make the baseline worse.
+    // The cleanup after a move belongs to the move window, and must not inflate the baseline.
     tokio::time::sleep(plan.cooldown).await;
     let (during, hiccups, observed_for) = (close(during), hiccup_meter.take(), start.elapsed());
     let (baseline, memory_mib) = (windows(), mover.memory_mib());
@@ -309,7 +333,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_fails_only_when_the_copy_stalls() {
-        // It would be done after 2.5 times the bound, and copies for so long.
+        // The move needs 2.5 times the stall timeout, but makes progress only during `copies_for`.
         for (copies_for, completes) in
             [(STALL_TIMEOUT * 3, true), (STALL_TIMEOUT / 2, false), (Duration::ZERO, false)]
         {
@@ -319,7 +343,7 @@ mod tests {
             assert_eq!(
                 wait_while_progressing(is_done, copied).await,
                 completes,
-                "it copies for {copies_for:?}"
+                "the copy progresses for {copies_for:?}"
             );
         }
     }

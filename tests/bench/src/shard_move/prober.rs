@@ -1,4 +1,4 @@
-//! Writes on a schedule, and what became of them in stretches of time.
+//! Open-loop writers whose latencies and gaps are collected in time windows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use crate::stats::{LatencyRecorder, histogram};
 use crate::value::{ValueCodec, WriteTag};
 use crate::verify::{RegisterVerifier, WriteOutcome};
 
-/// So many writes can be under way: within these bounds, enough for the schedule while each takes `EXPECTED_WRITE_SECONDS`.
+/// The bounds on the number of writers. Within them, there are enough writers to sustain the rate if each
+/// write takes `EXPECTED_WRITE_SECONDS`.
 const WRITER_COUNT_RANGE: std::ops::RangeInclusive<u32> = 128..=1024;
 const EXPECTED_WRITE_SECONDS: f64 = 0.03;
-/// So many keys are read back at a time.
 const READ_BACK_CONCURRENCY: usize = 64;
-/// About so many keys are watched, and read back in the end.
+/// The maximum number of keys that are watched and read back at the end.
 const WATCHED_KEYS_MAX: u32 = 10_000;
-/// Longer than any run.
+/// The length of the schedule, which exceeds any run. [`Prober::finish`] ends it early.
 const SCHEDULE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Writers that keep a schedule.
+/// A pool of writers that write at a fixed total rate.
 pub struct Prober {
     shared: Arc<ProberState>,
     writers: JoinSet<()>,
@@ -38,7 +38,7 @@ pub struct Prober {
 struct ProberState {
     client: Client,
     keys: KeySpace,
-    /// Keys of this shard are left out.
+    /// A shard whose keys are never written.
     excluded_shard: Option<ShardId>,
     values: ValueCodec,
     registers: RegisterVerifier,
@@ -49,72 +49,73 @@ struct ProberState {
     group_gaps: Mutex<GroupGaps>,
 }
 
-/// The gaps of each group by itself: among all acknowledgements, those of one group hide that another stands still. In nanoseconds.
+/// Tracks gaps per group, in nanoseconds. In the combined statistics, the acknowledgements of one group would
+/// hide a stall of another.
 #[derive(Default)]
 struct GroupGaps {
-    /// When each one last acknowledged.
+    /// The time of each group's latest acknowledgement, by gid.
     last_ack_ns: BTreeMap<u64, u64>,
     longest: u64,
 }
 
-/// Who acknowledges.
+/// Tracks which group acknowledges the writes, in order to time the cutover.
 #[derive(Clone, Copy, Default)]
 struct OwnerTracker {
     gid: u64,
-    /// The last acknowledgement, in nanoseconds since the writers began.
+    /// The time of the latest acknowledgement, in nanoseconds since the prober started.
     last_ack_ns: u64,
-    /// How long nobody acknowledged when the shard last changed hands.
+    /// The gap between acknowledgements at the latest change of `gid`.
     cutover: Duration,
 }
 
-/// What was seen in a stretch of time.
+/// The statistics of a closed [`Window`].
 #[derive(Clone, Debug)]
 pub struct WindowStats {
-    /// Writes acknowledged.
+    /// The number of acknowledged writes.
     pub writes: u64,
-    /// Writes that failed.
+    /// The number of failed writes.
     pub errors: u64,
-    /// The longest time without an acknowledgement.
+    /// The longest interval without an acknowledgement.
     pub longest_gap: Duration,
-    /// How many such times were longer than 15 ms.
+    /// The number of gaps longer than 15 ms.
     pub long_gaps: u64,
-    /// The longest time in which one group acknowledged nothing. It means something only where the keys stay with their groups.
+    /// The longest gap of any single group. It is meaningful only for keys that do not move.
     pub longest_group_gap: Duration,
-    /// 99 of a hundred took no longer.
+    /// The p99 latency in microseconds.
     pub p99_us: u64,
 }
 
 impl WindowStats {
-    /// The p99 in milliseconds.
+    /// Returns the p99 latency in milliseconds.
     pub fn p99_ms(&self) -> f64 {
         self.p99_us as f64 / 1e3
     }
 }
 
-/// A stretch of time that has not ended.
+/// A measurement interval that is still open.
 pub struct Window {
     shared: Arc<ProberState>,
     recorder: Arc<LatencyRecorder>,
 }
 
-/// What was checked in the end.
+/// The result of reading back the watched keys.
 #[derive(Clone, Debug)]
 pub struct VerifyResult {
-    /// How many keys.
+    /// The number of keys verified.
     pub checks: u64,
-    /// How many of them were wrong, and the first in words.
+    /// The number of violations found.
     pub violations: u64,
-    /// The first of these.
+    /// Descriptions of the first few violations.
     pub first_violations: Vec<String>,
 }
 
-/// How many writers make so many writes a second.
+/// Returns the number of writers needed for `rate` writes per second.
 pub fn writer_count(rate: f64) -> u32 {
     ((rate * EXPECTED_WRITE_SECONDS) as u32).clamp(*WRITER_COUNT_RANGE.start(), *WRITER_COUNT_RANGE.end())
 }
 
 impl Prober {
-    /// Writers that make so many writes a second on so many keys that begin so.
+    /// Starts writing `rate` times per second to `keys` keys that start with `prefix`.
     pub fn start(
         client: &Client,
         plan: &MovePlan,
@@ -140,7 +141,7 @@ impl Prober {
         Self { shared, writers }
     }
 
-    /// A stretch of time begins.
+    /// Opens a window, which receives all results from now until the next window is opened.
     pub fn open_window(&self) -> Window {
         let recorder = Arc::new(LatencyRecorder::new(self.shared.now()));
         *self.shared.window.lock() = recorder.clone();
@@ -148,17 +149,17 @@ impl Prober {
         Window { shared: self.shared.clone(), recorder }
     }
 
-    /// Which group acknowledged last.
+    /// Returns the gid of the group that acknowledged the latest write, or 0 before the first one.
     pub fn served_by(&self) -> u64 {
         self.shared.owner.lock().gid
     }
 
-    /// The time between the last acknowledgement of the owner before the present one and this one's first.
+    /// Returns the time between the previous owner's last acknowledgement and the current owner's first.
     pub fn cutover(&self) -> Duration {
         self.shared.owner.lock().cutover
     }
 
-    /// Stops writing, and reads every watched key once more.
+    /// Stops the writers, then reads and verifies every watched key.
     pub async fn finish(mut self) -> VerifyResult {
         self.shared.pacer.stop();
         while self.writers.join_next().await.transpose().expect("writers do not panic").is_some() {}
@@ -171,12 +172,13 @@ impl Prober {
 }
 
 impl Window {
-    /// Writes acknowledged so far.
+    /// Returns the number of writes acknowledged in this window so far.
     pub fn writes(&self) -> u64 {
         self.recorder.count()
     }
 
-    /// It ends; what is still under way counts for the next one, but its silence counts here.
+    /// Closes the window. Writes still in flight count toward the next window, but the gap that is open now
+    /// counts toward this one.
     pub fn close(self) -> WindowStats {
         self.recorder.record_gap_until(self.shared.now());
         let longest_group_gap = self.shared.group_gaps.lock().take(self.shared.now());
@@ -211,7 +213,7 @@ impl GroupGaps {
         *last_ack_ns = now.max(*last_ack_ns);
     }
 
-    /// The longest since the last call, with those that have not ended.
+    /// Returns the longest gap since the previous call, including gaps that are still open.
     fn take(&mut self, now: u64) -> Duration {
         let open = self
             .last_ack_ns
@@ -252,7 +254,7 @@ impl ProberState {
     }
 
     async fn read_back(&self, key: u32) {
-        let pending_read = self.registers.begin_read(key).expect("a watched key");
+        let pending_read = self.registers.begin_read(key).expect("the key is watched");
         match self.client.get(self.keys.name(key)).await {
             Ok(found) => {
                 let observed = found.map(|found| self.values.decode(&found.value, true));
@@ -299,6 +301,6 @@ mod tests {
         [100, 160, 190].into_iter().for_each(|now| gaps.record_ack(2, now));
         assert_eq!(gaps.take(200).as_nanos(), 60);
         (200..230).for_each(|now| gaps.record_ack(1, now));
-        assert_eq!(gaps.take(230).as_nanos(), 30, "nor one that has not come back");
+        assert_eq!(gaps.take(230).as_nanos(), 30, "a gap that is still open must count");
     }
 }

@@ -1,4 +1,4 @@
-//! What clients saw of some moves.
+//! The results of the shard move benchmark. The parent module defines the windows, the cutover and the pause.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,28 +10,29 @@ use super::prober::{VerifyResult, WindowStats};
 use super::{MovePlan, mb_per_s};
 use crate::compare::median;
 
-/// One move. Of each pair, the first is the moving shard, the second all others.
+/// The measurements of one move. In each array, index 0 is the moving shard and index 1 is all other shards.
 #[derive(Clone, Debug)]
 pub struct MoveStats {
-    /// From the request to the first acknowledgement by the new owner.
+    /// The time from the request to the target group's first acknowledgement.
     pub served_after: Duration,
-    /// From the request until nobody owed anything any more.
+    /// The time from the request until every group had settled the new config.
     pub settled_after: Duration,
-    /// Writes that the shard acknowledged until then.
+    /// The number of writes to the moving shard that were acknowledged within `settled_after`.
     pub writes: u64,
-    /// From the old owner's last acknowledgement to the new one's first.
+    /// The time from the source group's last acknowledgement to the target group's first.
     pub cutover: Duration,
-    /// What was seen afterwards, for as long, without a move.
+    /// The statistics of the baseline window that followed the move.
     pub baseline: [WindowStats; 2],
-    /// What was seen during it.
+    /// The statistics of the move window.
     pub during: [WindowStats; 2],
-    /// How the machine stood still during it.
+    /// The host's stalls in the move window.
     pub hiccups: Hiccups,
-    /// The same afterwards.
+    /// The host's stalls in the baseline window.
     pub baseline_hiccups: Hiccups,
-    /// How much more memory any node had during it than before the writers began, in MiB; none: they are not on this machine.
+    /// The largest growth of any node's memory in the move window, in MiB above its level after prefilling.
+    /// `None` if the nodes are not on this host.
     pub memory_mib: Option<f64>,
-    /// The same afterwards, with whatever the move has left in caches.
+    /// Like `memory_mib`, for the baseline window. It includes data that the move left in caches.
     pub between_memory_mib: Option<f64>,
 }
 
@@ -40,9 +41,10 @@ impl fmt::Display for MoveStats {
         let [moving, others] = &self.during;
         write!(
             f,
-            "served by its new owner after {:.2} s, settled after {:.2} s, hand-over {:.1} ms, longest gap {:.1} ms ({:.1} ms without a \
-             move), others' {:.1} ms ({:.1} ms), in one group {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms), \
-             their gaps over 15 ms {} ({}), this machine's longest hiccup {:.1} ms ({:.1} ms)",
+            "served by target after {:.2} s, settled after {:.2} s, cutover {:.1} ms; moving shard: longest gap \
+             {:.1} ms (baseline {:.1} ms); other shards: longest gap {:.1} ms ({:.1} ms), longest single-group \
+             gap {:.1} ms ({:.1} ms), p99 {:.1} ms ({:.1} ms), gaps over 15 ms {} ({}); longest host stall \
+             {:.1} ms ({:.1} ms)",
             self.served_after.as_secs_f64(),
             self.settled_after.as_secs_f64(),
             ms(self.cutover),
@@ -60,87 +62,94 @@ impl fmt::Display for MoveStats {
             ms(self.baseline_hiccups.longest),
         )?;
         match self.memory_mib.zip(self.between_memory_mib) {
-            Some((during, after)) => write!(f, ", more memory {during:.0} MiB ({after:.0} MiB afterwards)"),
+            Some((during, after)) => write!(f, "; memory growth {during:.0} MiB ({after:.0} MiB)"),
             None => Ok(()),
         }
     }
 }
 
-/// What clients saw of all moves.
+/// The results of [`measure_moves`](super::measure_moves).
+///
+/// A gap is an interval without an acknowledgement. Each move is followed by an equally long baseline window
+/// without a move. Fields named `p50` are medians over the moves, and fields named `max` are maxima.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct MoveReport {
-    /// How many.
+    /// The number of moves.
     pub moves: u32,
-    /// How much was moved, together.
+    /// The total bytes moved.
     pub bytes: u64,
-    /// How fast, in millions of bytes a second: from the request to the first acknowledgement by the new owner.
+    /// The speed in MB/s (10^6 bytes), timed from each request to the target group's first acknowledgement.
     pub mb_per_s: f64,
-    /// The time between the old owner's last acknowledgement and the new one's first, in the move in the middle.
+    /// The median time between the source group's last acknowledgement and the target group's first.
     pub cutover_p50_ms: f64,
-    /// The same in the worst one.
+    /// The longest such cutover.
     pub cutover_max_ms: f64,
-    /// The longest time without an acknowledgement of the moving shard, in the move in the middle.
+    /// The median of the moving shard's longest gap per move.
     pub pause_p50_ms: f64,
-    /// The same in the worst one.
+    /// The moving shard's longest gap in any move.
     pub pause_max_ms: f64,
-    /// The longest time without an acknowledgement of the other shards, in any move.
+    /// The other shards' longest gap in any move.
     pub other_gap_max_ms: f64,
-    /// The same without moves.
+    /// The other shards' longest gap in any baseline window.
     pub baseline_gap_max_ms: f64,
-    /// The longest time without an acknowledgement of the other shards, in the move in the middle.
+    /// The median of the other shards' longest gap per move.
     pub other_gap_p50_ms: f64,
-    /// The same without moves.
+    /// The median of the other shards' longest gap per baseline window.
     pub baseline_gap_p50_ms: f64,
-    /// In how many moves it was longer than in the time without one that followed. By chance alone that is about half of them.
+    /// The number of moves in which the other shards' longest gap exceeded that of the following baseline
+    /// window. If moves have no effect, this is about half of them.
     pub other_gap_longer_moves: u64,
-    /// How often the other shards acknowledged nothing for more than 15 ms, in all moves together.
+    /// The number of gaps over 15 ms on the other shards, in all moves.
     pub other_long_gaps: u64,
-    /// The same without moves.
+    /// The number of gaps over 15 ms on the other shards, in all baseline windows.
     pub baseline_long_gaps: u64,
-    /// How often a thread of the benchmark that only naps woke more than 5 ms late, in all moves together: the machine stood still, or was very full.
+    /// The number of host stalls in all moves. A stall is counted when a thread that only sleeps wakes up
+    /// more than 5 ms late, which means that the host was suspended or overloaded.
     pub hiccups: u64,
-    /// The same without moves.
+    /// The number of host stalls in all baseline windows.
     pub baseline_hiccups: u64,
-    /// How late it woke at most, in any move.
+    /// The longest wakeup delay in any move.
     pub hiccup_max_ms: f64,
-    /// The same without moves.
+    /// The longest wakeup delay in any baseline window.
     pub baseline_hiccup_max_ms: f64,
-    /// The longest time in which one group acknowledged nothing for the other shards, in any move.
+    /// The longest gap of a single group on the other shards, in any move.
     pub group_gap_max_ms: f64,
-    /// The same without moves.
+    /// The longest gap of a single group on the other shards, in any baseline window.
     pub baseline_group_gap_max_ms: f64,
-    /// The longest time in which one group acknowledged nothing for the other shards, in the move in the middle.
+    /// The median of the longest single-group gap per move.
     pub group_gap_p50_ms: f64,
-    /// The same without moves.
+    /// The median of the longest single-group gap per baseline window.
     pub baseline_group_gap_p50_ms: f64,
-    /// The longest time without an acknowledgement of the moving shard without moves.
+    /// The moving shard's longest gap in any baseline window.
     pub baseline_pause_max_ms: f64,
-    /// Writes a second that the shard acknowledged while it moved: fewer than planned if it slowed its writers, or could take no more.
+    /// The writes per second that the shard acknowledged while moving. This is below the planned rate if the
+    /// source group throttled writes or was overloaded.
     pub moving_writes_per_s: f64,
-    /// The worst p99 of writes to the moving shard in any move.
+    /// The highest p99 write latency of the moving shard in any move.
     pub moving_p99_ms: f64,
-    /// The worst p99 of writes to other shards in any move.
+    /// The highest p99 write latency of the other shards in any move.
     pub other_p99_ms: f64,
-    /// The worst p99 of writes to other shards without moves.
+    /// The highest p99 write latency of the other shards in any baseline window.
     pub baseline_p99_ms: f64,
-    /// How much more memory any node had in any move than before the writers began, in MiB; none: they are not on this machine.
+    /// The largest growth of any node's memory in any move, in MiB above its level after prefilling. `None`
+    /// if the nodes are not on this host.
     pub memory_mib: Option<f64>,
-    /// The same between moves. That includes what they have left in caches.
+    /// Like `memory_mib`, for the baseline windows. It includes data that the moves left in caches.
     pub between_memory_mib: Option<f64>,
-    /// Writes acknowledged.
+    /// The number of acknowledged writes in all windows.
     pub writes: u64,
-    /// Writes that failed.
+    /// The number of failed writes in all windows.
     pub errors: u64,
-    /// How many things were checked.
+    /// The number of keys that were read back and verified.
     pub checks: u64,
-    /// How many of them were wrong.
+    /// The number of violations that verification found.
     pub violations: u64,
-    /// The first of these, in words.
+    /// Descriptions of the first few violations.
     pub first_violations: Vec<String>,
 }
 
 impl MoveReport {
-    /// Counts together; there was at least one move.
+    /// Aggregates `moves`, which must not be empty.
     pub fn new(plan: &MovePlan, moves: &[MoveStats], verified: [VerifyResult; 2]) -> Self {
         let bytes = plan.shard_bytes * moves.len() as u64;
         let worst = |metric: fn(&MoveStats) -> f64| moves.iter().map(metric).fold(0.0, f64::max);
@@ -197,7 +206,8 @@ fn ms(duration: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    /// A move in which the other shards' longest gap had so many milliseconds, and so many after it.
+    /// Returns a move whose other shards have a longest gap of `during` ms, and of `after` ms in the
+    /// baseline.
     fn move_stats((during, after): (u64, u64)) -> MoveStats {
         let window = |gap| {
             let (longest_gap, longest_group_gap) = (Duration::from_millis(gap), Duration::ZERO);

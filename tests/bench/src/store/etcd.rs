@@ -1,4 +1,4 @@
-//! etcd, through the crate `etcd-client`. Reads are etcd's default ones, which are linearizable.
+//! The etcd adapter, based on the `etcd-client` crate. It uses etcd's default reads, which are linearizable.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use super::{Store, StoreError};
 #[derive(Clone)]
 pub struct EtcdStore(Box<KvClient>);
 
-/// Connects to the member that leads: there etcd is fastest, since the others pass on what they are asked. If nobody leads,
-/// to any that answers.
+/// Connects to the leader, or to any reachable member if no leader is found. The leader is etcd's best case,
+/// because followers forward requests to it.
 pub(super) async fn open(endpoints: &[String], timeout: Duration) -> Result<EtcdStore, String> {
     let (mut follower, mut last_error) = (None, "no endpoint is given".to_owned());
     for endpoint in endpoints {
@@ -25,7 +25,7 @@ pub(super) async fn open(endpoints: &[String], timeout: Duration) -> Result<Etcd
     follower.map(|client| EtcdStore(Box::new(client.kv_client()))).ok_or(last_error)
 }
 
-/// A connection to this member, and whether it leads.
+/// Connects to one member, and returns the client and whether the member is the leader.
 async fn connect_member(endpoint: &str, timeout: Duration) -> Result<(Client, bool), Error> {
     let options = ConnectOptions::new().with_timeout(timeout).with_connect_timeout(timeout);
     let mut client = Client::connect([endpoint], Some(options)).await?;
@@ -34,7 +34,7 @@ async fn connect_member(endpoint: &str, timeout: Duration) -> Result<(Client, bo
     Ok((client, is_leader))
 }
 
-/// etcd does not tell apart what was not done and what may have been.
+/// Treats every error as indeterminate, because etcd's errors do not say whether a write was applied.
 fn to_store_error(error: Error) -> StoreError {
     StoreError { is_indeterminate: true, message: error.to_string() }
 }
@@ -50,7 +50,7 @@ impl Store for EtcdStore {
     }
 
     async fn append(&mut self, _: Bytes, _: Bytes) -> Result<(), StoreError> {
-        Err(StoreError { is_indeterminate: false, message: "etcd has no append".to_owned() })
+        Err(StoreError { is_indeterminate: false, message: "etcd does not support append".to_owned() })
     }
 
     async fn scan(

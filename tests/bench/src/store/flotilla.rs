@@ -1,4 +1,4 @@
-//! Flotilla, through its client library.
+//! The Flotilla adapter, based on `flotilla-client`.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use flotilla_env::Environment;
 
 use super::{Store, StoreError};
 
-/// A client library's handle: one connection to each node.
+/// A Flotilla client. It counts as one connection of a plan, although it connects to every node.
 #[derive(Clone)]
 pub struct FlotillaStore(Client);
 
-/// Connects, with a lane for each client.
+/// Connects with one lane per benchmark client, so that all of them can write concurrently.
 pub(super) async fn open(
     endpoints: &[String],
     clients: usize,
@@ -22,7 +22,7 @@ pub(super) async fn open(
     let options = ClientOptions::new(endpoints.iter().cloned())
         .timeout(timeout)
         .lanes(lanes)
-        // The watcher's final reads come on top.
+        // Prefilling and the final read-back run 64 operations at a time, regardless of the client count.
         .max_in_flight(lanes.max(64));
     let environment = Environment::real();
     let connecting = Box::pin(Client::connect_with(options, &environment));

@@ -1,4 +1,4 @@
-//! What is measured, seen from a client: the few calls that all targets have, through their own client libraries.
+//! The [`Store`] trait, and its implementation for each target on top of that target's own client library.
 
 mod etcd;
 mod flotilla;
@@ -11,18 +11,19 @@ use bytes::Bytes;
 use crate::error::BenchError;
 use crate::target::Target;
 
-/// One operation may take no longer, everywhere: the witness remembers replaced values for longer than that.
+/// The upper limit on any operation's timeout. It must be shorter than the time for which `RegisterVerifier`
+/// retains overwritten writes, or a slow read could be reported as a violation.
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection to what is measured; clones share it.
+/// A connection to a system under test. Clones share the connection.
 pub trait Store: Clone + Send + 'static {
-    /// Stores a whole value.
+    /// Sets the value of `key`.
     fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
-    /// Reads a value, linearizably.
+    /// Reads the value of `key` linearizably.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
-    /// Adds to the end of a value.
+    /// Appends `suffix` to the value of `key`.
     fn append(&mut self, key: Bytes, suffix: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
-    /// Reads the first `rows` keys from `start` up to but without `end`, in key order.
+    /// Reads up to `rows` keys from `start` (inclusive) to `end` (exclusive), in key order.
     fn scan(
         &mut self,
         start: Bytes,
@@ -31,29 +32,32 @@ pub trait Store: Clone + Send + 'static {
     ) -> impl Future<Output = Result<Vec<(Bytes, Bytes)>, StoreError>> + Send;
 }
 
-/// An operation that failed.
+/// The error of a failed operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreError {
-    /// Whether it may have been done nevertheless.
+    /// Whether the operation may have been applied despite the error.
     pub is_indeterminate: bool,
-    /// What the client library says.
+    /// The client library's error message.
     pub message: String,
 }
 
 /// A connection to any target.
 #[derive(Clone)]
 pub enum AnyStore {
-    /// To a Flotilla cluster.
+    /// A connection to a Flotilla cluster.
     Flotilla(flotilla::FlotillaStore),
-    /// To an etcd cluster.
+    /// A connection to an etcd cluster.
     Etcd(etcd::EtcdStore),
-    /// To a Redis server.
+    /// A connection to a Redis server.
     Redis(redis::RedisStore),
 }
 
 impl AnyStore {
-    /// Opens one connection for so many clients; `index` says which of several it is. Opening it and each operation may take `connect_timeout`,
-    /// operations `OPERATION_TIMEOUT` at most.
+    /// Opens connection number `index`, which `clients` clients will share. `connect_timeout` is also the
+    /// timeout of each operation, capped at 10 s.
+    ///
+    /// # Errors
+    /// Returns [`BenchError::Connect`] if connecting fails or times out.
     pub async fn open(
         target: Target,
         endpoints: &[String],
@@ -72,13 +76,14 @@ impl AnyStore {
             }
         };
         let opened = tokio::time::timeout(connect_timeout, Box::pin(opening)).await;
-        let opened = opened.unwrap_or_else(|_| Err(format!("no answer within {connect_timeout:?}")));
+        let opened = opened.unwrap_or_else(|_| Err(format!("no response within {connect_timeout:?}")));
         let endpoints = endpoints.join(",");
         opened.map_err(|reason| BenchError::Connect { target: target.name(), endpoints, reason })
     }
 }
 
-// Boxed: each caller moves its future before that begins, and would move as much as the largest of the three takes.
+// The futures are boxed because they are moved before their first poll. Unboxed, every call would copy as
+// many bytes as the largest of the three futures has.
 macro_rules! dispatch {
     ($store:expr, $inner:ident => $call:expr) => {
         match $store {

@@ -1,4 +1,4 @@
-//! Redis, through the crate `redis`. One connection carries many operations at a time: the crate pipelines them.
+//! The Redis adapter, based on the `redis` crate, which pipelines concurrent operations on one connection.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{Store, StoreError};
 #[derive(Clone)]
 pub struct RedisStore(MultiplexedConnection);
 
-/// Connects.
+/// Connects to the endpoint that `index` selects, round-robin.
 pub(super) async fn open(
     endpoints: &[String],
     index: usize,
@@ -27,7 +27,7 @@ pub(super) async fn open(
     connecting.await.map(RedisStore).map_err(|error| error.to_string())
 }
 
-/// An answer that says no means that nothing was done; after anything else nobody knows.
+/// An error reply from the server means that the command was not applied. Any other error is indeterminate.
 fn to_store_error(error: RedisError) -> StoreError {
     StoreError { is_indeterminate: error.code().is_none(), message: error.to_string() }
 }
@@ -58,6 +58,9 @@ impl Store for RedisStore {
     }
 
     async fn scan(&mut self, _: Bytes, _: Bytes, _: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Err(StoreError { is_indeterminate: false, message: "redis has no scan in key order".to_owned() })
+        Err(StoreError {
+            is_indeterminate: false,
+            message: "redis does not support ordered scans".to_owned(),
+        })
     }
 }

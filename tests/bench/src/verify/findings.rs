@@ -1,14 +1,14 @@
-//! What was checked, and what was wrong.
+//! Counts checks and violations.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The first complaints tell what is wrong; thousands more tell nothing new.
+/// The number of violation messages to keep. Later ones rarely add information.
 const MESSAGES_MAX: usize = 10;
 
-/// Counts checks and keeps the first complaints.
+/// The counts of checks and violations, and the messages of the first violations.
 #[derive(Debug, Default)]
 pub struct Findings {
     checks: AtomicU64,
@@ -17,12 +17,12 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// One more thing was looked at.
+    /// Counts one check.
     pub fn record_check(&self) {
         self.checks.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It was wrong.
+    /// Counts one violation, and keeps `message` if it is among the first.
     pub fn record_violation(&self, message: impl Display) {
         self.violations.fetch_add(1, Ordering::Relaxed);
         let mut first_violations = self.first_violations.lock();
@@ -31,17 +31,17 @@ impl Findings {
         }
     }
 
-    /// How many checks there were.
+    /// Returns the number of checks.
     pub fn checks(&self) -> u64 {
         self.checks.load(Ordering::Relaxed)
     }
 
-    /// How many complaints there were.
+    /// Returns the number of violations.
     pub fn violations(&self) -> u64 {
         self.violations.load(Ordering::Relaxed)
     }
 
-    /// The first of them.
+    /// Returns the messages of the first violations.
     pub fn first_violations(&self) -> Vec<String> {
         self.first_violations.lock().clone()
     }

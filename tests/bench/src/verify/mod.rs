@@ -1,13 +1,18 @@
-//! Whether what was acknowledged is there. A benchmark of a store that forgets measures nothing.
+//! Verifies during a benchmark that the target keeps its acknowledged writes. The throughput of a store that
+//! loses writes is meaningless.
 //!
-//! Some keys are watched: every write to them is noted when it is sent and when it is acknowledged. Every read of them
-//! during the run, and one of each when all is over, must give a value that a register with one place could hold:
+//! A sample of the keys is *watched*: the start and the acknowledgement of every write to them are recorded.
+//! Each read of a watched key is checked against that record, and each watched key is read once more after
+//! the run.
 //!
-//! * not one that an acknowledged write replaced before the read began ([`RegisterVerifier`]);
-//! * of appends, every acknowledged one exactly once, in an order that fits the times ([`AppendVerifier`]).
+//! * [`RegisterVerifier`] checks that a read does not return a value that an acknowledged put had overwritten
+//!   before the read began.
+//! * [`AppendVerifier`] checks that each acknowledged append appears exactly once, in an order that is
+//!   consistent with real time.
 //!
-//! A write of unknown outcome may be there or not. Not checked: keys that are not watched, beyond that their values are
-//! whole and theirs; and whether two reads agree on the order of writes that overlapped (`checker` does that).
+//! A write with an unknown outcome may be visible or not. For keys that are not watched, reads check only
+//! that the value has the right length and belongs to the key. This is weaker than linearizability: two reads
+//! may disagree on the order of concurrent writes without being caught. `flotilla-checker` checks that.
 
 mod findings;
 mod lists;
@@ -18,13 +23,13 @@ pub use findings::Findings;
 pub use lists::AppendVerifier;
 pub use registers::RegisterVerifier;
 
-/// How a write ended.
+/// The outcome of a write, as its client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteOutcome {
-    /// It was acknowledged.
+    /// The write was acknowledged.
     Acked,
-    /// It may have been done.
+    /// The write failed but may have been applied.
     Unknown,
-    /// It was not done.
+    /// The write failed and was not applied.
     Failed,
 }

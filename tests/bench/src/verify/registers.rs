@@ -1,4 +1,7 @@
-//! Watched keys that are put and read.
+//! Verifies puts and gets by treating each watched key as a register.
+//!
+//! A read that returns write W is stale if another write began after W was acknowledged, and was itself
+//! acknowledged before the read began.
 
 use std::collections::BTreeMap;
 
@@ -6,67 +9,70 @@ use super::watched_keys::WatchedKeys;
 use super::{Findings, WriteOutcome};
 use crate::value::{DecodedValue, WriteTag};
 
-/// Writes are remembered so long after they were replaced, in nanoseconds: longer than any read may take.
+/// The time after its acknowledgement for which an overwritten write is retained, in nanoseconds. It must
+/// exceed the timeout of a read.
 const RETENTION_NS: u64 = 30_000_000_000;
-/// So many writes of a key are always remembered.
+/// The number of writes per key below which nothing is pruned.
 const RETAINED_WRITES_MIN: usize = 64;
 
-/// The watched keys. Times are nanoseconds since any moment, never 0.
+/// Records the puts to watched keys and checks reads against them. Timestamps are nanoseconds since an
+/// arbitrary epoch, and must not be 0.
 #[derive(Debug)]
 pub struct RegisterVerifier {
     keys: WatchedKeys<Register>,
     findings: Findings,
 }
 
-/// A write that is under way.
+/// A write in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingWrite {
     tag: WriteTag,
     start: u64,
 }
 
-/// A read that is under way.
+/// A read in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingRead {
     key: u32,
-    /// When the newest write began that was acknowledged before this read began; 0: there was none.
+    /// The latest start time of any write that was acknowledged before this read began, or 0 if there was
+    /// none.
     newest_acked_start: u64,
 }
 
 #[derive(Debug, Default)]
 struct Register {
-    /// When each write was acknowledged; none: not yet, as far as is known.
+    /// The acknowledgement time of each write, or `None` if it is in flight or its outcome is unknown.
     writes: BTreeMap<WriteTag, Option<u64>>,
-    /// When the newest acknowledged write began.
+    /// The latest start time of any acknowledged write.
     newest_acked_start: u64,
-    /// With how many writes to look for some that can be forgotten.
+    /// The size of `writes` at which to prune next.
     prune_threshold: usize,
 }
 
 impl RegisterVerifier {
-    /// Watches about `watched` of these keys.
+    /// Watches about `watched` of `keys` keys.
     pub fn new(keys: u32, watched: u32) -> Self {
         Self { keys: WatchedKeys::new(keys, watched), findings: Findings::default() }
     }
 
-    /// The numbers of the watched keys.
+    /// Returns the numbers of the watched keys.
     pub fn watched_keys(&self) -> Vec<u32> {
         self.keys.key_numbers()
     }
 
-    /// What was found.
+    /// Returns the results of the checks so far.
     pub fn findings(&self) -> &Findings {
         &self.findings
     }
 
-    /// A write is about to be sent.
+    /// Records a write that is about to be sent. Returns `None` if its key is not watched.
     pub fn begin_write(&self, tag: WriteTag, now: u64) -> Option<PendingWrite> {
         let mut register = self.keys.get(tag.key)?.lock();
         register.writes.insert(tag, None);
         Some(PendingWrite { tag, start: now })
     }
 
-    /// It ended.
+    /// Records the outcome of a write.
     pub fn end_write(&self, pending_write: PendingWrite, outcome: WriteOutcome, now: u64) {
         let PendingWrite { tag, start } = pending_write;
         let Some(state) = self.keys.get(tag.key) else { return };
@@ -82,48 +88,48 @@ impl RegisterVerifier {
         }
     }
 
-    /// A read is about to be sent.
+    /// Starts tracking a read that is about to be sent. Returns `None` if `key` is not watched.
     pub fn begin_read(&self, key: u32) -> Option<PendingRead> {
         Some(PendingRead { key, newest_acked_start: self.keys.get(key)?.lock().newest_acked_start })
     }
 
-    /// It saw this; none: there was no such key.
+    /// Checks the result of a read. `observed` is `None` if the key was not found.
     pub fn end_read(&self, pending_read: PendingRead, observed: Option<DecodedValue>) {
         let PendingRead { key, newest_acked_start } = pending_read;
         self.findings.record_check();
         let violation = match observed {
             None | Some(DecodedValue::Foreign) if newest_acked_start == 0 => None,
-            None => Some("nothing, though a write was acknowledged before".to_owned()),
+            None => Some("no value, although a write had been acknowledged".to_owned()),
             Some(DecodedValue::Foreign) => {
-                Some("a value from before this run, though a write was acknowledged".to_owned())
+                Some("a value from before this run, although a write had been acknowledged".to_owned())
             }
-            Some(DecodedValue::Corrupt(tag)) => Some(format!("a damaged value of {tag}")),
+            Some(DecodedValue::Corrupt(tag)) => Some(format!("a corrupt value from {tag}")),
             Some(DecodedValue::Valid(tag)) if tag.key != key => {
                 Some(format!("a value of another key: {tag}"))
             }
             Some(DecodedValue::Valid(tag)) => self.check_staleness(tag, newest_acked_start),
         };
         if let Some(violation) = violation {
-            self.findings.record_violation(format_args!("a read of key {key} gave {violation}"));
+            self.findings.record_violation(format_args!("a read of key {key} returned {violation}"));
         }
     }
 
-    /// What is wrong with reading this value, if newer writes had been acknowledged.
+    /// Describes the violation if the write `tag` is stale or unknown to this verifier.
     fn check_staleness(&self, tag: WriteTag, newest_acked_start: u64) -> Option<String> {
         let register = self.keys.get(tag.key)?.lock();
         match register.writes.get(&tag) {
             Some(Some(end)) if *end < newest_acked_start => {
                 let ms = (newest_acked_start - end) / 1_000_000;
-                Some(format!("{tag}, which ended {ms} ms before a newer one began that was acknowledged"))
+                Some(format!("stale {tag}, which ended {ms} ms before a newer acknowledged write began"))
             }
             Some(_) => None,
-            None => Some(format!("{tag}, which was replaced long before or never sent")),
+            None => Some(format!("{tag}, which failed, was never sent or was overwritten long ago")),
         }
     }
 }
 
 impl Register {
-    /// Forgets writes that no read may see any more.
+    /// Removes overwritten writes that are older than [`RETENTION_NS`].
     fn prune(&mut self, now: u64) {
         if self.writes.len() < self.prune_threshold.max(RETAINED_WRITES_MIN) {
             return;
@@ -131,7 +137,7 @@ impl Register {
         let newest_acked_start = self.newest_acked_start;
         let is_visible = |end: u64| end >= newest_acked_start || end + RETENTION_NS >= now;
         self.writes.retain(|_, end| end.is_none_or(is_visible));
-        // Twice as many, so that the looking costs little for each write.
+        // Doubling the threshold keeps the amortized cost per write constant.
         self.prune_threshold = self.writes.len() * 2;
     }
 }

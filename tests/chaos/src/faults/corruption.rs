@@ -1,5 +1,7 @@
-//! Disks that lose what was synced: files flipped or cut short, and whole disks gone. One at a time, and only while all replicas of
-//! all groups are there: what a majority still has must be enough to bring the node back.
+//! Faults that lose fsynced data: corrupt files, wiped disks and disks restored from an old copy.
+//!
+//! Only one node is affected at a time, and only while every replica of every group is healthy. The remaining
+//! quorum then holds all committed data and can rebuild the node.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -15,12 +17,12 @@ use crate::host::command::run;
 use crate::host::disk::path_string;
 use crate::run::context::RunContext;
 
-/// How long all replicas may take to be there before such a fault, and to be there again after it.
+/// How long to wait for all replicas to be healthy before the fault, and again after it.
 const HEALTHY_BEFORE_TIMEOUT: Duration = Duration::from_secs(20);
 const HEALTHY_AFTER_TIMEOUT: Duration = Duration::from_secs(90);
-/// So long the others go on without a node that is to forget things.
+/// How long the cluster runs without the node before the node restarts from its stale disk.
 const STALE_DISK_DOWNTIME: Duration = Duration::from_secs(3);
-/// How long a rotten node is given to come back as it is.
+/// How long a node may take to rejoin with a corrupt file.
 const CORRUPT_RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn inject(
@@ -46,7 +48,7 @@ async fn wipe_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
     sleep(hold).await;
     let files = remove_data_dir(ctx, node)?;
     ctx.start_node(node)?;
-    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} came back with an empty disk")).await;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} restarted with an empty disk")).await;
     Ok(InjectedFault::new([node], "", format!("{kill_evidence}, {files} files removed")))
 }
 
@@ -57,27 +59,31 @@ async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Resu
         return Ok(None);
     };
     sleep(hold).await;
-    // Whether it starts, stops later, or never notices is its business; what it must not do is to answer wrongly.
+    // The node may refuse to start, exit later, or never read the damaged file. All of these are acceptable;
+    // only a wrong response is not.
     ctx.start_node(node)?;
     ctx.nodes.allow_exit(node);
     let kept_serving = ctx.wait_healthy(CORRUPT_RESTART_TIMEOUT).await && ctx.can_compute_digests(node).await;
-    // Also then the disk is replaced: what is damaged and was not read yet stops the node some day, and again at each start.
+    // Replace the disk even if the node kept serving. Corruption that has not been read yet would stop the
+    // node later in the run, and again after every restart.
     if ctx.is_running(node) {
         ctx.nodes.kill(&[node])?;
     }
     remove_data_dir(ctx, node)?;
     ctx.start_node(node)?;
-    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node}, rotten, was given an empty disk")).await;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("the corrupt disk of node {node} was wiped")).await;
     let outcome = match kept_serving {
-        true => "the node went on, and was given an empty disk",
-        false => "the node refused, and was given an empty disk",
+        true => "the node kept serving, then its disk was wiped",
+        false => "the node did not serve, then its disk was wiped",
     };
     ctx.nodes.forbid_exit(node);
     Ok(InjectedFault::new([node], format!("{damage}; {outcome}"), format!("{kill_evidence}; {damage}")))
 }
 
-/// The node runs on for a while after the copy was made. While it is down again the others commit without it, so they have
-/// everything that was ever acknowledged when it comes back and has forgotten some.
+/// Copies the node's data directory, lets the node run for `hold`, and then restarts it from the copy.
+///
+/// Before that restart the node stays down for [`STALE_DISK_DOWNTIME`]. The other replicas commit without it
+/// during this time, so they hold every acknowledged entry, including those that the node loses.
 async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
     let data = ctx.nodes.node(node)?.process.spec().data.clone();
     let copy = data.with_extension("old");
@@ -90,18 +96,18 @@ async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Resu
     sleep(STALE_DISK_DOWNTIME).await;
     remove_data_dir(ctx, node)?;
     fs::rename(&copy, &data).with_context(|| format!("cannot rename {}", copy.display()))?;
-    ctx.recorder.event("forgot", Some(node), "");
+    ctx.recorder.event("disk_rolled_back", Some(node), "");
     ctx.start_node(node)?;
-    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} came back with an old copy of its disk"))
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} restarted from an old copy of its disk"))
         .await;
     Ok(InjectedFault::new(
         [node],
         format!("{} ms old", hold.as_millis()),
-        format!("{kill_evidence}, the copy is back"),
+        format!("{kill_evidence}, the old copy was restored"),
     ))
 }
 
-/// Removes all that a node has on disk; gives how many files.
+/// Removes the node's data directory and returns the number of non-empty files that it held.
 fn remove_data_dir(ctx: &RunContext, node: u64) -> Result<usize> {
     let data = &ctx.nodes.node(node)?.process.spec().data;
     let count = list_files(data).len();
@@ -109,7 +115,7 @@ fn remove_data_dir(ctx: &RunContext, node: u64) -> Result<usize> {
     Ok(count)
 }
 
-/// Every file below a folder with something in it, in the order of names.
+/// Returns all non-empty files under `dir`, sorted by path.
 fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut dirs = vec![dir.to_owned()];
@@ -127,9 +133,10 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Damages one file; says how. None: there is none.
+/// Truncates a random file under `data` or flips one of its bits. Returns a description of the damage, or
+/// `None` if there is no file.
 fn corrupt_random_file(data: &Path, rng: &Rng) -> Result<Option<String>> {
-    // What only people read is no damage.
+    // RocksDB never reads its info logs (`LOG*`), so corrupting them would test nothing.
     let holds_data =
         |path: &PathBuf| !path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("LOG"));
     let files: Vec<PathBuf> = list_files(data).into_iter().filter(holds_data).collect();
@@ -140,7 +147,7 @@ fn corrupt_random_file(data: &Path, rng: &Rng) -> Result<Option<String>> {
     let offset = rng.below(length);
     if rng.permille(300) {
         file.set_len(offset)?;
-        return Ok(Some(format!("{name} was cut from {length} to {offset} bytes")));
+        return Ok(Some(format!("{name} was truncated from {length} to {offset} bytes")));
     }
     let mut byte = [0];
     file.seek(SeekFrom::Start(offset))?;

@@ -1,4 +1,4 @@
-//! Processes that die at a chosen point, where a kill at any time hardly ever falls.
+//! Kills a node at specific points that a randomly timed kill rarely hits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,14 +15,16 @@ use super::{FaultClass, InjectedFault};
 use crate::node::watch::ClusterStatus;
 use crate::run::context::RunContext;
 
-/// How long the others may take to throw away what a node misses, and the node until it installs their snapshot.
+/// How long to wait for a leader to purge log entries that the killed node lacks.
 const LOG_PURGE_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long to wait for the restarted node to begin installing a snapshot.
 const INSTALL_START_TIMEOUT: Duration = Duration::from_secs(20);
-/// How far into an install the node dies. All of it takes some tens of milliseconds.
+/// Delay from the start of a snapshot install to the kill. A whole install takes tens of milliseconds.
 const KILL_DELAY: Range<Duration> = Duration::ZERO..Duration::from_millis(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// SIGKILL right before some call by which the node changes its disk: the call does nothing any more.
+/// Sends SIGKILL to a node as it enters a randomly chosen system call that modifies its disk. The call has no
+/// effect.
 pub(super) async fn kill_at_syscall(
     ctx: &RunContext,
     rng: &Rng,
@@ -40,7 +42,7 @@ pub(super) async fn kill_at_syscall(
     let hits = ctx.hold_fault(Duration::ZERO, async || Ok(tracer.injected_count())).await;
     let last_syscall = tracer.last_syscall();
     if tracer.detach().await?.max(hits?) == 0 {
-        // No thread came so far in time.
+        // No thread made enough calls before the timeout.
         ctx.nodes.forbid_exit(node);
         return Ok(None);
     }
@@ -53,7 +55,10 @@ pub(super) async fn kill_at_syscall(
     ))
 }
 
-/// SIGKILL in the middle of the install of a snapshot. The node is away until the others no longer have the entries that it misses.
+/// Sends SIGKILL to a node while it installs a snapshot.
+///
+/// To force a snapshot, the node is first kept down until a leader has purged log entries that the node
+/// lacks.
 pub(super) async fn kill_during_snapshot_install(
     ctx: &RunContext,
     rng: &Rng,
@@ -73,15 +78,15 @@ pub(super) async fn kill_during_snapshot_install(
         sleep(hold).await;
         ctx.start_node(node)?;
     }
-    // Without an install, or after it, it was a kill as others are.
+    // If no install started, or it finished before the kill, the fault counts as an ordinary kill.
     let downgraded_to = installed.is_empty().then_some(FaultClass::Kill);
     Ok(Some(InjectedFault { nodes: vec![node], detail: installed.join(", "), evidence, downgraded_to }))
 }
 
-/// Returns once some group has thrown away entries that a node has never seen, which is down.
+/// Waits until a leader has purged entries that were committed after `node` went down.
 async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
     let mut statuses = ctx.statuses.clone();
-    // The next picture may be from before its death.
+    // Skip one status update: its poll may have started before the kill.
     statuses.mark_unchanged();
     for _ in 0..2 {
         if statuses.changed().await.is_err() {
@@ -98,14 +103,15 @@ async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
     drop(statuses.wait_for(is_purged).await);
 }
 
-/// Returns once a node installs a snapshot.
+/// Waits until a replica in the data directory `data` is installing a snapshot.
 async fn wait_for_snapshot_install(data: &Path) {
     while replicas_installing_snapshot(data).is_empty() {
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The replicas of a node that have a second database: a snapshot becomes one before the old one goes.
+/// Returns the replica directories that hold more than one database. An install creates the new database
+/// before it removes the old one.
 fn replicas_installing_snapshot(data: &Path) -> Vec<String> {
     let names = |dir: &Path| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -125,11 +131,15 @@ mod tests {
     #[test]
     fn second_database_indicates_snapshot_install() {
         let dir = std::env::temp_dir().join(format!("installs-{}", std::process::id()));
-        assert_eq!(replicas_installing_snapshot(&dir), Vec::<String>::new(), "nothing is there yet");
+        assert_eq!(
+            replicas_installing_snapshot(&dir),
+            Vec::<String>::new(),
+            "the directory does not exist yet"
+        );
         for name in ["g1-i1-m1/db-3", "g1-i1-m1/snapshot-7-1", "g2-i1-m4/db-1", "g2-i1-m4/db-2"] {
             fs::create_dir_all(dir.join("data").join(name)).expect("a temporary directory");
         }
         assert_eq!(replicas_installing_snapshot(&dir), ["g2-i1-m4"]);
-        fs::remove_dir_all(&dir).expect("it is ours");
+        fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 }

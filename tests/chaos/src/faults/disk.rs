@@ -1,4 +1,4 @@
-//! Disks that lose power, fill up, fail or are slow.
+//! Disk faults: power loss, a full disk, fsync errors and slow fsyncs.
 
 use std::fs;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use super::{FaultClass, InjectedFault, corruption};
 use crate::host::disk::Disk;
 use crate::run::context::RunContext;
 
-/// So few bytes left is full.
+/// A disk with less free space than this counts as full.
 const FULL_DISK_FREE_BYTES_MAX: u64 = 64 * 1024;
 const CANARY: &str = "canary";
-/// While all machines are off nothing happens: more of it shows nothing.
+/// Limits how long all nodes are powered off together. Nothing runs during that time, so a longer outage
+/// tests nothing more.
 const FULL_OUTAGE_DURATION_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn inject(
@@ -41,15 +42,16 @@ pub(super) async fn inject(
 }
 
 fn disk(ctx: &RunContext, node: u64) -> Result<&Disk> {
-    ctx.nodes.node(node)?.disk.as_ref().with_context(|| format!("node {node} has no disk of its own"))
+    ctx.nodes.node(node)?.disk.as_ref().with_context(|| format!("node {node} has no dedicated disk"))
 }
 
-/// The power of all these nodes goes at once.
+/// Cuts the power of all `nodes` at once and restarts them after `hold`.
 async fn power_loss(ctx: &RunContext, nodes: &[u64], hold: Duration) -> Result<Option<InjectedFault>> {
     let Some(_claim) = ctx.claim(nodes) else { return Ok(None) };
     for node in nodes {
         ctx.nodes.allow_exit(*node);
-        // Written and not synced, so that its loss shows that unsynced data is lost.
+        // The canary file is never fsynced. Its loss is the evidence that the power cut dropped unsynced
+        // data.
         fs::write(disk(ctx, *node)?.path().join(CANARY), CANARY)?;
     }
     for node in nodes {
@@ -64,7 +66,7 @@ async fn power_loss(ctx: &RunContext, nodes: &[u64], hold: Duration) -> Result<O
         if fs::read_to_string(&canary).unwrap_or_default() != CANARY {
             lost.push(*node);
         }
-        // It may be there, empty.
+        // The file may have survived, with or without its contents.
         drop(fs::remove_file(canary));
         ctx.start_node(*node)?;
     }
@@ -75,7 +77,7 @@ async fn power_loss(ctx: &RunContext, nodes: &[u64], hold: Duration) -> Result<O
 async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
     let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
     let before = ctx.nodes.node(node)?.process.log_text().len();
-    // It may well stop, and must not be believed to serve.
+    // A node may exit on ENOSPC or stay up without serving, so it is restarted below in either case.
     ctx.nodes.allow_exit(node);
     let free_bytes = disk(ctx, node)?.fill().await?;
     sleep(hold).await;
@@ -83,7 +85,7 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
     let log = ctx.nodes.node(node)?.process.log_text();
     let enospc_count = log.get(before..).unwrap_or_default().matches("No space left").count();
     ctx.force_restart(node).await?;
-    let evidence = format!("{free_bytes} bytes were left, the node's log says so {enospc_count} times");
+    let evidence = format!("{free_bytes} bytes were free; the node logged ENOSPC {enospc_count} times");
     Ok(InjectedFault::new(
         [node],
         "",
@@ -91,7 +93,8 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
     ))
 }
 
-/// Syncs of a node are tampered with. `fatal`: the node may stop, and is started anew afterwards.
+/// Applies the strace injection `inject_spec` to the node's fsync calls. If `fatal` is set, the node is
+/// allowed to exit and is restarted afterwards.
 async fn inject_sync_fault(
     ctx: &RunContext,
     node: u64,
@@ -111,6 +114,6 @@ async fn inject_sync_fault(
     if fatal {
         ctx.force_restart(node).await?;
     }
-    let evidence = if calls == 0 { String::new() } else { format!("{calls} syncs were tampered with") };
+    let evidence = if calls == 0 { String::new() } else { format!("{calls} fsync calls were affected") };
     Ok(InjectedFault::new([node], inject_spec, evidence))
 }

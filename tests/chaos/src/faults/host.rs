@@ -1,4 +1,4 @@
-//! What a process gets of its machine: the time, CPU, memory.
+//! Host faults: clock skew, CPU and memory limits, and overload.
 
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,9 +14,10 @@ use crate::host::cgroup::{Cgroup, CgroupKind};
 use crate::run::context::RunContext;
 
 const OVERLOAD_CLIENTS: usize = 60;
-/// A hundredth of a CPU, in thousandths: an idle node needs more.
+/// CPU limit of a starved node: 1% of one CPU, which is less than an idle node uses.
 const STARVED_MILLICORES: u64 = 10;
-/// What a node may still allocate: next to nothing, since it has most of what it needs.
+/// Memory limit of the cgroup. Memory that the node allocated before it joined the cgroup is not charged, so
+/// this limits only new allocations.
 const MEMORY_LIMIT_BYTES: u64 = 256 << 10;
 
 pub(super) async fn inject(
@@ -37,10 +38,12 @@ pub(super) async fn inject(
     }
 }
 
-/// The node is restarted with another clock, and after a while with the right one: two jumps.
+/// Restarts the node with a wall-clock offset, and after `hold` without it. The node's clock therefore jumps
+/// twice.
 async fn skew_clock(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Result<Option<InjectedFault>> {
     let offset_secs = rng.pick(&[60, 5, 1, -1, -5]).copied().unwrap_or(5);
-    // Timers go by the monotonic clock, which no administrator can set; this leaves it alone.
+    // datefudge shifts only the wall clock. Timers use the monotonic clock, which cannot be set on a real
+    // host either.
     let env_vars: Vec<(OsString, OsString)> = vec![
         ("LD_PRELOAD".into(), clock_skew_library()?.into_os_string()),
         ("DATEFUDGE".into(), (-offset_secs).to_string().into()),
@@ -59,7 +62,7 @@ async fn skew_clock(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> R
     let last =
         log.lines().last().and_then(|line| line.split_whitespace().next()).unwrap_or_default().to_owned();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let evidence = format!("its log's last stamp is {last}, the time was {now} s since 1970");
+    let evidence = format!("the node's last log timestamp is {last}; the real Unix time was {now} s");
     Ok(InjectedFault::new(
         [node],
         format!("{offset_secs:+} s"),
@@ -67,13 +70,14 @@ async fn skew_clock(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> R
     ))
 }
 
-/// Far more clients than the cluster can serve at once: it must refuse or delay, and lose nothing.
+/// Runs a burst of additional clients that exceeds the cluster's capacity. The cluster may reject or delay
+/// requests, but must not lose acknowledged writes.
 async fn overload(ctx: &RunContext, rng: &Rng, hold: Duration) -> Result<Option<InjectedFault>> {
     let seed = rng.next_u64();
     let plan = WorkloadOptions {
         clients: OVERLOAD_CLIENTS,
         workers_per_key: WORKERS_PER_KEY_MAX,
-        // The clients of different bursts must not be taken for each other.
+        // Client ids must not collide between bursts.
         first_client: seed >> 8 << 8,
         prefix: format!("burst{seed:x}-"),
         value_bytes: 8..4000,
@@ -85,8 +89,10 @@ async fn overload(ctx: &RunContext, rng: &Rng, hold: Duration) -> Result<Option<
     ctx.hold_fault(hold, async || Ok(load.acked())).await?;
     let mut stats = load.stop().await;
     ctx.add_keys(std::mem::take(&mut stats.keys));
-    let summary =
-        format!("{} acknowledged, {} refused, {} of unknown outcome", stats.ok, stats.failed, stats.unknown);
+    let summary = format!(
+        "{} acknowledged, {} refused, {} with unknown outcome",
+        stats.ok, stats.failed, stats.unknown
+    );
     Ok(InjectedFault::new([], summary.clone(), if stats.ok == 0 { String::new() } else { summary }))
 }
 
@@ -100,7 +106,7 @@ async fn limit_resource(
     let cgroup = Cgroup::create(kind, &ctx.tag.node_name(node))?;
     let Some(pid) = ctx.nodes.node(node)?.process.pid() else { return Ok(None) };
     if kind == CgroupKind::Memory {
-        // The kernel may kill it.
+        // The OOM killer may kill the node.
         ctx.nodes.allow_exit(node);
     }
     let before = cgroup.limit_hits();
@@ -111,6 +117,7 @@ async fn limit_resource(
     if kind == CgroupKind::Memory {
         ctx.force_restart(node).await?;
     }
-    let evidence = if limit_hits == 0 { String::new() } else { format!("the limit bit {limit_hits} times") };
+    let evidence =
+        if limit_hits == 0 { String::new() } else { format!("the limit was hit {limit_hits} times") };
     Ok(InjectedFault::new([node], format!("limit {limit}"), evidence))
 }

@@ -1,6 +1,8 @@
-//! Links between nodes, and between them and clients: cut, reset, late, half open.
+//! Network faults between nodes and between nodes and clients: partitions, resets, delay, packet loss and
+//! half-open connections.
 //!
-//! Cuts are made by packet filters where nodes live in namespaces, else by the proxies, which hold what they carry.
+//! Partitions use iptables rules when the nodes run in network namespaces. Otherwise the proxies emulate them
+//! by holding back data until the fault is healed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use crate::net::filter::{FilterAction, PacketFilter};
 use crate::net::link_faults::LinkFault;
 use crate::run::context::RunContext;
 
-/// Directed links, from whom to whom.
+/// Directed links as `(from, to)` pairs of node ids or [`CLIENTS`].
 type LinkList = Vec<(u64, u64)>;
 
 pub(super) async fn inject(
@@ -24,7 +26,7 @@ pub(super) async fn inject(
     hold: Duration,
 ) -> Result<Option<InjectedFault>> {
     let Some((links, detail)) = choose_links(class, ctx, rng) else { return Ok(None) };
-    // Three nodes are a ring already.
+    // A ring of three nodes is fully connected, so there is no link to cut.
     if links.is_empty() {
         return Ok(None);
     }
@@ -67,7 +69,7 @@ async fn inject_with_packet_filter(
     let hits = ctx.hold_fault(hold, async || filter.matched_packets(network).await).await;
     filter.remove(network).await?;
     let packets = hits?;
-    Ok(if packets == 0 { String::new() } else { format!("{packets} packets met the filters") })
+    Ok(if packets == 0 { String::new() } else { format!("{packets} packets matched the filters") })
 }
 
 async fn inject_with_proxy(ctx: &RunContext, links: &LinkList, fault: LinkFault, hold: Duration) -> String {
@@ -77,10 +79,11 @@ async fn inject_with_proxy(ctx: &RunContext, links: &LinkList, fault: LinkFault,
     let hits = ctx.hold_fault(hold, async || Ok(all.hits(links) - before)).await;
     all.set(links, &LinkFault::Healthy);
     let hits = hits.unwrap_or(0);
-    if hits == 0 { String::new() } else { format!("{hits} pieces or connections were touched") }
+    if hits == 0 { String::new() } else { format!("{hits} chunks or connections were affected") }
 }
 
-/// Which links; none: it makes no sense now.
+/// Returns the links that the fault affects and a description of them, or `None` if the fault does not apply
+/// to the cluster's current state.
 fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
     let mut nodes = ctx.nodes.ids();
     rng.shuffle(&mut nodes);
@@ -94,14 +97,15 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
         FaultClass::PartitionBridge => {
             let (bridge, rest) = nodes.split_first()?;
             let (left, right) = rest.split_at(rest.len() / 2);
-            (between(left, right), format!("{left:?} | {right:?}, node {bridge} hears both"))
+            (between(left, right), format!("{left:?} | {right:?}, node {bridge} reaches both sides"))
         }
         FaultClass::PartitionRing => (ring(&nodes), format!("ring {nodes:?}")),
-        FaultClass::PartitionOneWay if rng.permille(500) => {
-            (others.map(|other| (other, victim)).collect(), format!("node {victim} hears no other node"))
-        }
+        FaultClass::PartitionOneWay if rng.permille(500) => (
+            others.map(|other| (other, victim)).collect(),
+            format!("node {victim} cannot receive from peers"),
+        ),
         FaultClass::PartitionOneWay => {
-            (others.map(|other| (victim, other)).collect(), format!("no other node hears node {victim}"))
+            (others.map(|other| (victim, other)).collect(), format!("node {victim} cannot send to peers"))
         }
         FaultClass::CutClients => (between(&[CLIENTS], &[victim]), format!("clients | node {victim}")),
         FaultClass::CutPeers => {
@@ -109,7 +113,7 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
         }
         FaultClass::CutMoveLinks => cut_move_links(ctx, rng)?,
         FaultClass::Delay => (all_links(&nodes), "0 to 150 ms on every link".to_owned()),
-        FaultClass::PacketLoss => (all_links(&nodes), "a tenth of the packets of every link".to_owned()),
+        FaultClass::PacketLoss => (all_links(&nodes), "10% packet loss on every link".to_owned()),
         _ => {
             let peers: Vec<u64> = others.chain([CLIENTS]).collect();
             (between(&[victim], &peers), format!("every link of node {victim}"))
@@ -117,7 +121,7 @@ fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkL
     })
 }
 
-/// Both directions between each of these and each of those.
+/// Returns the links in both directions between every member of `left` and every member of `right`.
 fn between(left: &[u64], right: &[u64]) -> LinkList {
     let pairs = left.iter().flat_map(|from| right.iter().map(move |to| (*from, *to)));
     let pairs: BTreeSet<(u64, u64)> =
@@ -125,12 +129,13 @@ fn between(left: &[u64], right: &[u64]) -> LinkList {
     pairs.into_iter().collect()
 }
 
-/// Every link between nodes, and between them and clients.
+/// Returns every link between two nodes or between a node and the clients.
 fn all_links(nodes: &[u64]) -> LinkList {
     let all = [nodes, &[CLIENTS]].concat();
     between(&all, &all)
 }
 
+/// Returns the links to cut so that each node reaches only its two neighbors in `nodes`.
 fn ring(nodes: &[u64]) -> LinkList {
     let not_adjacent = |a: usize, b: usize| {
         let distance = a.abs_diff(b);
@@ -140,7 +145,8 @@ fn ring(nodes: &[u64]) -> LinkList {
     all.filter(|(a, b)| not_adjacent(*a, *b)).map(|(a, b)| (nodes[a], nodes[b])).collect()
 }
 
-/// The nodes of a move's source and of its target, those of both left out. A move is started by the administrators.
+/// Requests a shard move between two groups and returns the links between the nodes of the source and the
+/// nodes of the target. Nodes that host both groups are left out.
 fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
     let status = ctx.cluster_status();
     let mut groups = status.groups();
@@ -166,7 +172,7 @@ mod tests {
     fn partitions_list_each_link_once_in_both_directions() {
         assert_eq!(between(&[1], &[2]), [(1, 2), (2, 1)]);
         assert_eq!(between(&[1, 2], &[1, 2]), [(1, 2), (2, 1)]);
-        // Of five in a ring, each hears two and not the other two.
+        // In a ring of five, each node reaches two nodes and is cut off from the other two.
         let cut = ring(&[1, 2, 3, 4, 5]);
         assert_eq!(cut.len(), 10);
         assert!(!cut.contains(&(1, 2)) && !cut.contains(&(5, 1)) && cut.contains(&(1, 3)));

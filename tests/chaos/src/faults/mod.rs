@@ -1,8 +1,15 @@
-//! The faults: what each does to real processes, their disks and the network between them.
+//! The faults that the nemesis injects into processes, disks, hosts and the network.
 //!
-//! A fault strikes, is held for a while, and is healed by the same function ([`Class::inject`]), which gives what showed that it
-//! really fired. Several strike at a time, each of another family. None goes beyond what must be survived: of disks that
-//! lose what was synced, never more than one until it is rebuilt.
+//! [`FaultClass::inject`] runs a fault from start to end: it injects the fault, holds it for a given time and
+//! heals it. It returns *evidence* that the fault took effect, such as the packet counter of an iptables
+//! rule. A fault without evidence fails the run, so a broken injector cannot make a test pass.
+//!
+//! Up to three faults are active at once, each from a different [`FaultFamily`]. A fault that kills or
+//! modifies a node first claims the node ([`RunContext::claim`]), so two faults never act on the same
+//! process.
+//!
+//! The default faults stay within Raft's failure model. In particular, at most one node at a time has lost
+//! fsynced data, and it is rebuilt before the next one loses any.
 
 mod corruption;
 mod crash_points;
@@ -21,47 +28,47 @@ use flotilla_env::Rng;
 use crate::host::capabilities::{Capability, HostCapabilities};
 use crate::run::context::RunContext;
 
-/// Kinds of faults that do not strike at the same time.
+/// The resource that a fault acts on. At most one fault of each family is active at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FaultFamily {
-    /// Processes die or stop.
+    /// Kills, pauses and restarts of processes.
     Process,
-    /// Links between nodes and clients.
+    /// Partitions, resets, delay and packet loss.
     Network,
-    /// Disks.
+    /// Power loss, I/O errors and corruption.
     Disk,
-    /// What a process gets of its machine.
+    /// Clock skew, resource limits and overload.
     Host,
 }
 
 macro_rules! classes {
     ($($name:ident $text:literal $family:ident [$($need:ident),*] $about:literal;)*) => {
-        /// A class of faults.
+        /// A kind of fault that the nemesis can inject.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum FaultClass {
             $(#[doc = $about] $name,)*
         }
 
         impl FaultClass {
-            /// Every class.
+            /// All fault classes.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// Its name, as it is typed and recorded.
+            /// Returns the name used by `--faults` and in the history.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
 
-            /// What it does, in a line.
+            /// Returns the one-line description that `--list-faults` prints.
             pub fn description(self) -> &'static str {
                 match self { $(Self::$name => $about,)* }
             }
 
-            /// What it does not strike together with.
+            /// Returns the family of this fault.
             pub fn family(self) -> FaultFamily {
                 match self { $(Self::$name => FaultFamily::$family,)* }
             }
 
-            /// What it needs of the machine.
+            /// Returns the host capabilities that this fault requires.
             pub fn required_capabilities(self) -> &'static [Capability] {
                 match self { $(Self::$name => &[$(Capability::$need),*],)* }
             }
@@ -70,53 +77,56 @@ macro_rules! classes {
 }
 
 classes! {
-    Kill "kill" Process [] "SIGKILL of one node, mostly one that leads, and its restart";
-    KillGroup "kill_group" Process [] "SIGKILL of all nodes of a group at once, and their restart";
-    KillAll "kill_all" Process [] "SIGKILL of every node at once, and their restart";
-    KillControllers "kill_controllers" Process [] "SIGKILL of a majority of the controller's nodes";
-    KillAtSyscall "kill_at_call" Process [SyscallInjection] "SIGKILL of a node right before it syncs, writes, renames, removes or links a file";
-    KillDuringInstall "kill_install" Process [] "SIGKILL of a node while it installs the snapshot that it needs after a long absence";
-    Pause "pause" Process [] "SIGSTOP of a node for 0.2 to 10 election timeouts, then SIGCONT";
-    RollingRestart "rolling_restart" Process [] "polite stop and restart of every node, one after the other";
-    PartitionHalves "partition_halves" Network [] "the nodes in two halves that do not hear each other";
-    PartitionBridge "partition_bridge" Network [] "two halves that only one node hears both of";
-    PartitionRing "partition_ring" Network [] "each node hears its two neighbours only";
-    PartitionOneWay "partition_one_way" Network [] "one node is heard and does not hear, or the reverse";
-    CutClients "cut_clients" Network [] "clients and a node that leads do not hear each other";
-    CutPeers "cut_peers" Network [] "a node hears clients and no other node";
-    CutMoveLinks "cut_movers" Network [] "source and target of a move do not hear each other";
-    Reset "reset" Network [] "connections of a node are reset, new ones too";
-    PacketLoss "loss" Network [NetworkNamespaces, PacketLoss] "one packet in ten is lost, on every link";
-    Delay "delay" Network [] "every piece is late by up to 150 ms, and connections overtake each other";
-    HalfOpen "half_open" Network [] "connections of a node whose far end has gone without a word";
-    PowerLoss "power_loss" Disk [LoopDisks] "the power of one node goes: what was not synced is gone";
-    PowerLossAll "power_loss_all" Disk [LoopDisks] "the power of all nodes goes at once";
-    FullDisk "full_disk" Disk [LoopDisks] "a node's disk is full";
-    IoError "io_error" Disk [SyscallInjection] "syncs of a node fail with EIO";
-    SlowDisk "slow_disk" Disk [SyscallInjection] "each sync of a node takes 100 ms longer";
-    Corruption "rot" Disk [] "a file of a node is flipped or cut short while it is down";
-    StaleDisk "old_copy" Disk [] "a node comes back with an old copy of its disk (not part of all: Raft promises nothing then)";
-    Wipe "wipe" Disk [] "a node comes back with an empty disk";
-    ClockSkew "clock" Host [ClockSkew] "a node's clock is off by seconds";
-    StarveCpu "starve_cpu" Host [CpuLimit] "a node gets a hundredth of a CPU";
-    Overload "overload" Host [] "sixty more clients that never rest, on keys of their own";
-    LimitMemory "limit_memory" Host [MemoryLimit] "a node may allocate next to nothing more";
+    Kill "kill" Process [] "SIGKILL one node, usually a leader, then restart it";
+    KillGroup "kill_group" Process [] "SIGKILL all nodes of one group at once, then restart them";
+    KillAll "kill_all" Process [] "SIGKILL all nodes at once, then restart them";
+    KillControllers "kill_controllers" Process [] "SIGKILL a quorum of the controller's nodes, then restart them";
+    KillAtSyscall "kill_at_syscall" Process [SyscallInjection] "SIGKILL a node just before an fsync, write, rename, unlink or link";
+    KillDuringInstall "kill_during_install" Process [] "SIGKILL a node while it installs a snapshot";
+    Pause "pause" Process [] "SIGSTOP a node for 0.2 to 10 election timeouts, then SIGCONT";
+    RollingRestart "rolling_restart" Process [] "gracefully restart all nodes, one at a time";
+    PartitionHalves "partition_halves" Network [] "partition the nodes into two halves";
+    PartitionBridge "partition_bridge" Network [] "partition into two halves, with one node that reaches both";
+    PartitionRing "partition_ring" Network [] "let each node reach only its two neighbors in a ring";
+    PartitionOneWay "partition_one_way" Network [] "block one node's traffic to its peers, or from its peers";
+    CutClients "cut_clients" Network [] "partition one node, usually a leader, from the clients";
+    CutPeers "cut_peers" Network [] "partition one node from its peers but not from the clients";
+    CutMoveLinks "cut_move_links" Network [] "partition the source of a shard move from its target";
+    Reset "reset" Network [] "reset all existing and new TCP connections of one node";
+    PacketLoss "packet_loss" Network [NetworkNamespaces, PacketLoss] "drop 10% of the packets on every link";
+    Delay "delay" Network [] "delay data by up to 150 ms, which reorders it across connections";
+    HalfOpen "half_open" Network [] "silently discard data on one node's connections, leaving them open";
+    PowerLoss "power_loss" Disk [LoopDisks] "cut the power of one node, which loses its unsynced data";
+    PowerLossAll "power_loss_all" Disk [LoopDisks] "cut the power of all nodes at once";
+    FullDisk "full_disk" Disk [LoopDisks] "fill one node's disk";
+    IoError "io_error" Disk [SyscallInjection] "fail one node's fsync calls with EIO";
+    SlowDisk "slow_disk" Disk [SyscallInjection] "add 100 ms to each fsync of one node";
+    Corruption "corruption" Disk [] "flip a bit in, or truncate, a file of a stopped node";
+    StaleDisk "stale_disk" Disk [] "restart a node from an old copy of its disk (unsafe for Raft, so not in `all`)";
+    Wipe "wipe" Disk [] "restart a node with an empty disk";
+    ClockSkew "clock_skew" Host [ClockSkew] "shift one node's wall clock by 1 to 60 s";
+    StarveCpu "starve_cpu" Host [CpuLimit] "limit one node to 1% of a CPU";
+    Overload "overload" Host [] "add 60 clients with no think time, on separate keys";
+    LimitMemory "limit_memory" Host [MemoryLimit] "limit one node's new allocations to 256 KiB";
 }
 
 impl FaultClass {
-    /// Whether nothing else may strike at the same time, and it must be asked for by name: a node that forgets what it has
-    /// promised is more than a majority can make up for, unless all others are well. It stays behind until its group elects
-    /// a leader or sends it a snapshot.
+    /// Returns whether this fault must run alone and is excluded from `all`.
+    ///
+    /// A node that restarts from a stale disk has lost votes and acknowledged entries. A quorum can
+    /// compensate for that only if all other nodes are healthy. The node then lags until its group elects a
+    /// leader or sends it a snapshot.
     pub fn is_exclusive(self) -> bool {
         self == Self::StaleDisk
     }
 
-    /// Whether one node is gone at most, and everybody hears of it at once: every group has a quick majority all the while.
-    pub fn is_mild(self) -> bool {
+    /// Returns whether this fault takes down at most one node, in a way that its peers notice immediately.
+    /// Every group keeps a responsive quorum during such a fault.
+    pub fn is_single_node_outage(self) -> bool {
         matches!(self, Self::Kill | Self::KillDuringInstall | Self::RollingRestart | Self::PowerLoss)
     }
 
-    /// Why this machine cannot do it; none: it can.
+    /// Returns the reason why this host cannot inject the fault, or `None` if it can.
     pub fn unsupported_reason(self, capabilities: &HostCapabilities) -> Option<String> {
         self.required_capabilities()
             .iter()
@@ -124,7 +134,11 @@ impl FaultClass {
             .map(str::to_owned)
     }
 
-    /// Strikes, holds for so long, heals; gives what it came to, with its class. None: it makes no sense as things are now.
+    /// Injects the fault, holds it for about `hold` and heals it.
+    ///
+    /// Returns the class that was actually injected (see [`InjectedFault::downgraded_to`]) and the entry for
+    /// the history. Returns `None` if the fault does not apply at the moment, for example because another
+    /// fault has claimed its node.
     pub(crate) async fn inject(
         self,
         ctx: &RunContext,
@@ -145,16 +159,16 @@ impl FaultClass {
     }
 }
 
-/// What a fault did.
+/// The result of injecting a fault.
 #[derive(Debug, Default)]
 pub(crate) struct InjectedFault {
-    /// Whom it acted on.
+    /// The affected nodes.
     pub nodes: Vec<u64>,
-    /// More, for people.
+    /// Human-readable parameters of the fault.
     pub detail: String,
-    /// What showed that it fired; empty: nothing did.
+    /// Evidence that the fault took effect. An empty string means that there is none, which fails the run.
     pub evidence: String,
-    /// It came to no more than this class does.
+    /// The class to record instead, if the fault only had the effect of a simpler one.
     pub downgraded_to: Option<FaultClass>,
 }
 
@@ -173,7 +187,11 @@ impl InjectedFault {
     }
 }
 
-/// The classes that a list of names means: `all`, whole names, or what several begin with.
+/// Parses a comma-separated list of faults. Each item is `all`, a fault name, or a prefix of one or more
+/// names.
+///
+/// # Errors
+/// Returns a message that lists the valid names if an item matches no fault.
 pub fn parse_fault_classes(list: &str) -> Result<Vec<FaultClass>, String> {
     let mut found = Vec::new();
     for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -186,10 +204,7 @@ pub fn parse_fault_classes(list: &str) -> Result<Vec<FaultClass>, String> {
         }
         if matched.is_empty() {
             let names: Vec<_> = FaultClass::ALL.iter().map(|class| class.name()).collect();
-            return Err(format!(
-                "there is no fault {name:?}: it must be all, or some of {}",
-                names.join(", ")
-            ));
+            return Err(format!("unknown fault {name:?}: expected `all` or any of {}", names.join(", ")));
         }
         found.extend(matched);
     }
@@ -205,14 +220,18 @@ mod tests {
     #[test]
     fn fault_lists_accept_names_prefixes_and_all() {
         assert_eq!(parse_fault_classes("all").expect("all").len(), FaultClass::ALL.len() - 1);
-        assert_eq!(parse_fault_classes("old").expect("a beginning"), [FaultClass::StaleDisk]);
-        assert_eq!(parse_fault_classes("kill").expect("a name"), [FaultClass::Kill], "a whole name wins");
-        assert_eq!(parse_fault_classes("partition").expect("a beginning").len(), 4);
+        assert_eq!(parse_fault_classes("stale").expect("a prefix"), [FaultClass::StaleDisk]);
+        assert_eq!(
+            parse_fault_classes("kill").expect("a name"),
+            [FaultClass::Kill],
+            "an exact name takes precedence over a prefix"
+        );
+        assert_eq!(parse_fault_classes("partition").expect("a prefix").len(), 4);
         assert_eq!(
             parse_fault_classes("wipe,kill,wipe").expect("names"),
             [FaultClass::Kill, FaultClass::Wipe]
         );
         assert!(parse_fault_classes("no").is_err());
-        assert!(parse_fault_classes("").expect("none").is_empty());
+        assert!(parse_fault_classes("").expect("an empty list").is_empty());
     }
 }

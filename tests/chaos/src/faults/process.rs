@@ -1,4 +1,4 @@
-//! Processes that die, stop for a while, or are restarted in turn.
+//! Process faults: kills, pauses and rolling restarts.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use super::{FaultClass, InjectedFault, crash_points};
 use crate::run::context::RunContext;
 
-/// The longest pause: ten election timeouts.
+/// The longest pause, about ten election timeouts.
 const PAUSE_MAX: Duration = Duration::from_millis(6500);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// How long the kernel may take to stop a process.
+/// How long a process may take to enter the stopped state after SIGSTOP.
 const SIGSTOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -59,7 +59,7 @@ async fn pause(ctx: &RunContext, node: u64, duration: Duration) -> Result<Option
     process.signal(Signal::STOP)?;
     let mut waited = Duration::ZERO;
     while process.state() != Some('T') && process.state() != Some('t') {
-        ensure!(waited < SIGSTOP_TIMEOUT, "node {node} was stopped and is in state {:?}", process.state());
+        ensure!(waited < SIGSTOP_TIMEOUT, "node {node} is in state {:?} after SIGSTOP", process.state());
         waited += POLL_INTERVAL;
         sleep(POLL_INTERVAL).await;
     }
@@ -78,8 +78,8 @@ async fn rolling_restart(ctx: &RunContext) -> Result<Option<InjectedFault>> {
         let stopped = ctx.nodes.node(node)?.process.stop().await?;
         ctx.start_node(node)?;
         evidence.push(format!("node {node}: {stopped}"));
-        // As an operator would: the next one when this one is back.
+        // Like an operator, wait for this node to catch up before restarting the next one.
         ctx.wait_healthy(Duration::from_secs(30)).await;
     }
-    Ok(InjectedFault::new(ctx.nodes.ids(), "one after the other", evidence.join(", ")))
+    Ok(InjectedFault::new(ctx.nodes.ids(), "one at a time", evidence.join(", ")))
 }

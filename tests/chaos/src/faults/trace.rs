@@ -1,4 +1,5 @@
-//! System calls of a running process that fail, take longer, or are its last: `strace` puts that in.
+//! System call injection with `strace -e inject`: fails or delays a call of a running process, or kills the
+//! process at that call.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -11,15 +12,18 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::command::find_program;
 
-/// How long it may take to attach to all threads, and to let go of them.
+/// Time allowed for strace to attach to all threads.
 const ATTACH_DELAY: Duration = Duration::from_millis(500);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The calls that make data last, in strace's words.
+/// The system calls that make data durable, in strace syntax.
 pub(super) const SYNC_SYSCALLS: &str = "fdatasync,fsync";
 
-/// The calls by which a node changes its disk, in strace's words, each with how many of them one thread makes at most before the
-/// last one. Syncs and writes come by the hundred a second, the others a few at a time, with snapshots and new files of the log.
+/// The system calls that modify a node's disk, in strace syntax.
+///
+/// Each has an upper bound for `when=N`, which kills the process at the Nth such call of any one thread. The
+/// bounds reflect how frequent the calls are: a node makes hundreds of writes and syncs per second, but makes
+/// the other calls only for snapshots and new log files.
 pub(super) const DISK_SYSCALLS: [(&str, u64); 6] = [
     ("fdatasync", 100),
     ("fsync", 10),
@@ -29,10 +33,10 @@ pub(super) const DISK_SYSCALLS: [(&str, u64); 6] = [
     ("/^link", 5),
 ];
 
-/// What strace notes of a call that it tampered with, and of a thread that it killed.
+/// Substrings of strace output that mark a failed call, a delayed call and a killed thread.
 const INJECTION_MARKERS: [&str; 3] = ["INJECTED", "DELAYED", "killed by SIGKILL"];
 
-/// A tracer at work.
+/// A running strace process.
 #[derive(Debug)]
 pub(super) struct Tracer {
     child: Child,
@@ -40,11 +44,13 @@ pub(super) struct Tracer {
 }
 
 impl Tracer {
-    /// Attaches to a process. `inject_spec` is what to do with each of these calls, both in strace's words.
+    /// Attaches to process `pid` and applies `inject_spec` to the system calls in `calls`. Both use strace
+    /// syntax.
     pub async fn attach(pid: u32, calls: &str, inject_spec: &str, output_path: PathBuf) -> Result<Self> {
-        // What an earlier one noted here must not pass for evidence.
+        // Output from an earlier tracer must not count as evidence.
         drop(std::fs::remove_file(&output_path));
-        let mut command = Command::new(find_program("setpriv").context("setpriv is in util-linux")?);
+        let mut command =
+            Command::new(find_program("setpriv").context("setpriv not found: install util-linux")?);
         command.args(["--pdeathsig", "KILL", "strace", "-f", "-qq", "-o"]).arg(&output_path);
         command.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{inject_spec}")]);
         command.args(["-p", &pid.to_string()]);
@@ -52,21 +58,21 @@ impl Tracer {
         let child = command.spawn().context("cannot start strace")?;
         let mut tracer = Self { child, output_path };
         sleep(ATTACH_DELAY).await;
-        // What it did may have ended the process already, and with it the tracer.
+        // The injection may already have killed the process, in which case strace has exited too.
         let is_attached = tracer.child.try_wait()?.is_none() || tracer.injected_count() > 0;
         ensure!(is_attached, "strace could not attach to process {pid}");
         Ok(tracer)
     }
 
-    /// How many calls it has tampered with so far, or threads it has killed.
+    /// Returns the number of calls affected and threads killed so far.
     pub fn injected_count(&self) -> u64 {
         let is_injected = |line: &&str| INJECTION_MARKERS.iter().any(|marker| line.contains(marker));
         self.read_output().lines().filter(is_injected).count() as u64
     }
 
-    /// The call that a killed process did not come to, for people.
+    /// Returns the strace line of the call at which the process was killed.
     pub fn last_syscall(&self) -> String {
-        // It has no result.
+        // strace prints `= ?` for a call that never returned.
         self.read_output().lines().find(|line| line.ends_with("= ?")).unwrap_or_default().to_owned()
     }
 
@@ -74,10 +80,10 @@ impl Tracer {
         std::fs::read_to_string(&self.output_path).unwrap_or_default()
     }
 
-    /// Lets go; gives how many calls it tampered with.
+    /// Detaches and returns the final [`Self::injected_count`].
     pub async fn detach(mut self) -> Result<u64> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw) {
-            // It may have ended with its process.
+            // strace may have exited along with the traced process.
             let _ = kill_process(pid, Signal::INT);
         }
         if timeout(DETACH_TIMEOUT, self.child.wait()).await.is_err() {

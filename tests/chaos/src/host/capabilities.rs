@@ -1,4 +1,4 @@
-//! What this machine lets us do. Nothing is believed: each ability is tried once.
+//! Detects which fault injection facilities this host provides, by trying each one or locating its tools.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,26 +11,26 @@ use super::cleanup::RunTag;
 use super::command::{find_program, run_blocking};
 use crate::net::filter::FilterAction;
 
-/// Something that a fault needs of the machine.
+/// A host facility that some faults require.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Capability {
-    /// Network namespaces, each node in its own.
+    /// A network namespace for each node.
     NetworkNamespaces,
-    /// Packet filters in them.
+    /// iptables `DROP` and `REJECT` rules inside a namespace.
     PacketFilters,
-    /// Packet filters that leave it to chance.
+    /// The iptables `statistic` match, which drops packets at random.
     PacketLoss,
-    /// A file system of its own for each node, which can be cut off.
+    /// An ext4 file system on a loop device for each node, which can be shut down to simulate power loss.
     LoopDisks,
-    /// Syncs that do nothing.
+    /// libeatmydata, which turns fsync into a no-op.
     NoopFsync,
-    /// Failing or slow system calls.
+    /// System call injection with strace.
     SyscallInjection,
-    /// Clocks of single processes.
+    /// datefudge, which shifts the wall clock of one process.
     ClockSkew,
-    /// Limits on a process's CPU time.
+    /// The cgroup CPU controller.
     CpuLimit,
-    /// Limits on a process's memory.
+    /// The cgroup memory controller.
     MemoryLimit,
 }
 
@@ -47,30 +47,30 @@ const ALL_CAPABILITIES: [Capability; 9] = [
 ];
 
 impl Capability {
-    /// In words.
+    /// Returns the name shown to users.
     pub fn description(self) -> &'static str {
         match self {
             Self::NetworkNamespaces => "network namespaces",
             Self::PacketFilters => "packet filters",
-            Self::PacketLoss => "packets lost by chance",
-            Self::LoopDisks => "a disk for each node",
-            Self::NoopFsync => "disks that lie about syncs",
-            Self::SyscallInjection => "failing system calls",
-            Self::ClockSkew => "clocks of single processes",
+            Self::PacketLoss => "random packet loss",
+            Self::LoopDisks => "per-node loop disks",
+            Self::NoopFsync => "no-op fsync",
+            Self::SyscallInjection => "system call injection",
+            Self::ClockSkew => "per-process clock skew",
             Self::CpuLimit => "CPU limits",
             Self::MemoryLimit => "memory limits",
         }
     }
 }
 
-/// What the machine can do, and why not where it cannot.
+/// The capabilities of this host, with a reason for each one that is missing.
 #[derive(Clone, Debug)]
 pub struct HostCapabilities {
     results: BTreeMap<Capability, Result<(), String>>,
 }
 
 impl HostCapabilities {
-    /// Tries everything.
+    /// Tests every capability. Temporary namespaces and cgroups are named after `tag`.
     pub fn detect(tag: &RunTag) -> Self {
         let results = ALL_CAPABILITIES.map(|capability| {
             let result = check_capability(capability, tag).map_err(|error| format!("{error:#}"));
@@ -79,17 +79,17 @@ impl HostCapabilities {
         Self { results: results.into() }
     }
 
-    /// Whether the machine can do this.
+    /// Returns whether the host has `capability`.
     pub fn has(&self, capability: Capability) -> bool {
         self.unsupported_reason(capability).is_none()
     }
 
-    /// Why the machine cannot do this; none: it can.
+    /// Returns the reason why the host lacks `capability`, or `None` if it has it.
     pub fn unsupported_reason(&self, capability: Capability) -> Option<&str> {
         self.results.get(&capability).and_then(|result| result.as_ref().err()).map(String::as_str)
     }
 
-    /// A line for each ability.
+    /// Returns one line per capability, starting with `yes` or `no`.
     pub fn summary(&self) -> String {
         let line = |(capability, result): (&Capability, &Result<(), String>)| match result {
             Ok(()) => format!("  yes  {}", capability.description()),
@@ -117,7 +117,7 @@ fn check_capability(capability: Capability, tag: &RunTag) -> Result<()> {
 }
 
 fn require_root() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "needs root");
+    ensure!(rustix::process::geteuid().is_root(), "requires root");
     Ok(())
 }
 
@@ -134,7 +134,7 @@ fn check_namespaces(tag: &RunTag) -> Result<()> {
     run_blocking(&["ip", "netns", "del", &name]).map(drop)
 }
 
-/// Whether the kernel takes such a packet filter.
+/// Checks that the kernel accepts the iptables `rule`.
 fn check_packet_filter(tag: &RunTag, rule: &[&str]) -> Result<()> {
     require_root()?;
     require_tool("iptables", "iptables")?;
@@ -151,7 +151,7 @@ fn check_loop_disks() -> Result<()> {
     require_root()?;
     require_tool("mkfs.ext4", "e2fsprogs")?;
     require_tool("mount", "mount")?;
-    ensure!(Path::new("/dev/loop-control").exists(), "there are no loop devices");
+    ensure!(Path::new("/dev/loop-control").exists(), "no loop devices: /dev/loop-control is missing");
     Ok(())
 }
 
@@ -159,10 +159,10 @@ fn check_syscall_injection() -> Result<()> {
     require_tool("strace", "strace")?;
     let line = ["strace", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"];
     run_blocking(&line)?;
-    // Some systems let nobody but a parent trace a process that already runs.
+    // Some systems (Yama's `ptrace_scope`) allow only an ancestor to attach to a running process.
     let mut child = Command::new("sleep").arg("10").spawn().context("cannot run sleep")?;
     let attached = check_ptrace_attach(child.id());
-    // It may have ended by itself.
+    // The child may already have exited.
     drop(child.kill());
     drop(child.wait());
     attached
@@ -188,13 +188,13 @@ fn check_ptrace_attach(pid: u32) -> Result<()> {
     }
 }
 
-/// The library that gives a process another clock.
+/// Returns the path of the `LD_PRELOAD` library that shifts a process's wall clock.
 pub(crate) fn clock_skew_library() -> Result<PathBuf> {
-    // Not faketime's: the node's allocator does not bear it, and the node ends at once.
+    // libfaketime is incompatible with the node's allocator: the node exits immediately.
     find_library(&["datefudge/datefudge.so"], "datefudge")
 }
 
-/// The library that turns every sync into nothing.
+/// Returns the path of the `LD_PRELOAD` library that turns fsync into a no-op.
 pub(crate) fn noop_fsync_library() -> Result<PathBuf> {
     find_library(&["libeatmydata.so", "libeatmydata.so.1"], "eatmydata")
 }

@@ -1,4 +1,4 @@
-//! Limits on what a process gets of the machine.
+//! CPU and memory limits for a process, using cgroup v1 or v2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::cleanup::RunTag;
 
-/// What is limited.
+/// The resource that a cgroup limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CgroupKind {
     /// CPU time.
@@ -16,10 +16,10 @@ pub(crate) enum CgroupKind {
     Memory,
 }
 
-/// The period over which CPU time is counted.
+/// The period of the CPU quota.
 const PERIOD_US: u64 = 100_000;
 
-/// The folder below which groups of this kind are made: of the second kind of cgroups if there are such, else of the first.
+/// Returns the directory in which to create cgroups of this kind, and whether it is cgroup v2. Prefers v2.
 fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
     let root = Path::new("/sys/fs/cgroup");
     let name = match kind {
@@ -34,10 +34,11 @@ fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
     if v1_dir.join("cgroup.procs").exists() {
         return Ok((v1_dir, false));
     }
-    bail!("no cgroup controller for {name} is there")
+    bail!("the cgroup {name} controller is not available")
 }
 
-/// A group of processes. Dropping it does not remove it: the sweep does, once its processes are gone.
+/// A cgroup. Dropping this value does not remove it; the `cleanup` module does, after its processes have
+/// exited.
 #[derive(Debug)]
 pub(crate) struct Cgroup {
     kind: CgroupKind,
@@ -46,24 +47,24 @@ pub(crate) struct Cgroup {
 }
 
 impl Cgroup {
-    /// Makes one, or takes the one that is there.
+    /// Creates the cgroup, or opens it if it exists.
     pub fn create(kind: CgroupKind, name: &str) -> Result<Self> {
         let (parent, is_v2) = parent(kind)?;
         let path = parent.join(name);
         match fs::create_dir(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                Err(error).with_context(|| format!("cannot make {}", path.display()))
+                Err(error).with_context(|| format!("cannot create {}", path.display()))
             }
             _ => Ok(Self { kind, path, is_v2 }),
         }
     }
 
-    /// Puts a process and its threads under it.
+    /// Moves a process and all its threads into the cgroup.
     pub fn add(&self, pid: u32) -> Result<()> {
         self.write("cgroup.procs", &pid.to_string())
     }
 
-    /// Limits it: to so many thousandths of one CPU, or to so many bytes.
+    /// Sets the limit, in millicores for CPU and in bytes for memory.
     pub fn set_limit(&self, limit: u64) -> Result<()> {
         match (self.kind, self.is_v2) {
             (CgroupKind::Cpu, true) => {
@@ -78,7 +79,6 @@ impl Cgroup {
         }
     }
 
-    /// Takes the limit away.
     pub fn remove_limit(&self) -> Result<()> {
         match (self.kind, self.is_v2) {
             (CgroupKind::Cpu, true) => self.write("cpu.max", "max"),
@@ -88,7 +88,8 @@ impl Cgroup {
         }
     }
 
-    /// How often the limit bit: periods throttled, or allocations that met the limit.
+    /// Returns how often the limit was hit: the number of throttled periods for CPU, or of allocations that
+    /// reached the limit for memory.
     pub fn limit_hits(&self) -> u64 {
         let (file, name) = match (self.kind, self.is_v2) {
             (CgroupKind::Cpu, _) => ("cpu.stat", "nr_throttled"),
@@ -106,7 +107,7 @@ impl Cgroup {
     }
 }
 
-/// Makes one and removes it.
+/// Checks that a cgroup of this kind can be created, limited and removed.
 pub(crate) fn check_support(kind: CgroupKind, tag: &RunTag) -> Result<()> {
     let group = Cgroup::create(kind, &tag.probe_name())?;
     let limited = group.set_limit(1 << 30).and_then(|()| group.remove_limit());
@@ -114,7 +115,7 @@ pub(crate) fn check_support(kind: CgroupKind, tag: &RunTag) -> Result<()> {
     limited
 }
 
-/// Every group there is, of both kinds.
+/// Returns all top-level CPU and memory cgroups.
 pub(crate) fn list_all() -> Vec<PathBuf> {
     let parents = [CgroupKind::Cpu, CgroupKind::Memory].into_iter().filter_map(|kind| parent(kind).ok());
     let entries = parents.filter_map(|(path, _)| fs::read_dir(path).ok()).flatten().flatten();

@@ -1,6 +1,10 @@
-//! Nothing stays behind. Everything that a run makes carries its tag: the name of namespaces, devices and cgroups, and
-//! the folder that holds mounts, images and the command lines of nodes. One sweep removes all that carries a tag; it runs at
-//! the end of a run whatever happens, and at the next start for runs that were killed.
+//! Removes the processes, mounts, namespaces, network devices and cgroups of a run.
+//!
+//! Every resource can be found by the run's [`RunTag`]. Namespaces, devices and cgroups have the tag in their
+//! names. Mount points and the command lines of nodes contain the run directory, whose name includes the tag.
+//!
+//! Cleanup runs when a run ends, including on an error or a panic. If the harness is killed, the next
+//! invocation cleans up instead ([`clean_up_stale_runs`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,73 +16,75 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::cgroup;
 use super::command::run_blocking;
 
-/// What every tag begins with. With a pid and a suffix it fits the 15 letters of a device's name.
+/// The prefix of every tag. It is short because a tag plus a suffix must fit Linux's 15-character limit on
+/// interface names.
 const PREFIX: &str = "flc";
 
-/// The tag of a run: unique on this machine while its process lives.
+/// Identifies the resources of one run: `flc` followed by the pid of the harness. Unique on this host while
+/// that process is alive.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RunTag(String);
 
 impl RunTag {
-    /// Of this process.
+    /// Returns the tag of the current process.
     pub fn current() -> Self {
         Self(format!("{PREFIX}{}", std::process::id()))
     }
 
-    /// The tag itself.
+    /// Returns the tag as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// For things that are tried once.
+    /// Returns the name for temporary resources created while detecting capabilities.
     pub(crate) fn probe_name(&self) -> String {
         format!("{}p", self.0)
     }
 
-    /// For what belongs to a node.
+    /// Returns the name of a node's namespace and cgroup.
     pub(crate) fn node_name(&self, node: u64) -> String {
         format!("{}n{node}", self.0)
     }
 
-    /// The folder that holds everything of the run.
+    /// Returns the run directory, which holds the logs and data of all nodes.
     pub(crate) fn run_dir(&self, parent: &Path) -> PathBuf {
         parent.join(format!("chaos-{}", self.0))
     }
 
-    /// The tag that a name begins with.
+    /// Extracts the tag from the start of a resource name.
     fn parse(name: &str) -> Option<Self> {
         let rest = name.strip_prefix(PREFIX)?;
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
         (!digits.is_empty()).then(|| Self(format!("{PREFIX}{digits}")))
     }
 
-    /// Whether some part of a path is this run's folder.
+    /// Returns whether a component of `path` is this run's directory.
     fn appears_in(&self, path: &str) -> bool {
         path.split('/').any(|part| part == format!("chaos-{}", self.0))
     }
 
-    /// Whether its process runs. One that was killed and that nobody has buried yet is a zombie.
+    /// Returns whether the run's process is alive. A zombie counts as dead.
     fn is_alive(&self) -> bool {
         let stat = Path::new("/proc").join(&self.0[PREFIX.len()..]).join("stat");
-        // The state follows the name, which stands in parentheses and may hold some itself.
+        // The state follows the command name, which is in parentheses and may itself contain parentheses.
         let state = |stat: &str| stat.rsplit_once(") ").map(|(_, rest)| rest.starts_with(['Z', 'X']));
         fs::read_to_string(stat).is_ok_and(|stat| state(&stat) == Some(false))
     }
 }
 
-/// Sweeps when it goes, also in a panic.
+/// Cleans up a run when dropped, including during a panic.
 #[derive(Debug)]
 pub(crate) struct CleanupGuard(pub RunTag);
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
         for error in clean_up(&self.0) {
-            eprintln!("clean-up: {error}");
+            eprintln!("cleanup failed: {error}");
         }
     }
 }
 
-/// Sweeps after runs whose process is gone; gives their tags.
+/// Cleans up after runs whose process no longer exists, and returns their tags.
 pub fn clean_up_stale_runs() -> BTreeSet<RunTag> {
     let tag_in_path =
         |line: &str| line.split('/').find_map(|part| part.strip_prefix("chaos-").and_then(RunTag::parse));
@@ -89,12 +95,12 @@ pub fn clean_up_stale_runs() -> BTreeSet<RunTag> {
     tags.extend(processes().into_iter().filter_map(|(_, line)| tag_in_path(&line)));
     tags.retain(|tag| !tag.is_alive());
     for error in tags.iter().flat_map(clean_up) {
-        eprintln!("clean-up: {error}");
+        eprintln!("cleanup failed: {error}");
     }
     tags
 }
 
-/// Removes everything that carries the tag; gives what could not be removed.
+/// Removes all resources of the run. Returns an error message for each one that could not be removed.
 fn clean_up(tag: &RunTag) -> Vec<String> {
     let mut errors = Vec::new();
     kill_processes(tag);
@@ -117,7 +123,7 @@ fn clean_up(tag: &RunTag) -> Vec<String> {
     errors
 }
 
-/// A cgroup can be removed once the kernel has buried its processes.
+/// Removes a cgroup, retrying for up to 2 s because removal fails until its processes have exited.
 fn remove_cgroup(path: &Path) -> std::io::Result<()> {
     let mut result = fs::remove_dir(path);
     for _ in 0..100 {
@@ -135,7 +141,7 @@ fn kill_processes(tag: &RunTag) {
         if tag.appears_in(&line)
             && let Some(pid) = Pid::from_raw(pid)
         {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = kill_process(pid, Signal::KILL);
         }
     }
@@ -147,7 +153,6 @@ fn kill_processes(tag: &RunTag) {
     }
 }
 
-/// Namespaces and devices.
 fn namespace_and_device_names() -> Vec<String> {
     let namespaces = fs::read_dir("/run/netns").into_iter().flatten().flatten();
     let devices = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
@@ -158,11 +163,11 @@ fn remove_namespace_or_device(name: &str) -> anyhow::Result<String> {
     if Path::new("/run/netns").join(name).exists() {
         return run_blocking(&["ip", "netns", "del", name]);
     }
-    // One end of a pair goes with the other.
+    // Deleting a namespace also deletes the host end of its veth pair.
     if !Path::new("/sys/class/net").join(name).exists() {
         return Ok(String::new());
     }
-    // It may still be going with its namespace; then it is gone by now.
+    // The kernel deletes that device asynchronously, so it may disappear between the check and this command.
     run_blocking(&["ip", "link", "del", name]).or_else(|error| {
         let is_gone = !Path::new("/sys/class/net").join(name).exists();
         if is_gone { Ok(String::new()) } else { Err(error) }
@@ -175,8 +180,10 @@ fn mounts() -> Vec<String> {
     paths.collect()
 }
 
-/// Other processes that may be nodes or tracers of ours, with their command lines. This one is not among them, nor is anybody
-/// who merely looks at our files: only what was started by the run has its folder after one of these words.
+/// Returns the pid and command line of every other process that may be a node or an strace of a run.
+///
+/// Only `* node ...` and `strace ...` qualify, so that cleanup never kills an editor or pager that has a
+/// run's file open. The arguments are joined with `/`, so the command line can be searched like a path.
 fn processes() -> Vec<(i32, String)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut found = Vec::new();
@@ -211,17 +218,17 @@ mod tests {
 
     #[test]
     fn tag_is_alive_until_its_process_dies() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep is everywhere");
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("spawn sleep");
         let tag = RunTag(format!("{PREFIX}{}", child.id()));
         assert!(RunTag::current().is_alive() && tag.is_alive());
-        child.kill().expect("it runs");
-        // Dead and not buried.
+        child.kill().expect("kill the child");
+        // The child has not been reaped yet, so it is a zombie.
         let dead = (0..500).any(|_| {
             std::thread::sleep(Duration::from_millis(10));
             !tag.is_alive()
         });
         assert!(dead);
-        child.wait().expect("it was killed");
+        child.wait().expect("reap the child");
         assert!(!tag.is_alive());
     }
 }

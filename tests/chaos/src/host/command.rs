@@ -1,27 +1,26 @@
-//! Commands of the system.
+//! Runs external commands.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-/// Runs a command; gives its standard output, or an error that holds what it said.
+/// Runs a command and returns its stdout. If the command fails, the error includes its stderr.
 pub(crate) async fn run(argv: &[&str]) -> Result<String> {
     let mut command = tokio::process::Command::from(build_command(argv)?);
     let output = command.output().await.with_context(|| format!("cannot run {}", argv.join(" ")))?;
     check_output(argv, &output)
 }
 
-/// The same, for clean-up, which must also work while everything falls apart.
+/// Like [`run`], but needs no async runtime, so that cleanup can call it from `Drop`.
 pub(crate) fn run_blocking(argv: &[&str]) -> Result<String> {
     let output = build_command(argv)?.output().with_context(|| format!("cannot run {}", argv.join(" ")))?;
     check_output(argv, &output)
 }
 
 fn build_command(argv: &[&str]) -> Result<Command> {
-    let (program, arguments) = argv.split_first().context("an empty command line")?;
-    let path =
-        find_program(program).with_context(|| format!("there is no program {program} on this machine"))?;
+    let (program, arguments) = argv.split_first().context("empty command line")?;
+    let path = find_program(program).with_context(|| format!("{program} not found in PATH"))?;
     let mut command = Command::new(path);
     command.args(arguments).stdin(Stdio::null());
     Ok(command)
@@ -35,7 +34,8 @@ fn check_output(argv: &[&str], output: &Output) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Where a program is. The system's tools are often outside a user's path.
+/// Looks for `program` in `PATH` and then in the system directories, which are often missing from a user's
+/// `PATH`.
 pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin", "/usr/bin"].map(PathBuf::from));

@@ -1,4 +1,4 @@
-//! The machine below: what it can do, commands it runs, and how everything that was made on it goes again.
+//! Host facilities: capability detection, external commands, loop disks, cgroups and cleanup.
 
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;

@@ -1,23 +1,23 @@
-//! Packet filters in a node's namespace: links cut below TCP.
+//! Packet-level network faults, implemented as iptables rules in the nodes' namespaces.
 
 use anyhow::{Context, Result};
 
 use super::topology::Network;
 use crate::host::command::run;
 
-/// What becomes of packets.
+/// The action applied to matching packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FilterAction {
-    /// They vanish.
+    /// Drops every packet.
     Drop,
-    /// They are answered with a reset.
+    /// Rejects every TCP packet with a reset.
     Reset,
-    /// One in ten vanishes, whichever.
+    /// Drops each packet with a probability of 10%.
     RandomLoss,
 }
 
 impl FilterAction {
-    /// What iptables calls it.
+    /// Returns the iptables arguments for this action.
     pub fn iptables_args(self) -> &'static [&'static str] {
         match self {
             Self::Drop => &["-j", "DROP"],
@@ -29,7 +29,7 @@ impl FilterAction {
     }
 }
 
-/// Filters on directed links, from whom to whom.
+/// A set of installed iptables rules, one per directed `(from, to)` link.
 #[derive(Clone, Debug)]
 pub(crate) struct PacketFilter {
     links: Vec<(u64, u64)>,
@@ -37,14 +37,15 @@ pub(crate) struct PacketFilter {
 }
 
 impl PacketFilter {
-    /// Cuts these links. Those to clients are cut where packets leave the node, since clients live outside.
+    /// Installs the rules. A link is filtered on input at its destination, except that links to clients are
+    /// filtered on output at the node, because clients run in the host's namespace.
     pub async fn install(network: &Network, links: Vec<(u64, u64)>, action: FilterAction) -> Result<Self> {
         let filter = Self { links, action };
         filter.apply_rules(network, "-I").await?;
         Ok(filter)
     }
 
-    /// How many packets have met the filters.
+    /// Returns the number of packets that have matched the rules.
     pub async fn matched_packets(&self, network: &Network) -> Result<u64> {
         let mut packets = 0;
         for link in &self.links {
@@ -53,7 +54,7 @@ impl PacketFilter {
         Ok(packets)
     }
 
-    /// Restores the links.
+    /// Removes the rules.
     pub async fn remove(self, network: &Network) -> Result<()> {
         self.apply_rules(network, "-D").await
     }
@@ -68,12 +69,13 @@ impl PacketFilter {
         Ok(())
     }
 
-    /// The namespace, as nsenter wants it, and the rule there.
+    /// Returns the `nsenter` argument that selects the namespace, and the iptables rule for the link.
     fn rule(&self, network: &Network, (from, to): (u64, u64)) -> Result<(String, Vec<String>)> {
         let outgoing = to == super::CLIENTS;
         let (node, other) = if outgoing { (from, to) } else { (to, from) };
-        let netns = network.netns(node).context("packet filters need namespaces")?;
-        let source = network.source_address(other).context("packet filters need namespaces")?.to_string();
+        let netns = network.netns(node).context("packet filters require network namespaces")?;
+        let source =
+            network.source_address(other).context("packet filters require network namespaces")?.to_string();
         let (chain, flag) = if outgoing { ("OUTPUT", "-d") } else { ("INPUT", "-s") };
         let mut rule = vec![chain.to_owned(), flag.to_owned(), source];
         rule.extend(self.action.iptables_args().iter().map(|arg| (*arg).to_owned()));

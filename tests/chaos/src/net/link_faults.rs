@@ -1,4 +1,4 @@
-//! How links are.
+//! The current fault of each directed link. Fault injectors set it and the proxies apply it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,19 +8,20 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// How one directed link is.
+/// The fault applied to one directed link.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) enum LinkFault {
-    /// Bytes pass at once.
+    /// Data is forwarded immediately.
     #[default]
     Healthy,
-    /// Each piece waits so long, and never overtakes the one before it on the same connection; connections overtake each other.
+    /// Each chunk is delayed by a random duration in this range. Order is preserved within a connection but
+    /// not across connections.
     Delayed(Range<Duration>),
-    /// Bytes wait until the mood changes. New connections are taken and stay silent.
+    /// Data is held until the fault changes. New connections are accepted but not forwarded.
     Stalled,
-    /// Connections are reset, new ones too.
+    /// Existing and new connections are reset.
     Reset,
-    /// The far end has gone, and this one is not told: what is sent vanishes.
+    /// Data is silently discarded, as if the peer had disappeared without closing the connection.
     HalfOpen,
 }
 
@@ -28,30 +29,30 @@ pub(crate) enum LinkFault {
 #[derive(Debug)]
 pub(crate) struct Link {
     fault: watch::Sender<LinkFault>,
-    /// How many pieces or connections a mood other than clear has touched.
+    /// The number of chunks and connections that faults have affected.
     hits: AtomicU64,
 }
 
 impl Link {
-    /// A view of its mood.
+    /// Subscribes to the link's fault.
     pub fn fault(&self) -> watch::Receiver<LinkFault> {
         self.fault.subscribe()
     }
 
-    /// Notes that the mood acted on something.
+    /// Records that the fault affected a chunk or a connection.
     pub fn record_hit(&self) {
         self.hits.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// All directed links: from whom to whom. Cheap to clone.
+/// All directed links, keyed by `(from, to)`. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Links {
     links: Arc<Mutex<BTreeMap<(u64, u64), Arc<Link>>>>,
 }
 
 impl Links {
-    /// The link from one to the other.
+    /// Returns the link, creating it in the healthy state on first use.
     pub fn link(&self, from: u64, to: u64) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let new =
@@ -59,14 +60,14 @@ impl Links {
         links.entry((from, to)).or_insert_with(new).clone()
     }
 
-    /// Puts these links into a mood.
+    /// Applies `fault` to all `links`.
     pub fn set(&self, links: &[(u64, u64)], fault: &LinkFault) {
         for (from, to) in links {
             self.link(*from, *to).fault.send_replace(fault.clone());
         }
     }
 
-    /// How much these links' moods have acted on, since the run began.
+    /// Returns the total number of chunks and connections affected on `links` since the run began.
     pub fn hits(&self, links: &[(u64, u64)]) -> u64 {
         links.iter().map(|(from, to)| self.link(*from, *to).hits.load(Ordering::Relaxed)).sum()
     }

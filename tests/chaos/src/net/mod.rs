@@ -1,13 +1,16 @@
-//! The network between nodes, and between them and clients.
+//! The network between the nodes, and between the nodes and the clients.
 //!
 //! ```text
-//!   node 1 --(source address, or who holds the socket)--> proxy of node 2 --> node 2
-//!   client ---------------------------------------------> proxy of node 2 --> node 2
+//!   node 1 --> proxy of node 2 --> node 2
+//!   client --> proxy of node 2 --> node 2
 //! ```
 //!
-//! * Every node advertises its proxy, so all traffic passes one; each directed link has a mood of its own ([`link_faults`]).
-//! * Where the machine allows, each node lives in a network namespace of its own ([`netns`]), and links are also
-//!   cut below TCP, by packet filters ([`filter`]).
+//! Every node advertises the address of its TCP proxy, so all peer and client traffic passes through a proxy.
+//! The proxy identifies the sender and applies the fault of that directed link ([`link_faults`]).
+//!
+//! If the host allows it, each node runs in its own network namespace ([`netns`]). The source address then
+//! identifies the sender, and iptables rules can drop packets ([`filter`]). Otherwise all nodes run on
+//! loopback, and the proxy identifies the sender by the process that owns its socket ([`peer_process`]).
 
 pub(crate) mod filter;
 pub(crate) mod link_faults;
@@ -17,5 +20,5 @@ pub(crate) mod proxy;
 mod pump;
 pub(crate) mod topology;
 
-/// Clients, as one end of a link. Nodes count from 1.
+/// The id that stands for all clients as one end of a link. Node ids start at 1.
 pub(crate) const CLIENTS: u64 = 0;

@@ -1,4 +1,4 @@
-//! A network namespace for each node, joined by a bridge.
+//! One network namespace per node, all connected to a bridge.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -13,13 +13,13 @@ use tokio::sync::oneshot;
 use crate::host::cleanup::RunTag;
 use crate::host::command::run;
 
-/// What is done inside.
+/// A closure to run inside a namespace.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// How many jobs may wait for a namespace's thread: each is done in microseconds, and all clients may connect at once.
+/// The capacity of a namespace's job queue. Jobs take microseconds, but all clients may connect at once.
 const QUEUED_JOBS_MAX: usize = 1024;
 
-/// The addresses of a run: another subnet for each, so that two may run at a time.
+/// The /24 subnet of a run. It is derived from the pid, so that concurrent runs are unlikely to conflict.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Subnet {
     second_octet: u8,
@@ -27,31 +27,30 @@ pub(crate) struct Subnet {
 }
 
 impl Subnet {
-    /// Of this process.
     pub fn for_this_process() -> Self {
         let pid = std::process::id();
         let byte = |number: u32| u8::try_from(number).unwrap_or(0);
         Self { second_octet: byte(200 + pid / 250 % 50), third_octet: byte(pid % 250) }
     }
 
-    /// A node's address.
+    /// Returns the address of `node`.
     pub fn node(self, node: u64) -> Ipv4Addr {
         Ipv4Addr::new(10, self.second_octet, self.third_octet, u8::try_from(node).unwrap_or(0))
     }
 
-    /// Where clients come from: the bridge.
+    /// Returns the address of the bridge, which is the source address of all clients.
     pub fn clients(self) -> Ipv4Addr {
         Ipv4Addr::new(10, self.second_octet, self.third_octet, 254)
     }
 
-    /// The node with this address, or clients.
+    /// Returns the id of the node with this address, or `CLIENTS` for the bridge.
     pub fn node_at(self, address: Ipv4Addr) -> u64 {
         let [.., last] = address.octets();
         if last == 254 { super::CLIENTS } else { u64::from(last) }
     }
 }
 
-/// A namespace with a thread inside that makes sockets there.
+/// A network namespace, with a thread inside it that creates sockets on request.
 #[derive(Clone, Debug)]
 pub(crate) struct NetNamespace {
     name: String,
@@ -59,7 +58,7 @@ pub(crate) struct NetNamespace {
 }
 
 impl NetNamespace {
-    /// Makes a node's namespace and joins it to the bridge.
+    /// Creates the namespace of `node` and connects it to the bridge with a veth pair.
     pub async fn create(tag: &RunTag, subnet: Subnet, node: u64) -> Result<Self> {
         let name = tag.node_name(node);
         let (host_veth, address) = (format!("{name}v"), format!("{}/24", subnet.node(node)));
@@ -74,23 +73,24 @@ impl NetNamespace {
         Ok(Self { name, jobs })
     }
 
-    /// Its file.
+    /// Returns the namespace's path under `/run/netns`.
     pub fn file(&self) -> PathBuf {
         PathBuf::from("/run/netns").join(&self.name)
     }
 
-    /// Does something inside, such as making a socket, which then belongs there wherever it is used.
+    /// Runs `job` on the namespace's thread. A socket created there stays in the namespace, whichever thread
+    /// uses it later.
     pub async fn run_inside<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
         let job = Box::new(move || drop(sender.send(job())));
         self.jobs
             .try_send(job)
-            .map_err(|_| anyhow!("the thread in namespace {} is busy or gone", self.name))?;
+            .map_err(|_| anyhow!("the thread in namespace {} is overloaded or has exited", self.name))?;
         receiver.await.with_context(|| format!("a job in namespace {} was dropped", self.name))
     }
 }
 
-/// Makes the bridge that joins all namespaces; clients sit on it.
+/// Creates the bridge that connects all namespaces. Clients use the bridge's address.
 pub(crate) async fn create_bridge(tag: &RunTag, subnet: Subnet) -> Result<()> {
     let name = bridge_name(tag);
     run(&["ip", "link", "add", &name, "type", "bridge"]).await?;
@@ -102,7 +102,7 @@ fn bridge_name(tag: &RunTag) -> String {
     format!("{}b", tag.as_str())
 }
 
-/// Starts a thread inside a namespace. It ends when nobody can give it jobs any more.
+/// Spawns a thread that enters the namespace and runs jobs until all senders are dropped.
 fn spawn_namespace_thread(name: &str) -> Result<mpsc::SyncSender<Job>> {
     let path = PathBuf::from("/run/netns").join(name);
     let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
@@ -115,6 +115,9 @@ fn spawn_namespace_thread(name: &str) -> Result<mpsc::SyncSender<Job>> {
         }
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(work).context("cannot start a thread")?;
-    receiver.recv().context("a thread ended")?.with_context(|| format!("cannot enter namespace {name}"))?;
+    receiver
+        .recv()
+        .context("the namespace thread exited")?
+        .with_context(|| format!("cannot enter namespace {name}"))?;
     Ok(sender)
 }

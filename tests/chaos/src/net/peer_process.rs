@@ -1,17 +1,17 @@
-//! Who is at the other end of a connection on one machine where all nodes have the same address: the process that
-//! holds the socket.
+//! Identifies the node that opened a loopback connection. All nodes share one address there, so this module
+//! searches `/proc` for the process that owns the socket.
 
 use std::fs;
 use std::net::{SocketAddr, SocketAddrV4};
 
 use super::CLIENTS;
 
-/// How often the kernel's table is read for one socket: a read that goes over several pages can miss a row while others
-/// go away.
+/// How many times to read `/proc/net/tcp` for one socket. A read is not atomic and can skip a row while other
+/// sockets are being closed.
 const READ_ATTEMPTS: usize = 3;
 
-/// The node at the far end (`peer`) of a connection that was taken at `local_addr`; clients, if none of these processes holds
-/// it.
+/// Returns the node that owns the `peer` end of a connection accepted at `local_addr`, or [`CLIENTS`] if no
+/// node does. `nodes` holds `(node id, pid)` pairs.
 pub(crate) fn node_owning_socket(peer: SocketAddr, local_addr: SocketAddr, nodes: &[(u64, u32)]) -> u64 {
     let (SocketAddr::V4(peer), SocketAddr::V4(local_addr)) = (peer, local_addr) else { return CLIENTS };
     let read = || inode(&fs::read_to_string("/proc/net/tcp").unwrap_or_default(), peer, local_addr);
@@ -26,8 +26,10 @@ pub(crate) fn node_owning_socket(peer: SocketAddr, local_addr: SocketAddr, nodes
     nodes.iter().find(|(_, pid)| owns_socket(*pid)).map_or(CLIENTS, |(node, _)| *node)
 }
 
-/// The socket with these two ends, in the kernel's table. One end is not enough: a port serves several connections
-/// that go to different places, and those that ended stay in the table for a minute.
+/// Returns the inode of a socket, given the contents of `/proc/net/tcp`.
+///
+/// Both endpoints must match: one local port can be used for connections to different destinations, and
+/// closed connections remain listed in `TIME_WAIT` for a minute.
 fn inode(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> Option<u64> {
     let ends = [local, remote]
         .map(|end| format!("{:08X}:{:04X}", u32::from_ne_bytes(end.ip().octets()), end.port()));
@@ -59,7 +61,7 @@ mod tests {
             1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000\n";
         let at = |port| SocketAddrV4::new([127, 0, 0, 1].into(), port);
         assert_eq!(inode(table, at(40_000), at(8080)), Some(4711));
-        assert_eq!(inode(table, at(40_000), at(8081)), None, "it ended");
+        assert_eq!(inode(table, at(40_000), at(8081)), None, "the connection is closed");
         assert_eq!(inode(table, at(40_001), at(8080)), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A proxy before a node.
+//! The fault-injecting TCP proxy in front of each node.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use super::link_faults::{LinkFault, Links};
 use super::pump::{LinkPair, relay};
 use super::topology::{Network, NodeAddresses};
 
-/// Before this node.
+/// The proxy of one node.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub node: u64,
@@ -20,14 +20,14 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Serves until it is dropped.
+    /// Accepts and forwards connections until the future is dropped.
     pub async fn run(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let proxy = std::sync::Arc::new(self);
         let connection_count = AtomicU64::new(0);
         loop {
             while connections.try_join_next().is_some() {}
-            // Out of files for a moment, say: those who connect try again.
+            // Treat accept errors, such as running out of file descriptors, as transient.
             let Ok((stream, peer)) = listener.accept().await else {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
                 continue;
@@ -38,7 +38,7 @@ impl Proxy {
     }
 
     async fn serve(self: std::sync::Arc<Self>, downstream: TcpStream, peer: SocketAddr, seed: u64) {
-        // No address: the connection is gone already.
+        // This fails only if the connection is already closed.
         let Ok(local_addr) = downstream.local_addr() else { return };
         let from = self.network.identify_peer(peer, local_addr);
         let links =
@@ -51,7 +51,7 @@ impl Proxy {
                 reset(downstream);
                 return;
             }
-            // Taken, and silent until it changes.
+            // Keep the connection open, but do not connect to the node until the fault changes.
             LinkFault::Stalled | LinkFault::HalfOpen => {
                 links.forward.record_hit();
                 if fault
@@ -66,20 +66,20 @@ impl Proxy {
         }
         match self.network.connect(self.node, self.addresses.listen).await {
             Ok(upstream) => {
-                // Small messages must not wait for more.
+                // Disable Nagle's algorithm, which would delay small messages.
                 if downstream.set_nodelay(true).and(upstream.set_nodelay(true)).is_ok() {
                     relay(downstream, upstream, &links, seed).await;
                 }
             }
-            // Nobody listens: so it is for who connects.
+            // The node is not listening. A reset is the closest equivalent of a refused connection.
             Err(_) => reset(downstream),
         }
     }
 }
 
-/// Closes a connection with a reset.
+/// Closes a connection with a TCP reset.
 pub(super) fn reset(stream: TcpStream) {
-    // Without it the connection merely ends, which is nearly as bad for who is at the other end.
+    // If this fails, the peer sees a normal close, which has almost the same effect.
     drop(stream.set_zero_linger());
     drop(stream);
 }
@@ -100,7 +100,6 @@ mod tests {
     const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
     const NO_REPLY_WAIT: Duration = Duration::from_millis(200);
 
-    /// Gives back what it gets.
     async fn echo(listener: TcpListener) {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
@@ -110,7 +109,7 @@ mod tests {
         }
     }
 
-    /// A proxy before an echo; its links, and where it is.
+    /// Starts an echo server behind a proxy. Returns the links, the proxy's address and the tasks.
     async fn start() -> (Links, SocketAddr, JoinSet<()>) {
         let (network, links, mut tasks) = (Network::loopback(), Links::default(), JoinSet::new());
         let (addresses, listener) = network.bind_proxy(NODE).await.expect("free ports");
@@ -131,11 +130,11 @@ mod tests {
     async fn delayed_bytes_arrive_in_order() {
         let (links, address, _tasks) = start().await;
         let mut stream = TcpStream::connect(address).await.expect("the proxy listens");
-        assert_eq!(round_trip(&mut stream, b"hello").await.expect("it passes"), b"hello");
+        assert_eq!(round_trip(&mut stream, b"hello").await.expect("a reply"), b"hello");
         assert_eq!(links.hits(&TO_NODE), 0);
         links.set(&TO_NODE, &LinkFault::Delayed(Duration::ZERO..Duration::from_millis(20)));
         for at in 0..30_u8 {
-            assert_eq!(round_trip(&mut stream, &[at; 100]).await.expect("it passes late"), [at; 100]);
+            assert_eq!(round_trip(&mut stream, &[at; 100]).await.expect("a delayed reply"), [at; 100]);
         }
         assert!(links.hits(&TO_NODE) > 10 && links.hits(&FROM_NODE) == 0);
     }
@@ -147,10 +146,10 @@ mod tests {
         assert!(round_trip(&mut stream, b"before").await.is_ok());
         links.set(&FROM_NODE, &LinkFault::Stalled);
         let mut request = Box::pin(round_trip(&mut stream, b"while"));
-        assert!(timeout(NO_REPLY_WAIT, &mut request).await.is_err(), "it must not come back yet");
+        assert!(timeout(NO_REPLY_WAIT, &mut request).await.is_err(), "the reply must be held back");
         assert_eq!(links.hits(&TO_NODE), 0, "one direction only");
         links.set(&FROM_NODE, &LinkFault::Healthy);
-        assert_eq!(timeout(REPLY_TIMEOUT, request).await.expect("in time").expect("whole"), b"while");
+        assert_eq!(timeout(REPLY_TIMEOUT, request).await.expect("no timeout").expect("a reply"), b"while");
         assert_eq!(links.hits(&FROM_NODE), 1);
     }
 
@@ -160,12 +159,12 @@ mod tests {
         let mut old = TcpStream::connect(address).await.expect("the proxy listens");
         assert!(round_trip(&mut old, b"before").await.is_ok());
         links.set(&TO_NODE, &LinkFault::Reset);
-        let reply = timeout(REPLY_TIMEOUT, old.read(&mut [0; 8])).await.expect("at once");
+        let reply = timeout(REPLY_TIMEOUT, old.read(&mut [0; 8])).await.expect("no timeout");
         assert_eq!(reply.expect_err("reset").kind(), std::io::ErrorKind::ConnectionReset);
-        // The kernel takes it; the reset may be there before this task looks.
+        // The kernel completes the handshake, but the reset may arrive before `connect` returns.
         match TcpStream::connect(address).await {
             Ok(mut new) => assert!(
-                timeout(REPLY_TIMEOUT, round_trip(&mut new, b"while")).await.expect("at once").is_err()
+                timeout(REPLY_TIMEOUT, round_trip(&mut new, b"while")).await.expect("no timeout").is_err()
             ),
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
         }
@@ -180,11 +179,14 @@ mod tests {
         let mut stream = TcpStream::connect(address).await.expect("the proxy listens");
         assert!(round_trip(&mut stream, b"before").await.is_ok());
         links.set(&TO_NODE, &LinkFault::HalfOpen);
-        assert!(timeout(NO_REPLY_WAIT, round_trip(&mut stream, b"while")).await.is_err(), "it vanishes");
+        assert!(
+            timeout(NO_REPLY_WAIT, round_trip(&mut stream, b"while")).await.is_err(),
+            "the data must be discarded"
+        );
         links.set(&TO_NODE, &LinkFault::Healthy);
         assert!(
             timeout(NO_REPLY_WAIT, round_trip(&mut stream, b"after")).await.is_err(),
-            "also afterwards: bytes are missing"
+            "a connection that lost data must stay broken"
         );
         let mut new = TcpStream::connect(address).await.expect("the proxy listens");
         assert!(round_trip(&mut new, b"new").await.is_ok());

@@ -1,4 +1,4 @@
-//! One connection through a proxy: two pumps, each in the mood of its link.
+//! Relays one proxied connection. Each direction has a pump that applies the fault of its link.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +13,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::link_faults::{Link, LinkFault};
 
-/// The most bytes that travel as one piece.
+/// The size of one read from the sender. Delays apply per chunk.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// How many pieces of one direction may wait: what does not fit stays with the sender, as in a full pipe.
+/// The number of chunks that one direction buffers. When the queue is full, TCP backpressure blocks the
+/// sender.
 const QUEUED_CHUNKS_MAX: usize = 256;
 
 /// The two directions of a connection.
 pub(crate) struct LinkPair {
-    /// From who connected to who was connected to.
+    /// The link from the side that connected to the side that accepted.
     pub forward: Arc<Link>,
-    /// The other way.
+    /// The link in the opposite direction.
     pub reverse: Arc<Link>,
 }
 
-/// Carries bytes both ways until one end closes, a link resets, or the far end goes without a word.
+/// Relays data in both directions until one side closes the connection or a link is set to
+/// [`LinkFault::Reset`].
 pub(crate) async fn relay(mut downstream: TcpStream, mut upstream: TcpStream, links: &LinkPair, seed: u64) {
     let closed = CancellationToken::new();
     let (mut forward_fault, mut reverse_fault) = (links.forward.fault(), links.reverse.fault());
@@ -46,15 +48,15 @@ pub(crate) async fn relay(mut downstream: TcpStream, mut upstream: TcpStream, li
     };
     if was_reset {
         links.forward.record_hit();
-        // Should that fail, both connections merely end.
+        // If this fails, both connections are closed normally instead of being reset.
         drop(downstream.set_zero_linger().and(upstream.set_zero_linger()));
     }
 }
 
-/// Waits until the link resets its connections.
+/// Waits until the link's fault is [`LinkFault::Reset`].
 async fn wait_for_reset(fault: &mut watch::Receiver<LinkFault>) {
     if fault.wait_for(|fault| matches!(fault, LinkFault::Reset)).await.is_err() {
-        // Nobody sets moods any more: the run is over.
+        // The sender was dropped, so the run is over and no reset will come.
         std::future::pending().await
     }
 }
@@ -92,7 +94,8 @@ async fn read(
         let length = match from.read(&mut buffer).await {
             Ok(length) if length > 0 => length,
             _ => {
-                // An end here is an end there, unless it is one that nobody is told of.
+                // Propagate the close, but not while the link is half-open: the other side must not notice it
+                // then.
                 drop(fault.wait_for(|fault| !matches!(fault, LinkFault::HalfOpen)).await);
                 return closed.cancel();
             }
@@ -118,7 +121,7 @@ async fn write(
     closed: &CancellationToken,
 ) {
     let mut fault = link.fault();
-    // A connection that has lost bytes never carries any again.
+    // Once a connection has lost data, forwarding later data would corrupt the stream.
     let mut lost = false;
     while let Some(chunk) = receiver.recv().await {
         sleep_until(chunk.due).await;
@@ -130,7 +133,7 @@ async fn write(
         }
         lost |= matches!(*fault.borrow(), LinkFault::HalfOpen);
         if lost {
-            // The sender believes that it arrived.
+            // The sender's write has already succeeded, so it does not notice the loss.
             link.record_hit();
             continue;
         }

@@ -1,4 +1,4 @@
-//! Where nodes live: all on loopback, or each in a namespace of its own.
+//! The network layout: either all nodes on loopback, or each node in its own network namespace.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
@@ -12,34 +12,34 @@ use super::peer_process::node_owning_socket;
 use super::{CLIENTS, netns};
 use crate::host::cleanup::RunTag;
 
-/// The ports of a node in a namespace.
+/// The ports used inside each namespace.
 const PROXY_PORT: u16 = 7000;
 const NODE_PORT: u16 = 7001;
 
-/// Where nodes live. Cheap to clone.
+/// The network layout of a run. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     namespaces: Option<(Subnet, Arc<BTreeMap<u64, NetNamespace>>)>,
-    /// The pids of nodes: on loopback, the only way to tell who connects.
+    /// The pid of each node, used on loopback to identify the sender of a connection.
     pids: Arc<Mutex<BTreeMap<u64, u32>>>,
 }
 
 /// The addresses of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeAddresses {
-    /// Where it listens.
+    /// The address on which the node listens.
     pub listen: SocketAddr,
-    /// Where its proxy does.
+    /// The address of the node's proxy, which the node advertises.
     pub proxy: SocketAddr,
 }
 
 impl Network {
-    /// All nodes on 127.0.0.1.
+    /// Returns a layout with all nodes on 127.0.0.1.
     pub fn loopback() -> Self {
         Self { namespaces: None, pids: Arc::default() }
     }
 
-    /// Each of these nodes in a new namespace.
+    /// Creates a bridge and a namespace for each of `nodes`.
     pub async fn with_namespaces(tag: &RunTag, nodes: &[u64]) -> Result<Self> {
         let subnet = Subnet::for_this_process();
         create_bridge(tag, subnet).await?;
@@ -50,23 +50,24 @@ impl Network {
         Ok(Self { namespaces: Some((subnet, Arc::new(namespaces))), pids: Arc::default() })
     }
 
-    /// A node's namespace; none on loopback.
+    /// Returns the namespace of `node`, or `None` on loopback.
     pub fn netns(&self, node: u64) -> Option<&NetNamespace> {
         self.namespaces.as_ref().and_then(|(_, namespaces)| namespaces.get(&node))
     }
 
-    /// The source address of a node's, or the clients', packets; none on loopback.
+    /// Returns the source address of packets from `node`, which may be [`CLIENTS`]. Returns `None` on
+    /// loopback.
     pub fn source_address(&self, node: u64) -> Option<Ipv4Addr> {
         let (subnet, _) = self.namespaces.as_ref()?;
         Some(if node == CLIENTS { subnet.clients() } else { subnet.node(node) })
     }
 
-    /// Notes a node's process.
+    /// Records the current pid of `node`.
     pub fn record_pid(&self, node: u64, pid: u32) {
         self.pids.lock().unwrap_or_else(PoisonError::into_inner).insert(node, pid);
     }
 
-    /// Who is at the other end (`peer`) of a connection that was taken at `local_addr`.
+    /// Returns the node that opened a connection from `peer` to `local_addr`, or [`CLIENTS`].
     pub fn identify_peer(&self, peer: SocketAddr, local_addr: SocketAddr) -> u64 {
         if let (Some((subnet, _)), IpAddr::V4(address)) = (&self.namespaces, peer.ip()) {
             return subnet.node_at(address);
@@ -75,7 +76,7 @@ impl Network {
         node_owning_socket(peer, local_addr, &pids.into_iter().collect::<Vec<_>>())
     }
 
-    /// Binds a node's proxy, and chooses where the node itself is to listen.
+    /// Binds the listener of a node's proxy and chooses the node's own listen address.
     pub async fn bind_proxy(&self, node: u64) -> Result<(NodeAddresses, TcpListener)> {
         let Some((subnet, namespaces)) = &self.namespaces else {
             let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("no free port")?;
@@ -92,17 +93,19 @@ impl Network {
         Ok((addresses, TcpListener::from_std(listener)?))
     }
 
-    /// Connects to a node itself from where its proxy is.
+    /// Connects directly to a node, from inside its namespace if it has one.
     pub async fn connect(&self, node: u64, listen: SocketAddr) -> Result<TcpStream> {
         let Some(netns) = self.netns(node) else { return Ok(TcpStream::connect(listen).await?) };
-        // To an address of its own namespace: it is there at once or refused at once.
+        // A blocking connect is fine: the address is local to the namespace, so it succeeds or fails
+        // immediately.
         let stream = netns.run_inside(move || StdStream::connect(listen)).await??;
         stream.set_nonblocking(true)?;
         Ok(TcpStream::from_std(stream)?)
     }
 }
 
-/// A port that nobody has now. Another process may take it before the node does; then the node says so, and the run ends.
+/// Returns a loopback address that is currently free. If another process binds it first, the node fails to
+/// start and the run ends with an error.
 fn free_port() -> Result<SocketAddr> {
     let listener = StdListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free port")?;
     Ok(listener.local_addr()?)

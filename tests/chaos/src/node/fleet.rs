@@ -1,4 +1,4 @@
-//! All nodes of a cluster.
+//! Creates, starts and kills the nodes of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -19,60 +19,57 @@ use crate::net::link_faults::Links;
 use crate::net::proxy::Proxy;
 use crate::net::topology::{Network, NodeAddresses};
 
-/// How long a process may take to listen.
+/// How long a node may take to start listening.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a fleet is made of.
+/// The options for creating a [`NodeSet`].
 #[derive(Clone, Debug)]
 pub(crate) struct NodeSetOptions {
-    /// The program.
+    /// The path of the `flotilla` binary.
     pub binary: PathBuf,
-    /// The run's folder.
+    /// The run directory.
     pub dir: PathBuf,
-    /// How many nodes; the first three run the controller.
+    /// The number of nodes. The first three also run the controller.
     pub nodes: u64,
-    /// How many shards the cluster has.
+    /// The number of shards.
     pub shards: u32,
-    /// Settings of every node, as TOML lines.
+    /// Node settings for all nodes, as names and TOML values.
     pub settings: Vec<(String, String)>,
-    /// Whether each node has a disk of its own.
+    /// Whether each node gets a dedicated loop disk.
     pub disks: bool,
-    /// The cluster's id, 32 hexadecimal digits.
+    /// The cluster id, as 32 hexadecimal digits.
     pub cluster: String,
 }
 
-/// A node.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Where it serves.
     pub addresses: NodeAddresses,
-    /// Its process.
     pub process: NodeProcess,
-    /// Its disk, if it has one of its own.
+    /// The node's loop disk. `None` if its data is stored directly in the run directory.
     pub disk: Option<Disk>,
 }
 
-/// All nodes, with the proxies before them.
+/// All nodes of a cluster and their proxies.
 #[derive(Debug)]
 pub(crate) struct NodeSet {
     nodes: BTreeMap<u64, Node>,
-    /// Those that a fault has taken down: they may be down.
+    /// Nodes that a fault has killed or may cause to exit. Any other exit is a violation.
     exit_allowed: Mutex<BTreeSet<u64>>,
-    /// Variables in the environment of every node that starts from now on.
+    /// Environment variables passed to every node that starts.
     env_vars: Mutex<EnvVars>,
     network: Network,
     links: Links,
     _proxies: JoinSet<()>,
 }
 
-/// Names and values.
+/// Environment variables as name-value pairs.
 pub(crate) type EnvVars = Vec<(OsString, OsString)>;
 
-/// How many nodes run the controller.
+/// The number of nodes that run the controller.
 const CONTROLLERS: u64 = 3;
 
 impl NodeSet {
-    /// Makes and starts all nodes; gives them once they listen.
+    /// Creates and starts all nodes, and waits until they are listening.
     pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
@@ -112,37 +109,35 @@ impl NodeSet {
         Ok(nodes)
     }
 
-    /// Every node's id.
+    /// Returns the ids of all nodes in ascending order.
     pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
-    /// A node.
     pub fn node(&self, node: u64) -> Result<&Node> {
-        self.nodes.get(&node).with_context(|| format!("there is no node {node}"))
+        self.nodes.get(&node).with_context(|| format!("unknown node {node}"))
     }
 
-    /// The links between nodes, and between them and clients.
+    /// Returns the fault state of all links.
     pub fn links(&self) -> &Links {
         &self.links
     }
 
-    /// Where nodes live.
     pub fn network(&self) -> &Network {
         &self.network
     }
 
-    /// Where clients reach the nodes.
+    /// Returns the proxy addresses, which clients connect to.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.addresses.proxy.to_string()).collect()
     }
 
-    /// Where nodes are asked how they are: directly.
+    /// Returns each node's id and listen address. Status polls use these addresses to bypass the proxies.
     pub fn addresses(&self) -> Vec<(u64, String)> {
         self.nodes.iter().map(|(id, node)| (*id, node.addresses.listen.to_string())).collect()
     }
 
-    /// Kills nodes at once; gives what shows it.
+    /// Sends SIGKILL to `nodes` and returns the evidence that they died.
     pub fn kill(&self, nodes: &[u64]) -> Result<String> {
         let mut evidence = Vec::new();
         for node in nodes {
@@ -153,12 +148,12 @@ impl NodeSet {
         Ok(evidence.join(", "))
     }
 
-    /// Starts a node that is down.
+    /// Starts a stopped node.
     pub fn restart(&self, node: u64) -> Result<()> {
         self.start_with(node, &[], &[])
     }
 
-    /// The same with variables in its environment.
+    /// Starts a stopped node with additional environment variables.
     pub fn restart_with(&self, node: u64, env_vars: &[(OsString, OsString)]) -> Result<()> {
         self.start_with(node, &[], env_vars)
     }
@@ -174,50 +169,51 @@ impl NodeSet {
         Ok(())
     }
 
-    /// Sets what stands in the environment of every node that starts from now on.
+    /// Sets the environment variables for all later node starts.
     pub fn set_env_vars(&self, env_vars: EnvVars) {
         *self.env_vars.lock().unwrap_or_else(PoisonError::into_inner) = env_vars;
     }
 
-    /// From now until its next start, a node may end.
+    /// Allows `node` to exit without causing a violation, until its next start.
     pub fn allow_exit(&self, node: u64) {
         self.lock().insert(node);
     }
 
-    /// From now on, a node must not end by itself.
+    /// Reverts [`Self::allow_exit`].
     pub fn forbid_exit(&self, node: u64) {
         self.lock().remove(&node);
     }
 
-    /// Nodes that have ended without a fault that takes them down, with how they ended.
+    /// Returns the nodes that have exited although no fault allowed it, with their exit statuses.
     pub fn unexpected_exits(&self) -> Vec<(u64, ExitStatus)> {
         let exit_allowed = self.lock().clone();
         let expected_up = self.nodes.iter().filter(|(id, _)| !exit_allowed.contains(id));
         expected_up.filter_map(|(id, node)| Some((*id, node.process.exit_status()?))).collect()
     }
 
-    /// Nodes that do not run.
+    /// Returns the nodes that are not running.
     pub fn stopped_nodes(&self) -> Vec<u64> {
         let down = self.nodes.iter().filter(|(_, node)| node.process.pid().is_none());
         down.map(|(id, _)| *id).collect()
     }
 
-    /// What the process of each node that runs holds.
+    /// Returns the resource usage of each running node.
     pub fn resource_usage(&self) -> Vec<(u64, ResourceUsage)> {
         let usage_of =
             |(id, node): (&u64, &Node)| Some((*id, ResourceUsage::of_process(node.process.pid()?)?));
         self.nodes.iter().filter_map(usage_of).collect()
     }
 
-    /// Waits until a node listens; an error, with the end of its log, if it ends instead.
+    /// Waits until `node` accepts connections. If it exits or times out, the error includes the tail of its
+    /// log.
     pub async fn wait_until_listening(&self, node: u64) -> Result<()> {
         let (deadline, entry) = (Instant::now() + LISTEN_TIMEOUT, self.node(node)?);
         while self.network.connect(node, entry.addresses.listen).await.is_err() {
             let has_exited = entry.process.pid().is_none();
-            ensure!(!has_exited, "node {node} ended instead of listening:\n{}", entry.process.log_tail());
+            ensure!(!has_exited, "node {node} exited during startup:\n{}", entry.process.log_tail());
             ensure!(
                 Instant::now() < deadline,
-                "node {node} does not listen after {LISTEN_TIMEOUT:?}:\n{}",
+                "node {node} is not listening after {LISTEN_TIMEOUT:?}:\n{}",
                 entry.process.log_tail()
             );
             sleep(Duration::from_millis(20)).await;

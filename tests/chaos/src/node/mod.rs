@@ -1,4 +1,5 @@
-//! Nodes: real processes, each with a directory, perhaps a disk and a namespace of its own.
+//! Runs and monitors node processes. Each has its own directory, and optionally its own disk and network
+//! namespace.
 
 pub(crate) mod fleet;
 pub(crate) mod process;

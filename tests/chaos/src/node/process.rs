@@ -1,4 +1,4 @@
-//! The process of a node.
+//! Starts, signals and stops the process of one node.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -14,27 +14,27 @@ use tokio::time::{Instant, sleep};
 
 use crate::host::command::find_program;
 
-/// How long a polite stop may take.
+/// How long a graceful shutdown may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often to look whether a process has ended.
+/// How often to check whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How much of a log is shown.
+/// The number of log lines included in error messages.
 const TAIL_LINES: usize = 15;
 
-/// What a node is started with.
+/// The parameters for starting a node's process.
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessSpec {
-    /// Its id.
+    /// The node id.
     pub node: u64,
-    /// The program.
+    /// The path of the `flotilla` binary.
     pub binary: PathBuf,
-    /// Its folder, for its log.
+    /// The directory for the node's log, settings file and strace output.
     pub dir: PathBuf,
-    /// Where its data is.
+    /// The node's data directory.
     pub data: PathBuf,
-    /// The arguments after `flotilla node`, without those of a birth.
+    /// The arguments after `flotilla node`, excluding the bootstrap flags.
     pub arguments: Vec<String>,
-    /// Its namespace's file, if it lives in one.
+    /// The path of the node's network namespace, if it has one.
     pub netns: Option<PathBuf>,
 }
 
@@ -46,25 +46,24 @@ pub(crate) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Not running yet.
+    /// Creates the handle without starting the process.
     pub fn new(spec: ProcessSpec) -> Self {
         Self { spec, child: Mutex::new(None) }
     }
 
-    /// What it is started with.
     pub fn spec(&self) -> &ProcessSpec {
         &self.spec
     }
 
-    /// Where it writes its log.
+    /// Returns the path of the file that receives the node's stdout and stderr.
     pub fn log_path(&self) -> PathBuf {
         self.spec.dir.join("log")
     }
 
-    /// Starts it with further arguments and variables; gives its pid.
+    /// Starts the process with additional arguments and environment variables, and returns its pid.
     pub fn start(&self, extra_args: &[String], env_vars: &[(OsString, OsString)]) -> Result<u32> {
         let node = self.spec.node;
-        ensure!(self.pid().is_none(), "node {node} runs already");
+        ensure!(self.pid().is_none(), "node {node} is already running");
         let log = File::options().create(true).append(true).open(self.log_path())?;
         let mut command = self.command()?;
         command.args(extra_args);
@@ -79,7 +78,8 @@ impl NodeProcess {
         Ok(pid)
     }
 
-    /// Each program before the node's replaces itself by the next, so that the pid stays.
+    /// Builds the command line. The wrappers (`nsenter`, `setpriv`) `exec` the next program, so the child's
+    /// pid is the node's pid.
     fn command(&self) -> Result<Command> {
         let mut line: Vec<OsString> = Vec::new();
         if let Some(netns) = &self.spec.netns {
@@ -87,30 +87,30 @@ impl NodeProcess {
             net.push(netns);
             line.extend(["nsenter".into(), net]);
         }
-        // A node must not outlive a run that was killed.
+        // The parent-death signal kills the node if the harness is killed.
         line.extend(["setpriv", "--pdeathsig", "KILL"].map(OsString::from));
         line.push(self.spec.binary.clone().into());
         line.push("node".into());
-        let program =
-            find_program(&line[0].to_string_lossy()).context("setpriv and nsenter are in util-linux")?;
+        let program = find_program(&line[0].to_string_lossy())
+            .context("setpriv or nsenter not found: install util-linux")?;
         let mut command = Command::new(program);
         command.args(&line[1..]).args(&self.spec.arguments);
         Ok(command)
     }
 
-    /// Its pid while it runs; paused counts.
+    /// Returns the pid if the process is running or paused.
     pub fn pid(&self) -> Option<u32> {
         let mut child = self.lock();
         let child = child.as_mut()?;
         matches!(child.try_wait(), Ok(None)).then(|| child.id())
     }
 
-    /// How it ended, if it was started and ended by itself.
+    /// Returns the exit status if the process has exited on its own.
     pub fn exit_status(&self) -> Option<ExitStatus> {
         self.lock().as_mut().and_then(|child| child.try_wait().ok().flatten())
     }
 
-    /// Forgets a process that ended by itself.
+    /// Clears the handle of a process that has exited on its own.
     pub fn clear_exited(&self) {
         let mut child = self.lock();
         if child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None))) {
@@ -118,25 +118,24 @@ impl NodeProcess {
         }
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let node = self.spec.node;
-        let Some(pid) = self.pid() else { bail!("node {node} does not run: {}", self.log_tail()) };
-        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("a pid out of range")?;
+        let Some(pid) = self.pid() else { bail!("node {node} is not running: {}", self.log_tail()) };
+        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("pid out of range")?;
         kill_process(pid, signal).with_context(|| format!("cannot signal node {node}"))
     }
 
-    /// SIGKILL; gives what shows that it worked.
+    /// Sends SIGKILL, waits for the process to die, and returns the evidence.
     pub fn kill(&self) -> Result<String> {
         self.signal(Signal::KILL)?;
-        let mut child = self.lock().take().context("it ran a moment ago")?;
+        let mut child = self.lock().take().context("the process handle was taken concurrently")?;
         let status = child.wait()?;
         let node = self.spec.node;
-        ensure!(status.signal() == Some(9), "node {node} was killed and ended with {status}");
-        Ok(format!("pid {} died of signal 9", child.id()))
+        ensure!(status.signal() == Some(9), "node {node} was sent SIGKILL but exited with {status}");
+        Ok(format!("pid {} killed by SIGKILL", child.id()))
     }
 
-    /// SIGTERM; waits until it has ended well.
+    /// Sends SIGTERM and waits for the process to exit. Fails on a timeout or an unsuccessful exit status.
     pub async fn stop(&self) -> Result<String> {
         self.signal(Signal::TERM)?;
         let (node, deadline) = (self.spec.node, Instant::now() + SHUTDOWN_TIMEOUT);
@@ -145,7 +144,7 @@ impl NodeProcess {
                 let pid = self.lock().take().map_or(0, |child| child.id());
                 ensure!(
                     status.success(),
-                    "node {node} was stopped politely and ended with {status}:\n{}",
+                    "node {node} exited with {status} during a graceful shutdown:\n{}",
                     self.log_tail()
                 );
                 return Ok(format!("pid {pid} stopped"));
@@ -159,18 +158,18 @@ impl NodeProcess {
         }
     }
 
-    /// The kernel's letter for its state: R, S, D, T (stopped) ...
+    /// Returns the process state from `/proc/<pid>/stat`, such as `R`, `S`, `D` or `T` (stopped).
     pub fn state(&self) -> Option<char> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid()?)).ok()?;
         stat.rsplit_once(") ")?.1.chars().next()
     }
 
-    /// The whole log so far.
+    /// Returns the node's whole log, across restarts.
     pub fn log_text(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
-    /// The end of its log.
+    /// Returns the last [`TAIL_LINES`] lines of the log.
     pub fn log_tail(&self) -> String {
         let text = self.log_text();
         let lines: Vec<_> = text.lines().collect();
@@ -185,15 +184,15 @@ impl NodeProcess {
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         if let Some(mut child) = self.lock().take() {
-            // It may have ended by itself; then there is nothing to kill.
+            // The process may already have exited.
             drop(child.kill());
             drop(child.wait());
         }
     }
 }
 
-/// Environment variables that would change what is tested: settings, and somebody's keys to a store. Where migrations go is in a
-/// file of the run.
+/// Returns the environment variables that a node must not inherit: node settings and the user's AWS
+/// credentials. Migrations read their credentials from a file in the run directory.
 fn inherited_env_vars_to_remove() -> impl Iterator<Item = OsString> {
     let affects_node = |name: &OsString| {
         let name = name.to_string_lossy();

@@ -1,4 +1,4 @@
-//! What a node says of itself.
+//! RPCs that query one node for its status, digests and migration jobs.
 
 use std::time::Duration;
 
@@ -13,34 +13,34 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_workload::views;
 use tokio::time::timeout;
 
-/// How long a node may take to answer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
-/// A digest reads every row.
+/// Longer than [`RPC_TIMEOUT`] because computing a digest reads every row.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks a node how it is.
+/// Returns the status of all replicas on the node at `address`.
 pub(crate) async fn get_status(env: &Environment, address: &str) -> Result<GetStatusResponse, String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(RPC_TIMEOUT, node.get_status(GetStatusRequest { gid: None })).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {RPC_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
     }
 }
 
-/// Asks a node for the cloud migrations that its own replica of the controller remembers; none where there is no such replica.
+/// Returns the migration jobs in the node's local controller replica, using a stale read. The list is empty
+/// if the node has no such replica.
 pub(crate) async fn list_jobs(env: &Environment, address: &str) -> Result<Vec<JobView>, String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = MigrationServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(RPC_TIMEOUT, node.list(ListRequest { stale: true, ..ListRequest::default() })).await {
         Ok(Ok(response)) => Ok(response.into_inner().jobs.iter().map(views::job_view).collect()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {RPC_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
     }
 }
 
-/// Asks a node for the digest of its replica of a group: the applied index and the digest.
+/// Returns the applied index and the digest of the node's replica of group `gid`.
 pub(crate) async fn get_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
@@ -51,11 +51,11 @@ pub(crate) async fn get_digest(env: &Environment, address: &str, gid: u64) -> Re
             response.found.then_some((response.applied, response.digest)).ok_or_else(not_found)
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {DIGEST_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {DIGEST_TIMEOUT:?}")),
     }
 }
 
-/// Whether a replica is only being opened: it does not know its own term and members yet, and its numbers are none.
+/// Returns whether the replica is still opening. Its term, members and indexes are placeholders until then.
 pub(crate) fn is_opening(status: &ReplicaStatus) -> bool {
     status.role == "learner" && status.term == 0 && status.members.is_empty() && status.applied == 0
 }

@@ -1,4 +1,5 @@
-//! Asking every node how it is, again and again: for the record, and for faults that want to know who leads.
+//! Polls the status of every node. The results go into the history for invariant checks, and let faults find
+//! the current leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,54 +16,57 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::status_client;
 
-/// Between two rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What all nodes that answered said last.
+/// The cluster's state as of the latest poll.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterStatus {
-    /// By node; one that did not answer is not there.
+    /// The replicas of each node. Nodes that did not respond are absent.
     pub nodes: BTreeMap<u64, Vec<ReplicaView>>,
-    /// On which nodes each group has members, as its leader knows: by group, with its members' ids and whether they vote.
+    /// The members of each group according to its leader, as `(node, member id, is voter)`.
     pub members: BTreeMap<u64, Vec<(u64, u64, bool)>>,
-    /// Up to which entry each group's leader has thrown its log away: whoever misses one of those needs a snapshot.
+    /// The last purged log index of each group's leader. A follower that is behind this index needs a
+    /// snapshot.
     pub purged: BTreeMap<u64, u64>,
 }
 
 impl ClusterStatus {
-    /// The groups that somebody leads, without the controller.
+    /// Returns the groups that have a leader, excluding the controller.
     pub fn groups(&self) -> Vec<u64> {
         self.members.keys().copied().filter(|gid| *gid != 0).collect()
     }
 
-    /// The node that leads a group: of several that believe to, the one of the greatest term.
+    /// Returns the node that leads group `gid`. If several claim to, the highest incarnation and term wins.
     pub fn leader(&self, gid: u64) -> Option<u64> {
         self.leader_replica(gid).map(|(node, _)| node)
     }
 
-    /// The same, with its view of its replica.
+    /// Like [`Self::leader`], but also returns the leader's replica status.
     pub fn leader_replica(&self, gid: u64) -> Option<(u64, &ReplicaView)> {
         let all = self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |replica| (*node, replica)));
         let leaders = all.filter(|(_, replica)| replica.gid == gid && replica.role == "leader");
         leaders.max_by_key(|(_, replica)| (replica.incarnation, replica.term))
     }
 
-    /// The nodes of a group.
+    /// Returns the nodes that host a member of group `gid`.
     pub fn nodes_of(&self, gid: u64) -> BTreeSet<u64> {
         self.members.get(&gid).into_iter().flatten().map(|(node, _, _)| *node).collect()
     }
 
-    /// The groups with a member on this node, each with how far it has committed, as its leader says.
+    /// Returns `(gid, leader's commit index)` for each group that has a member on `node`.
     pub fn committed_on(&self, node: u64) -> Vec<(u64, u64)> {
         let groups = self.members.keys().filter(|gid| self.nodes_of(**gid).contains(&node));
         groups.filter_map(|gid| Some((*gid, self.leader_replica(*gid)?.1.committed))).collect()
     }
 
-    /// Whether every group has a leader, all its members vote, and each is where its node is and has nearly caught up; if not,
-    /// what is missing. Only then may a disk be taken away: a group that rebuilds one replica cannot spare another.
+    /// Checks that all `nodes` respond, every group has a leader, and every member is a running voter that
+    /// has nearly caught up. The error describes the first unmet condition.
+    ///
+    /// A fault may destroy a disk only while this check passes, because a group that is rebuilding one
+    /// replica cannot afford to lose another.
     pub fn check_health(&self, nodes: &[u64]) -> Result<(), String> {
         if let Some(unresponsive) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(format!("node {unresponsive} does not answer"));
+            return Err(format!("node {unresponsive} is not responding"));
         }
         for (node, replica) in
             self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |replica| (node, replica)))
@@ -82,7 +86,7 @@ impl ClusterStatus {
                 member_node == node && *member == replica.member && *is_voter
             }) {
                 return Err(format!(
-                    "member {} of group {gid} on node {node} does not vote yet",
+                    "member {} of group {gid} on node {node} is not a voter yet",
                     replica.member
                 ));
             }
@@ -104,31 +108,31 @@ impl ClusterStatus {
     }
 }
 
-/// So many entries behind still counts as caught up.
+/// The maximum lag at which a replica still counts as caught up.
 const LAG_ENTRIES_MAX: u64 = 200;
 
-/// Who watches.
+/// Polls all nodes and records their status in the history.
 pub(crate) struct StatusPoller {
     pub env: Environment,
     pub addresses: Vec<(u64, String)>,
     pub stopwatch: Stopwatch,
     pub sink: Arc<dyn HistorySink>,
-    /// Held by whoever asks, until what was said is written down: of two who ask at a time the later one might write first, and nodes would
-    /// seem to go back.
+    /// Held from the start of a poll until its results are recorded. Otherwise concurrent polls could be
+    /// recorded out of order, and a node's state would appear to go backwards.
     pub poll_lock: Arc<Mutex<()>>,
 }
 
-/// What one node said.
+/// The result of polling one node.
 struct NodeReport {
     at_ns: u64,
     node: u64,
     status: Option<GetStatusResponse>,
-    /// The cloud migrations that its replica of the controller remembers.
+    /// The migration jobs in the node's controller replica.
     jobs: Vec<JobView>,
 }
 
 impl StatusPoller {
-    /// Watches until it is dropped.
+    /// Polls periodically and publishes the results to `statuses`, until the future is dropped.
     pub async fn run(self, statuses: watch::Sender<ClusterStatus>) {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,13 +158,14 @@ impl StatusPoller {
         }
     }
 
-    /// What every node says now, with the digests of all replicas of those that can tell. Written down.
+    /// Polls all nodes once and requests the digest of every replica. Records the views in the history and
+    /// returns them.
     pub async fn views_with_digests(&self) -> Vec<NodeView> {
         let _guard = self.poll_lock.lock().await;
         let mut views = Vec::new();
         for report in self.poll_all().await {
             let mut view = report.view();
-            // Anew, since what other nodes were asked took a while.
+            // Take a new timestamp, because computing the digests of the previous nodes takes time.
             view.at_ns = self.stopwatch.now_ns();
             let address =
                 self.addresses.iter().find(|(node, _)| *node == view.node).map(|(_, address)| address);
@@ -225,10 +230,10 @@ fn cluster_status(reports: &[NodeReport]) -> ClusterStatus {
     status
 }
 
-/// Who led each group last, so that elections get their marks.
+/// Detects leader changes between polls and turns them into history events.
 #[derive(Default)]
 struct ElectionTracker {
-    /// By group: incarnation and term.
+    /// The incarnation and term of each group's last known leader.
     last: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -253,8 +258,8 @@ impl ElectionTracker {
     }
 }
 
-/// I10: what nodes hold of disk and memory. The limits are far above what the load needs, and far below what a leak
-/// comes to in an hour.
+/// Checks the `resource-bounds` invariant on the disk and memory usage of each node. The limits are far above
+/// what the workload needs, and far below what a leak would reach in an hour.
 struct UsageChecker {
     bounds: ResourceBounds,
 }

@@ -1,5 +1,5 @@
-//! How well the cluster served meanwhile: operations per second before the first fault and over all, the longest silence with each class of
-//! faults, and whether a shard at rest was ever silent for too long (I8).
+//! Measures throughput and outages, and checks the `availability` invariant: a shard that is not moving,
+//! electing a leader or near a fault must not have a long outage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,68 +10,78 @@ use flotilla_checker::invariants::availability;
 use crate::faults::FaultClass;
 
 const SECOND: u64 = 1_000_000_000;
-/// So long after a fault, its consequences are not over.
+/// How long the effects of a fault may last after it is healed.
 const FAULT_GRACE_NS: u64 = 3 * SECOND;
 
-/// So long a run goes on before the first fault, to see what the load comes to: later, hardly a second is without one.
+/// How long the workload runs before the first fault, to measure the baseline throughput. Later in the run,
+/// faults are almost always active.
 pub(crate) const BASELINE_DURATION: Duration = Duration::from_secs(4);
-/// So many whole seconds without faults make a rate worth looking at. There are as many in [`BASELINE_DURATION`].
+/// The number of whole seconds required for a baseline. [`BASELINE_DURATION`] always contains at least this
+/// many.
 const BASELINE_SECONDS_MIN: u64 = 3;
 
-/// While one node is gone at most, so many times fewer are enough: clients that never rest soon all wait for the group that elects, and the
-/// node's next start takes its part of the machine.
-const MILD_SLOWDOWN_MAX: f64 = 2.0;
-/// So much time of that makes a rate worth looking at: a single election must not decide.
-const MILD_SAMPLE_NS_MIN: u64 = 20 * SECOND;
+/// The factor by which the minimum throughput is lowered while a single node is down. Closed-loop clients
+/// soon all wait for the group that is electing a leader, and the node's restart competes for CPU.
+const ONE_NODE_DOWN_SLOWDOWN_MAX: f64 = 2.0;
+/// The total time with a single node down that is required to report a rate, so that one election cannot
+/// dominate it.
+const ONE_NODE_DOWN_SAMPLE_NS_MIN: u64 = 20 * SECOND;
 
-/// Over the whole run, faults included, so many times fewer operations than before the first are enough: killing all nodes
-/// again and again leaves hardly more.
+/// The factor by which the minimum throughput is lowered for the run as a whole. Repeatedly killing all nodes
+/// leaves little more than this.
 const OVERALL_SLOWDOWN_MAX: f64 = 4.0;
 
-/// How long a shard at rest may answer nobody while no fault is near, nor has been for [`FAULT_GRACE_NS`].
+/// The longest allowed outage of a stable shard, when no fault is active or ended within [`FAULT_GRACE_NS`].
 ///
-/// What the record shows to stir is excused, elections too, so the shard's leader is the same all the while; one that is silent for
-/// longer would have been replaced. In the simulation that takes three longest election timeouts and two pauses of a client, 3 s with
-/// the settings used here. The rest is for two cores that serve all nodes and clients. More than the deadline of clients it cannot
-/// be: what they gave up is no proof that somebody waited.
+/// Moves, freezes and elections are exempt, so the shard has the same leader throughout such an outage. A
+/// leader that was unresponsive for longer than this limit should have been replaced. The simulation allows
+/// three maximum election timeouts plus two client backoffs for that, which is 3 s with the settings used
+/// here. The extra second allows for two CPUs that run all nodes and clients.
+///
+/// The limit must stay below the clients' request timeout, because the history shows that a client was
+/// waiting only until its request timed out.
 const OUTAGE_NS_MAX: u64 = 4 * SECOND;
 
-/// What service was like.
+/// Throughput and outage statistics of a run.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct AvailabilityStats {
-    /// Acknowledged operations.
+    /// The number of acknowledged operations.
     pub acked: u64,
-    /// The same for each second from the first of them until all was healed.
+    /// Acknowledged operations per second, from the first one until all faults were healed.
     pub per_second: f64,
-    /// The same for each second before the first fault; none: there were too few of them.
+    /// The rate before the first fault. `None` if that period was too short.
     pub baseline_per_second: Option<f64>,
-    /// The same while a fault struck alone that takes away one node at most; none: that was too short.
-    pub mild_per_second: Option<f64>,
-    /// For each class of faults: how often, and the longest time without any acknowledged operation, in milliseconds.
+    /// The rate while a single node was down and no other fault was active. `None` if the total of those
+    /// periods was too short.
+    pub one_node_down_per_second: Option<f64>,
+    /// For each fault name, the number of injections and the longest time without an acknowledged operation,
+    /// in milliseconds.
     pub longest_outage_ms: BTreeMap<String, (u64, u64)>,
 }
 
 impl AvailabilityStats {
-    /// Where it was below this floor of operations a second.
+    /// Returns a message for each phase in which the throughput was below its share of `throughput_min`.
     pub(crate) fn throughput_shortfalls(&self, throughput_min: f64) -> Vec<String> {
         let overall = (self.per_second, throughput_min / OVERALL_SLOWDOWN_MAX, "over the whole run");
         let baseline = self.baseline_per_second.map(|rate| (rate, throughput_min, "before the first fault"));
-        let mild =
-            self.mild_per_second.map(|rate| (rate, throughput_min / MILD_SLOWDOWN_MAX, "with one node gone"));
+        let one_node_down = self
+            .one_node_down_per_second
+            .map(|rate| (rate, throughput_min / ONE_NODE_DOWN_SLOWDOWN_MAX, "with one node down"));
         let below = baseline
             .into_iter()
-            .chain(mild)
+            .chain(one_node_down)
             .chain([overall])
             .filter(|(rate, throughput_min, _)| rate < throughput_min);
         below
             .map(|(rate, throughput_min, when)| {
-                format!("{rate:.0} operations/s {when}, {throughput_min:.0} wanted")
+                format!("{rate:.0} operations/s {when}, expected at least {throughput_min:.0}")
             })
             .collect()
     }
 }
 
-/// Measures what was recorded until then; `acks` is when operations were acknowledged.
+/// Computes the statistics up to `until_ns`. `acks` holds the completion times of the acknowledged
+/// operations.
 pub(crate) fn measure(lines: &[HistoryLine], mut acks: Vec<u64>, until_ns: u64) -> AvailabilityStats {
     acks.retain(|at| *at <= until_ns);
     acks.sort_unstable();
@@ -86,7 +96,7 @@ pub(crate) fn measure(lines: &[HistoryLine], mut acks: Vec<u64>, until_ns: u64) 
     let mut stats = AvailabilityStats { acked: acks.len() as u64, ..AvailabilityStats::default() };
     stats.per_second = stats.acked as f64 / ((until_ns - first).max(1) as f64 / SECOND as f64);
     stats.baseline_per_second = baseline_rate(&acks, &faults);
-    stats.mild_per_second = mild_fault_rate(&acks, &faults);
+    stats.one_node_down_per_second = one_node_down_rate(&acks, &faults);
     for fault in &faults {
         let end = fault.until_ns.unwrap_or(*last) + FAULT_GRACE_NS;
         let outage_ms = longest_outage(&acks, fault.at_ns, end.min(until_ns)) / 1_000_000;
@@ -96,7 +106,8 @@ pub(crate) fn measure(lines: &[HistoryLine], mut acks: Vec<u64>, until_ns: u64) 
     stats
 }
 
-/// What may excuse shards that were silent. As in the simulation, but for faults: here their consequences take longer.
+/// Returns the history lines that can explain an outage. Each fault is extended by [`FAULT_GRACE_NS`],
+/// because real processes recover more slowly than simulated ones.
 pub(crate) fn context_lines(lines: &[HistoryLine]) -> Vec<HistoryLine> {
     let extend =
         |fault: &Fault| Fault { until_ns: fault.until_ns.map(|end| end + FAULT_GRACE_NS), ..fault.clone() };
@@ -108,7 +119,8 @@ pub(crate) fn context_lines(lines: &[HistoryLine]) -> Vec<HistoryLine> {
     relevant.collect()
 }
 
-/// I8: of the shards that these operations are about, those that were silent for too long without a reason.
+/// Returns a violation for each outage in `history` that exceeds [`OUTAGE_NS_MAX`] and that `context` does
+/// not explain.
 pub(crate) fn unexplained_outages(context: &mut Vec<HistoryLine>, history: Vec<Operation>) -> Vec<Violation> {
     let before = context.len();
     context.extend(history.into_iter().map(HistoryLine::Op));
@@ -117,8 +129,8 @@ pub(crate) fn unexplained_outages(context: &mut Vec<HistoryLine>, history: Vec<O
     found.iter().filter_map(|gap| gap.violation(OUTAGE_NS_MAX)).collect()
 }
 
-/// Acknowledged operations in the whole seconds before the first fault. Later ones without a fault are mostly those in which a cluster that
-/// takes long to recover still does so.
+/// Returns the throughput over the whole seconds before the first fault. Later fault-free periods are not
+/// used, because the cluster is usually still recovering during them.
 fn baseline_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
     let fault = faults.iter().map(|fault| fault.at_ns).min().unwrap_or(u64::MAX);
     let (from, to) = (acks.first()? / SECOND + 1, fault.min(*acks.last()?) / SECOND);
@@ -127,17 +139,20 @@ fn baseline_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
     (seconds >= BASELINE_SECONDS_MIN).then(|| within as f64 / seconds as f64)
 }
 
-/// Acknowledged operations in the time of mild faults that struck alone.
-fn mild_fault_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
-    let is_mild = |kind: &str| FaultClass::ALL.iter().any(|class| class.is_mild() && class.name() == kind);
-    let span = |fault: &&Fault| Some((fault.at_ns, fault.until_ns?, is_mild(&fault.kind)));
+/// Returns the throughput during single-node outages that overlapped no other fault.
+fn one_node_down_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
+    let is_single_node = |kind: &str| {
+        FaultClass::ALL.iter().any(|class| class.is_single_node_outage() && class.name() == kind)
+    };
+    let span = |fault: &&Fault| Some((fault.at_ns, fault.until_ns?, is_single_node(&fault.kind)));
     let spans: Vec<(u64, u64, bool)> = faults.iter().filter_map(span).collect();
     let is_alone = |at: usize| {
         let (from, to, _) = spans[at];
-        // What a mild one leads to is over soon.
-        let effective_end = |end: u64, mild: bool| if mild { end } else { end + FAULT_GRACE_NS };
+        // The cluster recovers quickly from a single-node outage, so it gets no grace period.
+        let effective_end =
+            |end: u64, single_node: bool| if single_node { end } else { end + FAULT_GRACE_NS };
         let mut others = spans.iter().enumerate().filter(|(other, _)| *other != at);
-        others.all(|(_, (start, end, mild))| *start >= to || effective_end(*end, *mild) <= from)
+        others.all(|(_, (start, end, single_node))| *start >= to || effective_end(*end, *single_node) <= from)
     };
     let alone = (0..spans.len()).filter(|at| spans[*at].2 && is_alone(*at)).map(|at| spans[at]);
     let before = |at: u64| acks.partition_point(|ack| *ack < at);
@@ -146,10 +161,10 @@ fn mild_fault_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
         time += to - from;
         within += before(to) - before(from);
     }
-    (time >= MILD_SAMPLE_NS_MIN).then(|| within as f64 / (time as f64 / SECOND as f64))
+    (time >= ONE_NODE_DOWN_SAMPLE_NS_MIN).then(|| within as f64 / (time as f64 / SECOND as f64))
 }
 
-/// The longest time without an acknowledged operation that reaches into this time.
+/// Returns the longest gap between acknowledgements that overlaps `from..to`.
 fn longest_outage(acks: &[u64], from: u64, to: u64) -> u64 {
     let start = acks.partition_point(|ack| *ack < from).saturating_sub(1);
     let mut longest = 0;
@@ -190,13 +205,14 @@ mod tests {
         assert_eq!(stats(Some(499.0), 499.0).throughput_shortfalls(500.0).len(), 1);
         assert_eq!(
             stats(None, 124.0).throughput_shortfalls(500.0),
-            ["124 operations/s over the whole run, 125 wanted"]
+            ["124 operations/s over the whole run, expected at least 125"]
         );
-        let mild = |rate| AvailabilityStats { mild_per_second: Some(rate), ..stats(None, 200.0) };
-        assert_eq!(mild(250.0).throughput_shortfalls(500.0), Vec::<String>::new());
+        let one_node_down =
+            |rate| AvailabilityStats { one_node_down_per_second: Some(rate), ..stats(None, 200.0) };
+        assert_eq!(one_node_down(250.0).throughput_shortfalls(500.0), Vec::<String>::new());
         assert_eq!(
-            mild(249.0).throughput_shortfalls(500.0),
-            ["249 operations/s with one node gone, 250 wanted"]
+            one_node_down(249.0).throughput_shortfalls(500.0),
+            ["249 operations/s with one node down, expected at least 250"]
         );
         assert_eq!(AvailabilityStats::default().throughput_shortfalls(1.0).len(), 1, "no traffic at all");
         assert_eq!(AvailabilityStats::default().throughput_shortfalls(0.0).len(), 0);
@@ -246,11 +262,11 @@ mod tests {
         let at = |second: u64| Fault { at_ns: second * SECOND, ..fault() };
         assert_eq!(baseline_rate(&acks, &[]), Some(10.0));
         assert_eq!(baseline_rate(&acks, &[&at(8), &at(5)]), Some(10.0));
-        assert_eq!(baseline_rate(&acks, &[&at(3)]), None, "the first second is not whole");
+        assert_eq!(baseline_rate(&acks, &[&at(3)]), None, "the first second does not count");
     }
 
     #[test]
-    fn mild_fault_rate_excludes_overlapping_faults() {
+    fn one_node_down_rate_excludes_overlapping_faults() {
         let acks: Vec<u64> = (0..1000).map(|tenth| tenth * SECOND / 10).collect();
         let of = |kind: &str, from: u64, to: u64| Fault {
             at_ns: from * SECOND,
@@ -258,11 +274,15 @@ mod tests {
             kind: kind.to_owned(),
             ..fault()
         };
-        let rate = |faults: &[Fault]| mild_fault_rate(&acks, &faults.iter().collect::<Vec<_>>());
+        let rate = |faults: &[Fault]| one_node_down_rate(&acks, &faults.iter().collect::<Vec<_>>());
         assert_eq!(rate(&[of("kill", 10, 20), of("power_loss", 20, 30)]), Some(10.0));
         assert_eq!(rate(&[of("kill", 10, 29)]), None, "too short");
-        assert_eq!(rate(&[of("kill", 10, 40), of("power_loss", 39, 41)]), None, "two nodes are gone");
-        assert_eq!(rate(&[of("kill_all", 5, 8), of("kill", 10, 40)]), None, "all had just been gone");
+        assert_eq!(rate(&[of("kill", 10, 40), of("power_loss", 39, 41)]), None, "two nodes are down");
+        assert_eq!(
+            rate(&[of("kill_all", 5, 8), of("kill", 10, 40)]),
+            None,
+            "within the grace period of kill_all"
+        );
         assert_eq!(rate(&[of("kill_all", 5, 8), of("kill", 11, 40), of("pause", 40, 90)]), Some(10.0));
     }
 }

@@ -1,4 +1,4 @@
-//! What faults act on: the fleet, what it said last, and who is being acted on.
+//! The state and helpers that all fault injectors share.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,31 +19,32 @@ use crate::node::fleet::{EnvVars, NodeSet};
 use crate::node::status_client;
 use crate::node::watch::ClusterStatus;
 
-/// How much longer a fault is held that nothing has met yet.
+/// How long a fault may be extended while there is no evidence that it took effect.
 const HOLD_EXTENSION_MAX: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What faults act on.
+/// The cluster under test, as seen by fault injectors and the final checks.
 pub(crate) struct RunContext {
     pub tag: RunTag,
     pub nodes: NodeSet,
     pub stopwatch: Stopwatch,
-    /// Whether links are cut by packet filters.
+    /// Whether partitions use iptables rather than the proxies.
     pub use_packet_filters: bool,
     pub statuses: watch::Receiver<ClusterStatus>,
     pub recorder: Arc<HistoryRecorder>,
     pub env: Environment,
     pub client: Client,
-    /// For more load.
+    /// Creates clients for additional load.
     pub client_factory: WorkloadContext,
-    /// How long the healed cluster may take for each step: all replicas there, settled, keys read, digests equal.
+    /// The timeout for each recovery step: replicas catching up, convergence, and the final reads.
     pub recovery_timeout: Duration,
+    /// The nodes that an active fault has claimed.
     pub claimed: Arc<Mutex<BTreeSet<u64>>>,
-    /// Keys that faults have used.
+    /// The keys that the `overload` fault has used. They are read back at the end of the run.
     pub keys: Mutex<Vec<String>>,
 }
 
-/// Nodes that one fault acts on; others leave them alone until it is dropped.
+/// Reserves nodes for one fault. No other fault can claim them until this value is dropped.
 pub(crate) struct NodeClaim {
     nodes: Vec<u64>,
     claimed: Arc<Mutex<BTreeSet<u64>>>,
@@ -59,34 +60,36 @@ impl Drop for NodeClaim {
 }
 
 impl RunContext {
-    /// Remembers keys that a fault has used, to be read at the end.
+    /// Adds keys to be read back at the end of the run.
     pub fn add_keys(&self, mut keys: Vec<String>) {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner).append(&mut keys);
     }
 
-    /// All of them; they are gone from here.
+    /// Removes and returns the keys added by [`Self::add_keys`].
     pub fn take_keys(&self) -> Vec<String> {
         std::mem::take(&mut *self.keys.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What the nodes said last.
+    /// Returns the result of the latest status poll.
     pub fn cluster_status(&self) -> ClusterStatus {
         self.statuses.borrow().clone()
     }
 
-    /// A node, mostly one that leads something.
+    /// Picks a node to inject a fault into: with 60% probability the leader of a random group, otherwise any
+    /// node that hosts a replica.
     pub fn pick_node(&self, rng: &Rng) -> u64 {
         let status = self.cluster_status();
         let mut groups = status.groups();
         groups.push(0);
         let leader = rng.pick(&groups).and_then(|gid| status.leader(*gid)).filter(|_| rng.permille(600));
-        // One that was drained does so little that hardly a fault shows.
+        // Skip drained nodes. They do so little I/O that a fault would leave no evidence.
         let hosts = status.nodes.iter().filter(|(_, replicas)| !replicas.is_empty());
         let hosts: Vec<u64> = hosts.map(|(node, _)| *node).collect();
         leader.or_else(|| rng.pick(&hosts).copied()).unwrap_or(1)
     }
 
-    /// Claims nodes, all of them; none if a fault acts on one of them, or one does not run.
+    /// Claims all `nodes`. Returns `None` if the list is empty, or if any of them is already claimed or is
+    /// not running.
     pub fn claim(&self, nodes: &[u64]) -> Option<NodeClaim> {
         let mut claimed = self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.is_empty() || nodes.iter().any(|node| claimed.contains(node) || !self.is_running(*node)) {
@@ -96,29 +99,29 @@ impl RunContext {
         Some(NodeClaim { nodes: nodes.to_vec(), claimed: self.claimed.clone() })
     }
 
-    /// Whether a node's process is there.
+    /// Returns whether the node's process is running or paused.
     pub fn is_running(&self, node: u64) -> bool {
         self.nodes.node(node).is_ok_and(|node| node.process.pid().is_some())
     }
 
-    /// Starts a node that is down.
+    /// Starts a stopped node and records the restart in the history.
     pub fn start_node(&self, node: u64) -> Result<()> {
         self.recorder.event("restarted", Some(node), "");
         self.nodes.restart(node)
     }
 
-    /// The same with variables in its environment.
+    /// Like [`Self::start_node`], with additional environment variables.
     pub fn start_node_with_env(&self, node: u64, env_vars: &EnvVars) -> Result<()> {
         self.recorder.event("restarted", Some(node), "");
         self.nodes.restart_with(node, env_vars)
     }
 
-    /// Starts every node that does not run, whatever became of it. None may have ended by itself unless a fault allows it.
+    /// Starts all stopped nodes. Records a violation for each node that exited although no fault allowed it.
     pub fn restart_stopped_nodes(&self) {
         for (node, status) in self.nodes.unexpected_exits() {
             let tail = self.nodes.node(node).map(|node| node.process.log_tail()).unwrap_or_default();
             self.recorder
-                .violation("process-health", &format!("node {node} ended by itself: {status}\n{tail}"));
+                .violation("process-health", &format!("node {node} exited unexpectedly: {status}\n{tail}"));
         }
         for node in self.nodes.stopped_nodes() {
             if let Err(error) = self.start_node(node) {
@@ -128,7 +131,8 @@ impl RunContext {
         }
     }
 
-    /// Kills a node if it still runs, and starts it again: as an operator does with one that has stopped serving.
+    /// Kills the node if it is still running and starts it again, as an operator would do with a node that
+    /// has stopped serving.
     pub async fn force_restart(&self, node: u64) -> Result<()> {
         if self.is_running(node) {
             self.nodes.kill(&[node])?;
@@ -137,7 +141,8 @@ impl RunContext {
         self.nodes.wait_until_listening(node).await
     }
 
-    /// Holds a fault for so long, and somewhat longer if nothing shows by then that it fired; gives how often that shows.
+    /// Waits for `hold`, and then for up to [`HOLD_EXTENSION_MAX`] longer until `count_hits` is nonzero.
+    /// Returns the number of hits.
     pub async fn hold_fault(&self, hold: Duration, count_hits: impl AsyncFn() -> Result<u64>) -> Result<u64> {
         sleep(hold).await;
         let deadline = Instant::now() + HOLD_EXTENSION_MAX;
@@ -150,10 +155,10 @@ impl RunContext {
         }
     }
 
-    /// Waits until all replicas of all groups are there and have caught up; says whether that came about.
+    /// Waits until [`ClusterStatus::check_health`] passes. Returns `false` if it does not within `limit`.
     pub async fn wait_healthy(&self, limit: Duration) -> bool {
         let (mut statuses, nodes) = (self.statuses.clone(), self.nodes.ids());
-        // The last picture may be from before what was just done.
+        // Skip one status update: its poll may have started before the caller's last action.
         statuses.mark_unchanged();
         let fresh = async {
             for _ in 0..2 {
@@ -166,16 +171,17 @@ impl RunContext {
         timeout(limit, fresh).await.is_ok()
     }
 
-    /// The same, where it must come about.
+    /// Like [`Self::wait_healthy`], but records a violation on timeout. `after` describes the preceding
+    /// event.
     pub async fn expect_healthy(&self, limit: Duration, after: &str) {
         if !self.wait_healthy(limit).await {
             let missing = self.cluster_status().check_health(&self.nodes.ids()).err().unwrap_or_default();
-            let message = format!("{after}, and not all replicas were back within {limit:?}: {missing}");
+            let message = format!("{after}, but the replicas did not recover within {limit:?}: {missing}");
             self.recorder.violation("convergence", &message);
         }
     }
 
-    /// Whether a node can tell the digests of all its replicas, which takes reading every row.
+    /// Returns whether `node` can compute the digests of all its replicas, which requires reading every row.
     pub async fn can_compute_digests(&self, node: u64) -> bool {
         let Ok(entry) = self.nodes.node(node) else { return false };
         let address = entry.addresses.listen.to_string();
@@ -187,14 +193,14 @@ impl RunContext {
         true
     }
 
-    /// Asks for a shard of one group to move to another, without waiting for it.
+    /// Requests a move of one shard from group `source` to group `target`, without waiting for the result.
     pub fn request_move(&self, source: u64, target: u64) {
         let config = self.client.config();
         let Some(shard) = config.shards.iter().position(|gid| *gid == source) else { return };
         let Ok(shard) = u32::try_from(shard) else { return };
         let client = self.client.clone();
         tokio::spawn(async move {
-            // Refused, or not heard of: then there is no move, and the links are cut all the same.
+            // If the request fails, the partition is still injected, only without a move in progress.
             drop(client.admin().move_shard(ShardId(shard), GroupId(target)).await);
         });
     }

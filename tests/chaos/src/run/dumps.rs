@@ -1,4 +1,5 @@
-//! What the migrations of a run left in the store, read back to be judged as cuts of its history (I11).
+//! Reads back the dumps that migrations wrote during a run. The `dump-consistency` invariant checks that each
+//! is a consistent cut of the history.
 
 use std::path::Path;
 
@@ -8,26 +9,26 @@ use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_dump::RowKind;
 use flotilla_objstore::{DumpItem, Location, RequestOptions, Target};
 
-/// So many are judged at most: all of them are in memory then.
+/// The maximum number of dumps to check. All of them are held in memory at once.
 const CHECKED_DUMPS_MAX: usize = 12;
 
-/// A migration that was asked for.
+/// A migration that the harness tried to start.
 #[derive(Clone, Debug)]
 pub(super) struct RequestedMigration {
     pub url: String,
     pub requested_ns: u64,
-    /// When it was first heard to be done.
+    /// The time at which the harness first saw the migration in state `done`.
     pub done_ns: Option<u64>,
 }
 
-/// Those to judge: of all that are done the last one, and others evenly spread.
+/// Selects the completed migrations to check: the last one, and others at even intervals.
 pub(super) fn sample(all: &[RequestedMigration]) -> Vec<RequestedMigration> {
     let done: Vec<&RequestedMigration> = all.iter().filter(|requested| requested.done_ns.is_some()).collect();
     let step = done.len().div_ceil(CHECKED_DUMPS_MAX).max(1);
     done.into_iter().rev().step_by(step).cloned().collect()
 }
 
-/// Reads every byte of a dump, and checks it against its manifest.
+/// Reads a whole dump and verifies it against its manifest.
 pub(super) async fn read(requested: &RequestedMigration, credentials: &Path) -> Result<DumpContents> {
     let location = Location {
         url: requested.url.clone(),

@@ -1,4 +1,5 @@
-//! The end of a run: everything is healed, and must come back, settle and agree.
+//! Checks that run after all faults are healed: the cluster must recover, serve writes and reads, converge,
+//! and have no leaks.
 
 use std::time::Duration;
 
@@ -14,17 +15,19 @@ use crate::node::resources::ResourceUsage;
 use crate::node::watch::StatusPoller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The numbers of the clients that write and read last.
+/// The first client ids of the final writers and the final readers.
 const FINAL_WRITER_ID_BASE: u64 = 2_000_000;
 const FINAL_READER_ID_BASE: u64 = 3_000_000;
 
-/// Waits until all replicas are there, while load goes on.
+/// Restarts stopped nodes and waits until all replicas are healthy. The workload is still running at this
+/// point.
 pub(crate) async fn wait_for_recovery(ctx: &RunContext) {
     ctx.restart_stopped_nodes();
-    ctx.expect_healthy(ctx.recovery_timeout, "all was healed").await;
+    ctx.expect_healthy(ctx.recovery_timeout, "all faults were healed").await;
 }
 
-/// After the load: writes and reads must succeed, all must settle and agree.
+/// Checks that writes succeed, all replicas converge, and every key can be read. Runs after the workload has
+/// stopped.
 pub(crate) async fn check_final_state(
     ctx: &RunContext,
     client_factory: &WorkloadContext,
@@ -38,7 +41,7 @@ pub(crate) async fn check_final_state(
         let missing = missing.join("; ");
         ctx.recorder.violation(
             "convergence",
-            &format!("not converged within {recovery_timeout:?} after all was healed: {missing}"),
+            &format!("the healed cluster did not converge within {recovery_timeout:?}: {missing}"),
         );
     }
     if let Err(unread) = final_reads(client_factory, FINAL_READER_ID_BASE, keys, recovery_timeout).await {
@@ -46,7 +49,8 @@ pub(crate) async fn check_final_state(
     }
 }
 
-/// I13: nodes at rest hold hardly more files and threads than those of the new cluster did. Gives the most that one holds.
+/// Checks that no idle node has significantly more open files or threads than `baseline`. Returns the highest
+/// usage across the nodes.
 pub(crate) async fn check_resource_leaks(ctx: &RunContext, baseline: ResourceUsage) -> ResourceUsage {
     let deadline = Instant::now() + ctx.recovery_timeout;
     loop {
@@ -55,7 +59,7 @@ pub(crate) async fn check_resource_leaks(ctx: &RunContext, baseline: ResourceUsa
         if leaks.is_empty() || Instant::now() >= deadline {
             for (node, usage) in leaks {
                 let message =
-                    format!("node {node} at rest: {usage:?}; in the new cluster, at most {baseline:?}");
+                    format!("possible leak on idle node {node}: {usage:?}; the baseline was {baseline:?}");
                 ctx.recorder.violation("process-health", &message);
             }
             return ResourceUsage::max_of(&all);
@@ -64,7 +68,8 @@ pub(crate) async fn check_resource_leaks(ctx: &RunContext, baseline: ResourceUsa
     }
 }
 
-/// Appends to many keys: each must be acknowledged. Gives the keys.
+/// Appends to twice as many keys as there are shards, and returns the keys. Records a violation unless every
+/// append is acknowledged.
 async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, shards: u32) -> Vec<String> {
     let ops_per_client = u64::from(shards) * 2;
     let plan = WorkloadOptions {
@@ -88,7 +93,7 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
     let stats = Workload::start(plan, client_factory).join().await;
     if stats.ok < expected {
         let message = format!(
-            "of {expected} last writes to the healed cluster, {} were acknowledged, {} refused, {} of unknown outcome",
+            "of {expected} final writes to the healed cluster, {} were acknowledged, {} were refused and {} have an unknown outcome",
             stats.ok, stats.failed, stats.unknown
         );
         ctx.recorder.violation("convergence", &message);
@@ -96,7 +101,8 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
     stats.keys
 }
 
-/// Waits until everything is as the newest configuration says, and all replicas of a group hold the same.
+/// Waits until the cluster matches the latest config and all replicas of each group have equal digests. On
+/// timeout, returns the unmet conditions.
 async fn wait_for_convergence(ctx: &RunContext, poller: &StatusPoller) -> Result<(), Vec<String>> {
     let deadline = Instant::now() + ctx.recovery_timeout;
     loop {
@@ -109,7 +115,7 @@ async fn wait_for_convergence(ctx: &RunContext, poller: &StatusPoller) -> Result
                 ]
                 .concat()
             }
-            Err(error) => vec![format!("the controller does not answer: {error}")],
+            Err(error) => vec![format!("cannot query the controller: {error}")],
         };
         if missing.is_empty() {
             return Ok(());
@@ -121,10 +127,11 @@ async fn wait_for_convergence(ctx: &RunContext, poller: &StatusPoller) -> Result
     }
 }
 
-/// Replicas that all fail to tell their digests would look equal.
+/// Returns a message for each replica without a digest. Without this check, replicas that all failed to
+/// compute one would compare as equal.
 fn missing_digests(view: &NodeView) -> impl Iterator<Item = String> {
     let undigested = view.replicas.iter().flatten().filter(|replica| replica.digest.is_none());
-    undigested.map(|replica| format!("node {} tells no digest of group {}", view.node, replica.gid))
+    undigested.map(|replica| format!("node {} returned no digest for group {}", view.node, replica.gid))
 }
 
 async fn expected_state(ctx: &RunContext) -> Result<ExpectedState, ClientError> {

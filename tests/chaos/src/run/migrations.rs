@@ -1,11 +1,12 @@
-//! Cloud migrations all the time, as an operator starts and calls them off: with the program's own commands.
+//! Starts and cancels cloud migrations throughout a run, using the `flotilla` CLI as an operator would.
 //!
 //! ```text
-//!   flotilla migration start / cancel / status --> proxies --> nodes --> forward --> the object store
+//!   flotilla migration start / cancel / status --> proxies --> nodes --> store proxy --> object store
 //! ```
 //!
-//! After everything is healed, one more must come to its end, and what it left in the store must be whole. Then nothing may be
-//! read-only or under way any more. What was done meanwhile is read back, too ([`super::dumps`]).
+//! After all faults are healed, a final migration must complete, finish its cleanup (which thaws the
+//! cluster), and produce a dump that passes verification. A sample of the dumps is also read back and checked
+//! against the history ([`super::dumps`]).
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -29,30 +30,34 @@ use super::dumps::{self, RequestedMigration};
 use super::recorder::HistoryRecorder;
 use crate::host::command::run;
 
-/// Between two migrations, and until one is called off that will be.
 const DELAY_BETWEEN_MIGRATIONS: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(3);
+/// The delay before cancelling, for the migrations that are chosen to be cancelled.
 const CANCEL_DELAY: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(6);
-/// How long a migration may be under way while faults strike before it is called off.
+/// How long any other migration may run during the fault phase before it is cancelled.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a command may take. Faults hold it up.
+/// The timeout of one CLI command. Faults can delay commands considerably.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a migration under faults waits for moves to end. The last one has more: some runs slow them down to half a minute and more.
+/// How long a migration waits for shard moves to finish during the fault phase. The final migration waits
+/// longer, because some runs throttle moves so that they take 30 s or more.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// An object store that migrations go to.
+/// The S3 server and bucket that migrations upload to.
 #[derive(Clone, Debug)]
 pub struct ObjectStoreOptions {
-    /// `http://host:port` of an S3 server, as seen from here.
+    /// The server's `http://host:port`, as reachable from the harness.
     pub endpoint: String,
     /// An existing bucket.
     pub bucket: String,
-    /// The access key and the secret one.
+    /// The access key id and the secret access key.
     pub keys: (String, String),
 }
 
 impl ObjectStoreOptions {
-    /// From the bucket's name and the usual variables.
+    /// Reads the endpoint and keys from `AWS_ENDPOINT_URL`, `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`.
+    ///
+    /// # Errors
+    /// Fails if a variable is not set or the endpoint does not start with `http://`.
     pub fn from_environment(bucket: &str) -> Result<Self> {
         let variable = |name: &str| std::env::var(name).with_context(|| format!("{name} is not set"));
         let endpoint = variable("AWS_ENDPOINT_URL")?;
@@ -65,12 +70,12 @@ impl ObjectStoreOptions {
     fn address(&self) -> Result<&str> {
         let plain = self.endpoint.strip_prefix("http://").map(|rest| rest.trim_end_matches('/'));
         plain.with_context(|| {
-            format!("AWS_ENDPOINT_URL is {}: http://host:port is wanted here", self.endpoint)
+            format!("AWS_ENDPOINT_URL must have the form http://host:port, got {}", self.endpoint)
         })
     }
 }
 
-/// What the commands need.
+/// Runs `flotilla migration` commands against the cluster.
 struct MigrationCli {
     binary: PathBuf,
     endpoints: String,
@@ -81,7 +86,7 @@ struct MigrationCli {
     requested: Mutex<Vec<RequestedMigration>>,
 }
 
-/// Migrations under way.
+/// A background task that runs one migration after another.
 pub(crate) struct MigrationWorkload {
     stop: CancellationToken,
     task: JoinHandle<BTreeMap<String, u64>>,
@@ -89,25 +94,26 @@ pub(crate) struct MigrationWorkload {
     _proxy: JoinSet<()>,
 }
 
-/// Where to, and on behalf of which run.
+/// The options for starting a [`MigrationWorkload`].
 pub(crate) struct MigrationOptions<'a> {
     pub store: &'a ObjectStoreOptions,
-    /// Where nodes reach this process.
+    /// The address at which nodes can reach the harness.
     pub host: std::net::IpAddr,
     pub binary: &'a Path,
     pub endpoints: Vec<String>,
     pub dir: &'a Path,
-    /// Of this run alone.
+    /// A key prefix in the bucket that is unique to this run.
     pub prefix: String,
     pub seed: u64,
     pub recorder: Arc<HistoryRecorder>,
 }
 
 impl MigrationWorkload {
-    /// Starts them.
+    /// Starts the proxy to the object store and the migration task.
     pub async fn start(options: MigrationOptions<'_>) -> Result<Self> {
         let mut proxy = JoinSet::new();
-        let listener = TcpListener::bind((options.host, 0)).await.context("cannot listen for the store")?;
+        let listener =
+            TcpListener::bind((options.host, 0)).await.context("cannot bind the object store proxy")?;
         let local_addr = listener.local_addr()?;
         proxy.spawn(proxy_to_store(listener, options.store.address()?.to_owned()));
         let cli = Arc::new(MigrationCli {
@@ -127,19 +133,21 @@ impl MigrationWorkload {
         Ok(Self { stop, task, cli, _proxy: proxy })
     }
 
-    /// Ends them, once everything is healed: a last one must be done, and be whole. Gives how many ended in which state, and
-    /// dumps to be judged.
+    /// Stops the workload and runs the final migration, which must succeed. Call this after all faults are
+    /// healed.
+    ///
+    /// Returns the number of migrations by final state, and the dumps to check.
     pub async fn finish(self, recovery_timeout: Duration) -> (BTreeMap<String, u64>, Vec<DumpContents>) {
         self.stop.cancel();
         let mut final_states = self.task.await.unwrap_or_default();
         match timeout(recovery_timeout, self.cli.run_final_migration(recovery_timeout)).await {
             Ok(Ok(())) => *final_states.entry("done".to_owned()).or_default() += 1,
-            Ok(Err(error)) => {
-                self.cli.recorder.violation("dump-consistency", &format!("the last migration: {error:#}"))
-            }
+            Ok(Err(error)) => self
+                .cli
+                .recorder
+                .violation("dump-consistency", &format!("the final migration failed: {error:#}")),
             Err(_) => {
-                let message =
-                    format!("the last migration is not done {recovery_timeout:?} after all was healed");
+                let message = format!("the final migration did not complete within {recovery_timeout:?}");
                 self.cli.recorder.violation("convergence", &message);
             }
         }
@@ -147,7 +155,7 @@ impl MigrationWorkload {
     }
 }
 
-/// One migration after the other.
+/// Runs migrations sequentially until `stop` is cancelled. Returns their number by final state.
 async fn run_until_stopped(
     cli: Arc<MigrationCli>,
     rng: Rng,
@@ -161,7 +169,7 @@ async fn run_until_stopped(
         }
         let freeze_until = ["pinned", "dumped", "uploaded", "done"];
         let freeze_until = rng.pick(&freeze_until).copied().unwrap_or("dumped");
-        // Refused or not heard of: what there is, is waited for all the same.
+        // If the start is refused or its outcome is unknown, wait for whichever migration is the latest.
         drop(cli.start_migration(&number.to_string(), freeze_until, DRAIN_TIMEOUT).await);
         let cancel_after = if rng.permille(400) { rng.duration(CANCEL_DELAY) } else { MIGRATION_TIMEOUT };
         let state = tokio::select! {
@@ -177,7 +185,7 @@ impl MigrationCli {
     async fn command(&self, args: &[&str]) -> Result<String> {
         let binary = self.binary.display().to_string();
         let line = [&[&binary, "--json", "--endpoints", &self.endpoints, "migration"][..], args].concat();
-        timeout(COMMAND_TIMEOUT, run(&line)).await.context("no answer in time")?
+        timeout(COMMAND_TIMEOUT, run(&line)).await.context("the command timed out")?
     }
 
     async fn start_migration(&self, name: &str, freeze_until: &str, drain: Duration) -> Result<()> {
@@ -194,11 +202,11 @@ impl MigrationCli {
         result.map(drop)
     }
 
-    /// The newest one's state and whether everything of it is tidied up.
+    /// Returns the state of the latest migration, and whether it has both ended and finished its cleanup.
     async fn state(&self) -> Result<(String, bool)> {
         let status: Value = serde_json::from_str(&self.command(&["status"]).await?)?;
-        let state = status["state"].as_str().context("a status without a state")?.to_owned();
-        // By its target: if the last start was not heard, the newest is an earlier one.
+        let state = status["state"].as_str().context("the status has no state field")?.to_owned();
+        // Match by target URL: if the last start request was lost, the status describes an earlier migration.
         if state == "done"
             && let Some(requested) =
                 self.requested.lock().iter_mut().rfind(|requested| status["target"] == requested.url)
@@ -210,45 +218,49 @@ impl MigrationCli {
         Ok((state, is_terminal && is_cleaned_up))
     }
 
-    /// Waits until it is over, and calls it off when that takes longer than `patience`. Faults may keep everything from
-    /// being tidied up for a while; the next one does not wait for that. `unheard`: nobody told of any, as when not even the
-    /// first one's start was heard; then another one is begun.
+    /// Waits for the latest migration to end and returns its final state. Cancels it after `cancel_after`.
+    ///
+    /// This does not wait for cleanup, which faults can delay. Returns `unknown` if the status is still
+    /// unavailable after `cancel_after`, for example because the first start request was lost and no
+    /// migration exists.
     async fn wait_or_cancel(&self, cancel_after: Duration) -> String {
         let deadline = Instant::now() + cancel_after;
         loop {
             let state = match self.state().await {
                 Ok((state, _)) => state,
-                Err(_) if Instant::now() >= deadline => "unheard".to_owned(),
+                Err(_) if Instant::now() >= deadline => "unknown".to_owned(),
                 Err(_) => String::new(),
             };
-            if ["done", "error", "cancelled", "unheard"].contains(&state.as_str()) {
-                self.recorder.event("migration_over", None, &state);
+            if ["done", "error", "cancelled", "unknown"].contains(&state.as_str()) {
+                self.recorder.event("migration_ended", None, &state);
                 return state;
             }
             if Instant::now() >= deadline {
-                // Not heard of: asked again in the next round.
+                // If the cancel request fails, the next iteration repeats it.
                 drop(self.command(&["cancel", "--all"]).await);
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// A dump that is done and cannot be read is a violation at once.
+    /// Reads a sample of the completed dumps. Records a violation for each one that cannot be read.
     async fn read_dumps(&self) -> Vec<DumpContents> {
         let chosen = dumps::sample(&self.requested.lock());
         let mut read = Vec::new();
         for requested in chosen {
             match dumps::read(&requested, &self.credentials).await {
                 Ok(dump) => read.push(dump),
-                Err(error) => self
-                    .recorder
-                    .violation("dump-consistency", &format!("the dump at {}: {error:#}", requested.url)),
+                Err(error) => self.recorder.violation(
+                    "dump-consistency",
+                    &format!("cannot read the dump at {}: {error:#}", requested.url),
+                ),
             }
         }
         read
     }
 
-    /// Everything is healed: what is under way is called off and tidied up, one more is done, and it is whole.
+    /// Cancels any running migration and waits for its cleanup, then runs one more to completion and verifies
+    /// its dump.
     async fn run_final_migration(&self, recovery_timeout: Duration) -> Result<()> {
         while let Ok((state, false)) = self.state().await {
             if !["done", "error", "cancelled"].contains(&state.as_str()) {
@@ -263,13 +275,14 @@ impl MigrationCli {
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
-        ensure!(state == "done", "it ended as {state}: {}", self.command(&["status"]).await?.trim());
+        ensure!(state == "done", "it ended in state {state}: {}", self.command(&["status"]).await?.trim());
         let (url, file) = (format!("{}/last", self.url), self.credentials.display().to_string());
         self.command(&["verify", &url, "--deep", "--credentials-file", &file]).await.map(drop)
     }
 }
 
-/// The file that nodes read: the store is reached through this process, as namespaces see nothing else.
+/// Writes the credentials file that the nodes read. Its endpoint is the harness's proxy, because a node in a
+/// namespace can reach only the bridge.
 fn write_credentials(dir: &Path, store: &ObjectStoreOptions, local_addr: SocketAddr) -> Result<PathBuf> {
     let path = dir.join("store.env");
     let (id, secret) = &store.keys;
@@ -282,26 +295,26 @@ fn write_credentials(dir: &Path, store: &ObjectStoreOptions, local_addr: SocketA
     Ok(path)
 }
 
-/// Connects whoever comes with the store.
+/// Forwards each accepted connection to the object store.
 async fn proxy_to_store(listener: TcpListener, store: String) {
     let mut connections = JoinSet::new();
     while let Ok((mut downstream, _)) = listener.accept().await {
         let store = store.clone();
         connections.spawn(async move {
             let Ok(mut upstream) = TcpStream::connect(store).await else { return };
-            // Whoever breaks off, breaks off: both sides notice.
+            // On an error both connections are closed, so both sides notice.
             drop(tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await);
         });
         while connections.try_join_next().is_some() {}
     }
 }
 
-/// Refuses a store that does not answer, before anything is started.
+/// Checks that the object store accepts connections, so that a run fails before it starts any node.
 pub(crate) async fn check_reachable(store: &ObjectStoreOptions) -> Result<()> {
     let address = store.address()?;
     match timeout(COMMAND_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => bail!("the object store {address} cannot be reached: {error}"),
-        Err(_) => bail!("the object store {address} does not answer"),
+        Ok(Err(error)) => bail!("cannot connect to the object store at {address}: {error}"),
+        Err(_) => bail!("timed out connecting to the object store at {address}"),
     }
 }

@@ -1,10 +1,11 @@
-//! One run, from an empty folder to a verdict.
+//! Drives one chaos run from setup to the final report.
 //!
 //! ```text
-//!   make the ground, start the fleet, join groups --> load, administrators, watcher
-//!        --> episodes of faults until the time is up   (nemesis)
-//!        --> heal, settle, read everything, compare    (finale)
-//!        --> verdicts, service, report                 (verdict, gaps)
+//!   create the network, start the nodes, join the groups   (setup)
+//!     --> start the client, admin and migration workloads
+//!     --> inject episodes of faults until the time is up   (nemesis)
+//!     --> wait for recovery and convergence, read all keys (final_checks)
+//!     --> check the history, invariants and throughput     (verdict, availability)
 //! ```
 
 pub(crate) mod availability;
@@ -39,7 +40,8 @@ use migrations::MigrationWorkload;
 use nemesis::Nemesis;
 use setup::{RunParams, RunningCluster};
 
-/// Runs. What is wrong with the cluster is in the outcome; an error means that the run itself failed.
+/// Executes a run. Violations are returned in the report; an error means that the harness could not complete
+/// the run.
 pub(crate) async fn run(
     options: &ChaosOptions,
     capabilities: &HostCapabilities,
@@ -52,11 +54,11 @@ pub(crate) async fn run(
     let mut cluster = Box::pin(setup::start_cluster(options, &params, tag)).await?;
     let results = Box::pin(run_workload(options, &params, &cluster)).await?;
     cluster.poller_task.abort();
-    // It may be writing a line, and the record is to be read.
+    // Wait for the poller to stop. It may be writing to the history, which is read back below.
     drop((&mut cluster.poller_task).await);
     let ctx = &cluster.ctx;
     verdict::check_for_panics(&ctx.recorder, &ctx.nodes);
-    // A fault that was wanted and could be done must have struck.
+    // If any requested fault is supported, at least one must have been injected.
     let faults_min = usize::from(!params.classes.is_empty());
     let checked = verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min)?;
     let availability = check_availability(options, ctx, results.healed_ns);
@@ -77,7 +79,7 @@ pub(crate) async fn run(
     })
 }
 
-/// What came of load and faults.
+/// The results of the workload and fault phases.
 struct WorkloadResults {
     load_stats: WorkloadStats,
     admin_changes: AdminOpCounts,
@@ -86,11 +88,11 @@ struct WorkloadResults {
     injected: BTreeMap<FaultClass, u64>,
     fault_duration: Duration,
     healed_ns: u64,
-    /// The most that a node held at first and at last.
+    /// The highest resource usage of any node, at the start and at the end of the run.
     usage: [ResourceUsage; 2],
 }
 
-/// Load and faults, then peace.
+/// Runs the workloads under faults, then heals the cluster and runs the final checks.
 async fn run_workload(
     options: &ChaosOptions,
     params: &RunParams,
@@ -100,7 +102,7 @@ async fn run_workload(
     let load = Workload::start(params.load_plan(options), client_factory);
     let admins = options.moves.then(|| AdminWorkload::start(params.admin_plan(options), client_factory));
     load.wait_for_acks(50, setup::BOOTSTRAP_TIMEOUT).await?;
-    // What the load comes to shows before faults strike, and before migrations stop writes.
+    // Measure the baseline throughput before faults start and before migrations freeze writes.
     sleep(availability::BASELINE_DURATION).await;
     let migrations = start_migrations(options, cluster).await?;
     let mut nemesis = Nemesis {
@@ -116,14 +118,15 @@ async fn run_workload(
     let started = Instant::now();
     Box::pin(nemesis.run(started + options.duration)).await;
     let (fault_duration, injected) = (started.elapsed(), std::mem::take(&mut nemesis.injected));
-    (options.progress)("all is healed; waiting until everything is back, settled and equal");
+    (options.progress)("all faults are healed; waiting for the cluster to recover and converge");
     final_checks::wait_for_recovery(ctx).await;
     let healed_ns = ctx.stopwatch.now_ns();
     let admin_changes = match admins {
         Some(admins) => admins.stop().await,
         None => AdminOpCounts::new(),
     };
-    // While there is load: what was acknowledged meanwhile must be there afterwards.
+    // Run the final migration while clients are still writing, so that its dump is checked against concurrent
+    // writes.
     let (migrations, dumps) = match migrations {
         Some(migrations) => Box::pin(migrations.finish(options.recovery_timeout)).await,
         None => Default::default(),
@@ -144,7 +147,7 @@ async fn run_workload(
     })
 }
 
-/// Migrations, if there is somewhere to carry the cluster to.
+/// Starts the migration workload if an object store is configured.
 async fn start_migrations(
     options: &ChaosOptions,
     cluster: &RunningCluster,
@@ -166,7 +169,7 @@ async fn start_migrations(
 }
 
 impl WorkloadResults {
-    /// The record's last line.
+    /// Returns the last line of the history, which holds the run's counters.
     fn end_line(&self, ctx: &RunContext, checked: BTreeMap<String, u64>) -> RunEnd {
         let mut counts = ctx.recorder.with_lines(verdict::count_events);
         counts.insert("unknown_outcomes".to_owned(), ctx.recorder.op_counts().unknown);
@@ -188,12 +191,13 @@ impl WorkloadResults {
     }
 }
 
-/// What service was like; too little of it fails the run.
+/// Computes the availability statistics and records a violation if the throughput was too low.
 fn check_availability(options: &ChaosOptions, ctx: &RunContext, healed_ns: u64) -> AvailabilityStats {
     let acks = ctx.recorder.op_counts().acks;
     let mut availability = ctx.recorder.with_lines(|lines| availability::measure(lines, acks, healed_ns));
-    // Migrations stop writes, with and without faults.
-    availability.mild_per_second = availability.mild_per_second.filter(|_| options.store.is_none());
+    // Migrations freeze writes independently of faults, which makes this rate meaningless.
+    availability.one_node_down_per_second =
+        availability.one_node_down_per_second.filter(|_| options.store.is_none());
     availability
         .throughput_shortfalls(options.throughput_min)
         .iter()

@@ -1,4 +1,7 @@
-//! Who decides which faults strike, and when.
+//! The nemesis, which decides which faults to inject and when.
+//!
+//! A run is a sequence of *episodes*. Each episode injects one to three faults concurrently, waits until all
+//! are healed, and then checks that the cluster makes progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,35 +16,38 @@ use super::context::RunContext;
 use crate::ProgressCallback;
 use crate::faults::{FaultClass, FaultFamily};
 
-/// How long faults are held, and the rest between two episodes.
+/// How long a fault is held.
 const FAULT_DURATION: std::ops::Range<Duration> = Duration::from_millis(200)..Duration::from_secs(5);
 const DELAY_BETWEEN_EPISODES: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(2);
-/// After every episode, so many operations must be acknowledged before patience ends: hardly to be had while some group
-/// does not serve, as every client soon waits for it.
+/// The number of operations that must be acknowledged after each episode, within the recovery timeout. It is
+/// practically unreachable while any group is unavailable, because all clients soon block on that group.
 const PROGRESS_OPS_MIN: u64 = 500;
-/// How much longer a run may go on until each class has struck.
+/// How long a run may continue past its deadline until every fault class has been injected.
 const OVERTIME_MAX: Duration = Duration::from_secs(600);
-/// A class that makes no sense is tried again at once, before those that have struck: its nodes may only have been in another one's
-/// hands. After so many times others go first, or on three nodes the ring would leave no turn to any other cut.
+/// The number of skips that count as one injection when classes are prioritized.
+///
+/// A skipped class keeps its priority at first, because its nodes may only have been claimed by another
+/// fault. It must lose it eventually: on three nodes, `partition_ring` never applies and would starve all
+/// other network faults.
 const SKIPS_PER_TURN: u64 = 3;
 
-/// Strikes until the time is up.
+/// Injects episodes of faults until a deadline.
 pub(crate) struct Nemesis<'a> {
     pub ctx: &'a RunContext,
     pub load: &'a Workload,
     pub classes: Vec<FaultClass>,
-    /// Go on until each of them has struck.
+    /// Whether to continue past the deadline until every class has been injected.
     pub require_all_faults: bool,
     pub rng: Rng,
     pub progress: ProgressCallback,
-    /// How often each class has struck.
+    /// The number of injections of each class.
     pub injected: BTreeMap<FaultClass, u64>,
-    /// How often each class made no sense.
+    /// The number of times each class did not apply or was downgraded to another class.
     pub skipped: BTreeMap<FaultClass, u64>,
 }
 
 impl Nemesis<'_> {
-    /// One episode after the other.
+    /// Runs episodes until `deadline`, or longer if `require_all_faults` is set.
     pub async fn run(&mut self, deadline: Instant) {
         if self.classes.is_empty() {
             return sleep_until(deadline).await;
@@ -56,13 +62,15 @@ impl Nemesis<'_> {
             sleep(delay).await;
         }
         for class in self.pending_classes().into_iter().filter(|_| self.require_all_faults) {
-            let message =
-                format!("fault {} never struck, for {OVERTIME_MAX:?} longer than asked for", class.name());
+            let message = format!(
+                "fault {} was never injected, even with {OVERTIME_MAX:?} of extra time",
+                class.name()
+            );
             self.ctx.recorder.violation("non-vacuity", &message);
         }
     }
 
-    /// Those that have not struck yet.
+    /// Returns the classes that have not been injected yet.
     fn pending_classes(&self) -> Vec<FaultClass> {
         self.classes.iter().copied().filter(|class| !self.injected.contains_key(class)).collect()
     }
@@ -86,10 +94,10 @@ impl Nemesis<'_> {
                 }
                 Ok(None) => {
                     *self.skipped.entry(class).or_default() += 1;
-                    descriptions.push(format!("{} (made no sense)", class.name()));
+                    descriptions.push(format!("{} (skipped: not applicable)", class.name()));
                 }
                 Err(error) => {
-                    let message = format!("fault {} could not be carried out: {error:#}", class.name());
+                    let message = format!("cannot inject fault {}: {error:#}", class.name());
                     self.ctx.recorder.violation("non-vacuity", &message);
                     descriptions.push(message);
                 }
@@ -101,7 +109,7 @@ impl Nemesis<'_> {
         (self.progress)(&format!("{:6.1} s: {}; {acks} acknowledged", elapsed, descriptions.join("; ")));
     }
 
-    /// One to three classes of different families, those first that have struck least.
+    /// Picks one to three classes from different families, preferring those injected least often.
     fn pick_classes(&mut self) -> Vec<FaultClass> {
         let count = match self.rng.below(10) {
             0..5 => 1,
@@ -135,7 +143,7 @@ impl Nemesis<'_> {
 
     async fn check_progress(&self, descriptions: &[String]) {
         if let Err(stalled) = self.load.wait_for_acks(PROGRESS_OPS_MIN, self.ctx.recovery_timeout).await {
-            let message = format!("after {}, all healed, {stalled}", descriptions.join("; "));
+            let message = format!("no progress after healing {}: {stalled}", descriptions.join("; "));
             self.ctx.recorder.violation("convergence", &message);
         }
     }

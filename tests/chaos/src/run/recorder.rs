@@ -1,5 +1,7 @@
-//! The record of the run: a file that grows. A night has more operations than fit into memory: they are in the file alone, and are read
-//! back to be judged. Everything else is kept as well.
+//! Appends the history of a run to a JSON Lines file.
+//!
+//! A long run has more operations than fit in memory, so operations are stored only in the file and are read
+//! back for checking. All other lines are also kept in memory.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
@@ -11,21 +13,21 @@ use flotilla_checker::history::{Event, HistoryLine, OpOutcome, Operation, Violat
 use flotilla_checker::{expiry, read};
 use flotilla_workload::{HistorySink, Stopwatch};
 
-/// The record of a run.
+/// Writes the history of a run and reads it back.
 pub(crate) struct HistoryRecorder {
     pub stopwatch: Stopwatch,
     path: PathBuf,
     inner: Mutex<Inner>,
 }
 
-/// What is kept of the operations.
+/// The in-memory summary of the recorded operations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpCounts {
-    /// How many there are.
+    /// The number of operations.
     pub total: u64,
-    /// How many clients never learned what became of theirs.
+    /// The number of operations whose outcome the client never learned.
     pub unknown: u64,
-    /// When each that was acknowledged returned.
+    /// The completion time of each acknowledged operation, in nanoseconds.
     pub acks: Vec<u64>,
 }
 
@@ -41,26 +43,30 @@ impl OpCounts {
 
 struct Inner {
     file: BufWriter<File>,
-    /// All but the operations.
+    /// All lines except operations.
     lines: Vec<HistoryLine>,
     op_counts: OpCounts,
-    /// Why the file is not whole.
+    /// The latest write error. If it is set, the file is incomplete.
     write_error: Option<String>,
 }
 
 impl HistoryRecorder {
-    /// Writes to this file.
+    /// Creates the history file at `path`, which must be a regular file.
     pub fn create(path: &Path, stopwatch: Stopwatch) -> Result<Self> {
         let file =
-            File::create(path).with_context(|| format!("cannot create the record {}", path.display()))?;
+            File::create(path).with_context(|| format!("cannot create history file {}", path.display()))?;
         let is_file = file.metadata()?.is_file();
-        ensure!(is_file, "{} is no ordinary file: the record is read back to be judged", path.display());
+        ensure!(
+            is_file,
+            "{} must be a regular file, because the history is read back for checking",
+            path.display()
+        );
         let (file, lines, op_counts) = (BufWriter::new(file), Vec::new(), OpCounts::default());
         let inner = Mutex::new(Inner { file, lines, op_counts, write_error: None });
         Ok(Self { stopwatch, path: path.to_owned(), inner })
     }
 
-    /// Notes something worth a mark.
+    /// Records an event, such as a restart.
     pub fn event(&self, name: &str, node: Option<u64>, detail: &str) {
         let event = Event {
             at_ns: self.stopwatch.now_ns(),
@@ -73,7 +79,7 @@ impl HistoryRecorder {
         self.put(HistoryLine::Event(event));
     }
 
-    /// Notes something wrong.
+    /// Records a violation of the check named `check`.
     pub fn violation(&self, check: &str, message: &str) {
         let at_ns = self.stopwatch.now_ns();
         self.put(HistoryLine::Violation(Violation {
@@ -84,20 +90,20 @@ impl HistoryRecorder {
         }));
     }
 
-    /// Where it is.
+    /// Returns the path of the history file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What is kept of the operations so far.
+    /// Returns a summary of the operations recorded so far.
     pub fn op_counts(&self) -> OpCounts {
         self.lock().op_counts.clone()
     }
 
-    /// Those of the operations that are wanted.
+    /// Reads the operations that match `filter` from the file.
     pub fn operations(&self, filter: impl Fn(&Operation) -> bool) -> Result<Vec<Operation>> {
         self.flush()?;
-        let error_context = || format!("cannot read the record {} back", self.path.display());
+        let error_context = || format!("cannot read history file {}", self.path.display());
         let mut found = Vec::new();
         for line in read::lines(BufReader::new(File::open(&self.path).with_context(error_context)?)) {
             match line.with_context(error_context)? {
@@ -108,12 +114,12 @@ impl HistoryRecorder {
         Ok(found)
     }
 
-    /// All other lines so far.
+    /// Calls `f` with all lines recorded so far, except operations.
     pub fn with_lines<T>(&self, f: impl FnOnce(&[HistoryLine]) -> T) -> T {
         f(&self.lock().lines)
     }
 
-    /// Everything wrong so far.
+    /// Returns the violations recorded so far.
     pub fn violations(&self) -> Vec<Violation> {
         let violation = |line: &HistoryLine| match line {
             HistoryLine::Violation(violation) => Some(violation.clone()),
@@ -122,12 +128,12 @@ impl HistoryRecorder {
         self.with_lines(|lines| lines.iter().filter_map(violation).collect())
     }
 
-    /// Makes the file whole.
+    /// Flushes the file. Fails if this or any earlier write failed.
     pub fn flush(&self) -> Result<()> {
         let mut inner = self.lock();
-        inner.file.flush().context("cannot write the record")?;
+        inner.file.flush().context("cannot write the history file")?;
         match &inner.write_error {
-            Some(write_error) => Err(anyhow::anyhow!("the record is not whole: {write_error}")),
+            Some(write_error) => Err(anyhow::anyhow!("the history file is incomplete: {write_error}")),
             None => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! A new cluster with load on it: what is drawn from the seed, and how it comes to life.
+//! Derives the parameters of a run from its seed, and bootstraps the cluster.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -26,41 +26,41 @@ use crate::node::fleet::{NodeSet, NodeSetOptions};
 use crate::node::resources::ResourceUsage;
 use crate::node::watch::{ClusterStatus, StatusPoller};
 
-/// How long a new cluster may take until it serves.
+/// How long a new cluster may take to start serving.
 pub(crate) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long one call of a client may take.
+/// The timeout of one client call.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most replicas of a group.
+/// The number of replicas per group.
 const REPLICAS: u64 = 3;
 
-/// What is drawn from the seed or follows from the options and the machine.
+/// The parameters of a run, derived from the seed, the options and the host's capabilities.
 #[derive(Clone, Debug)]
 pub(crate) struct RunParams {
     pub classes: Vec<FaultClass>,
     pub shards: u32,
-    /// Groups with their nodes: those that are joined at the start, and one more that may join.
+    /// Each group's id and nodes. All but the last group join at the start; the admin workload may join the
+    /// last one later.
     groups: Vec<(u64, Vec<u64>)>,
     settings: Vec<(String, String)>,
-    /// How long values are at most.
+    /// The maximum size of a value.
     value_bytes: u64,
     use_namespaces: bool,
     use_packet_filters: bool,
     use_loop_disks: bool,
 }
 
-/// A cluster that serves.
+/// A bootstrapped cluster that is serving requests.
 pub(crate) struct RunningCluster {
     pub ctx: RunContext,
     pub client_factory: WorkloadContext,
     pub poller: StatusPoller,
     pub poller_task: JoinHandle<()>,
     pub dir: PathBuf,
-    /// The most that a node of the new cluster held.
+    /// The highest resource usage of any node right after bootstrap.
     pub baseline_usage: ResourceUsage,
 }
 
 impl RunParams {
-    /// Draws them.
     pub fn from_seed(options: &ChaosOptions, capabilities: &HostCapabilities) -> Self {
         let rng = Rng::new(options.seed).fork("birth", 2);
         let use_namespaces = capabilities.has(Capability::NetworkNamespaces) && !options.loopback;
@@ -71,11 +71,13 @@ impl RunParams {
         let classes: Vec<FaultClass> = options.classes.iter().copied().filter(is_supported).collect();
         let pick = |rng: &Rng, from: &[u64]| rng.pick(from).copied().unwrap_or(1).to_string();
         let value_bytes = rng.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100);
-        // Slow enough for faults to strike while shards move, and fast enough for a copy to catch up with the load.
+        // Slow enough that faults hit moves in progress, but fast enough that a move catches up with the
+        // writes.
         let slow_move_rate = (16 * 1024).max(32 * value_bytes);
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
-            // The load comes to some hundred entries of each group a second, and whoever is away for long shall need a snapshot.
+            // Each group appends a few hundred entries per second, so a node that is down for long needs a
+            // snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
             ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
             ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 256 * 1024])),
@@ -95,7 +97,7 @@ impl RunParams {
         }
     }
 
-    /// For the record's first line.
+    /// Returns the first line of the history, which describes the run.
     pub fn run_info(&self, options: &ChaosOptions) -> RunInfo {
         let mut params = vec![
             ("nodes".to_owned(), options.nodes.to_string()),
@@ -121,8 +123,8 @@ impl RunParams {
         }
     }
 
-    /// The load: each client sends its next operation when it has its answer, and there is about a key for each, so that
-    /// they meet.
+    /// Returns the options of the client workload. Clients run in a closed loop, and there is about one key
+    /// per client, so that their operations conflict.
     pub fn load_plan(&self, options: &ChaosOptions) -> WorkloadOptions {
         WorkloadOptions {
             clients: options.clients,
@@ -135,9 +137,10 @@ impl RunParams {
         }
     }
 
-    /// The administrators.
+    /// Returns the options of the admin workload.
     pub fn admin_plan(&self, options: &ChaosOptions) -> AdminOptions {
-        // Now and then only: a disk may be taken away once all replicas are where they belong.
+        // The weights of joins, leaves, moves and replica changes. Replica changes are rare because the
+        // faults that destroy a disk can run only while none is in progress.
         let weights = [4, 4, 12, 2];
         AdminOptions { seed: options.seed, groups: self.groups.clone(), weights, ..AdminOptions::default() }
     }
@@ -152,7 +155,7 @@ impl RunParams {
     }
 }
 
-/// Three neighbours in the ring of nodes, another three for each group.
+/// Returns the nodes of group `gid`: three consecutive nodes starting at node `gid`, wrapping around.
 fn members(gid: u64, nodes: u64) -> Vec<u64> {
     (0..REPLICAS.min(nodes)).map(|at| (gid - 1 + at) % nodes + 1).collect()
 }
@@ -182,7 +185,7 @@ pub(crate) async fn start_cluster(
     };
     let poller_task = tokio::spawn(poller(recorder.clone()).run(status_sender));
     let client_options = ClientOptions::new(nodes.endpoints()).timeout(REQUEST_TIMEOUT);
-    // Each client has connections of its own, so that they break apart.
+    // Each client has its own connections, so that they fail independently.
     let client_factory =
         WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone());
     let client = join_initial_groups(&client_factory, &params.groups[..params.groups.len() - 1]).await?;
@@ -203,7 +206,7 @@ pub(crate) async fn start_cluster(
     };
     if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
         let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
-        bail!("the new cluster is not there after {BOOTSTRAP_TIMEOUT:?}: {missing}");
+        bail!("the new cluster is not healthy after {BOOTSTRAP_TIMEOUT:?}: {missing}");
     }
     let baseline_usage = ResourceUsage::max_of(&ctx.nodes.resource_usage());
     if options.disable_fsync {
@@ -249,13 +252,15 @@ async fn disable_fsync(ctx: &RunContext) -> Result<()> {
     Ok(())
 }
 
-/// Connects and joins the first groups, for as long as it takes the controller to be born.
+/// Connects to the cluster and joins the initial groups, retrying while the controller bootstraps.
 async fn join_initial_groups(client_factory: &WorkloadContext, groups: &[(u64, Vec<u64>)]) -> Result<Client> {
     let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
     let client = loop {
         match Box::pin(client_factory.connect(u64::MAX)).await {
             Ok(client) => break client,
-            Err(error) if Instant::now() >= deadline => return Err(error).context("nobody could connect"),
+            Err(error) if Instant::now() >= deadline => {
+                return Err(error).context("cannot connect to the new cluster");
+            }
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     };
@@ -264,8 +269,10 @@ async fn join_initial_groups(client_factory: &WorkloadContext, groups: &[(u64, V
     loop {
         match client.admin().join(groups.clone()).await {
             Ok(_) => return Ok(client),
-            Err(error) if Instant::now() >= deadline => return Err(error).context("the first join"),
-            // Not all nodes have announced themselves yet.
+            Err(error) if Instant::now() >= deadline => {
+                return Err(error).context("cannot join the initial groups");
+            }
+            // Some nodes may not have registered with the controller yet.
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     }

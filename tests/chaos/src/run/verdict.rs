@@ -1,4 +1,4 @@
-//! What is wrong with a run, by its record.
+//! Runs the history checkers and the invariants on a finished run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,9 @@ use flotilla_checker::history::{
 use flotilla_checker::invariants::Invariants;
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
-use flotilla_checker::{CheckLimits, Verdict, Verdicts, check_enough_decided, check_history_with_limits};
+use flotilla_checker::{
+    CheckLimits, SEARCH_CHECKER_NAMES, Verdict, Verdicts, check_enough_decided, check_history_with_limits,
+};
 use flotilla_types::shard_of_key;
 use flotilla_workload::HistorySink;
 
@@ -17,18 +19,19 @@ use super::availability;
 use super::recorder::HistoryRecorder;
 use crate::node::fleet::NodeSet;
 
-/// So many operations are in memory at a time while they are judged, which takes some gigabytes; of one shard, all are.
+/// The target number of operations to check at a time, which takes a few GB of memory. A shard is never
+/// split, so a part can be larger.
 const BATCH_OPS_MAX: u64 = 2_000_000;
 
-/// What a run is judged by, and how often each was looked at.
+/// A summary of the checks that ran.
 pub(crate) struct CheckSummary {
-    /// A to D, in a line each; and I11, if there were dumps.
+    /// One line per history checker, and one for `dump-consistency` if there were dumps.
     pub verdicts: Vec<String>,
-    /// By name: `checked_I4` and the like, and `operations_decided_B`.
+    /// Counters such as `checked_single-owner` and `operations_decided_wgl`.
     pub counts: BTreeMap<String, u64>,
 }
 
-/// Judges what was recorded; what is wrong goes into the record.
+/// Checks the recorded history and appends all violations to it.
 pub(crate) fn check_run(
     recorder: &HistoryRecorder,
     shards: u32,
@@ -67,27 +70,31 @@ pub(crate) fn check_run(
     if !dumps.is_empty() {
         let rows: usize = dumps.iter().map(|dump| dump.rows.len()).sum();
         verdicts.push(format!(
-            "dump-consistency: {} dumps with {rows} rows judged as cuts of the history",
+            "dump-consistency: {} dumps with {rows} rows checked against the history",
             dumps.len()
         ));
     }
     Ok(CheckSummary { verdicts, counts })
 }
 
-/// What the four checkers make of the operations.
+/// The combined results of the four history checkers.
 #[derive(Default)]
 struct CheckerResults {
-    /// A to D.
+    /// One verdict per checker.
     verdicts: Vec<Verdict>,
-    /// Those that search leave keys open; on the others they have decided so many operations.
+    /// For each search-based checker, the number of operations on keys that it decided. These checkers leave
+    /// a key undecided if the search exceeds its limits.
     decided: BTreeMap<&'static str, u64>,
-    /// Everything wrong, also where they disagree, and silences of shards.
+    /// All violations, including disagreements between checkers, inconsistent dumps and unexplained outages.
     violations: Vec<Violation>,
 }
 
 impl CheckerResults {
-    /// On all operations, in so many parts: no checker compares what is of different shards. That a dump is one
-    /// moment is so seen among the shards of each part only.
+    /// Checks all operations, split by shard into `parts` parts to bound memory use.
+    ///
+    /// The split hides nothing from the history checkers, because none of them compares operations of
+    /// different shards. It does weaken the dump check: that a dump reflects a single point in time is
+    /// verified only among the shards of each part.
     fn compute(recorder: &HistoryRecorder, shards: u32, dumps: &[DumpContents], parts: u32) -> Result<Self> {
         let (parts, limits) =
             (parts.clamp(1, shards), CheckLimits { shards: Some(shards), ..CheckLimits::default() });
@@ -105,15 +112,17 @@ impl CheckerResults {
             all.violations.extend(availability::unexplained_outages(&mut context, history));
         }
         let expected = recorder.op_counts().total;
-        ensure!(read == expected, "of {expected} operations, the record has {read}");
+        ensure!(read == expected, "the history file has {read} operations, expected {expected}");
         all.violations.extend(check_enough_decided(&all.verdicts));
         Ok(all)
     }
 
-    /// Adds the verdicts on another part.
+    /// Merges the verdicts for one more part.
     fn add(&mut self, verdicts: Verdicts, history: &[Operation]) {
         self.violations.extend(verdicts.violations().cloned());
-        for verdict in verdicts.per_checker.iter().filter(|verdict| ["B", "C"].contains(&verdict.checker)) {
+        for verdict in
+            verdicts.per_checker.iter().filter(|verdict| SEARCH_CHECKER_NAMES.contains(&verdict.checker))
+        {
             let undecided: BTreeSet<&ByteString> = verdict.undecided.iter().map(|(key, _)| key).collect();
             let decided = history.iter().filter(|operation| !undecided.contains(&operation.key)).count();
             *self.decided.entry(verdict.checker).or_default() += decided as u64;
@@ -130,7 +139,7 @@ impl CheckerResults {
         }
     }
 
-    /// A line for each checker.
+    /// Returns one line per checker.
     fn summary_lines(&self, operations: u64) -> Vec<String> {
         let describe = |verdict: &Verdict| match self.decided.get(verdict.checker) {
             Some(decided) => format!("{verdict}; {decided} of {operations} operations decided"),
@@ -140,14 +149,17 @@ impl CheckerResults {
     }
 }
 
-/// What invariants of nodes are shown.
+/// An input to the invariants that are checked on node status.
 enum Observation {
     View(NodeView),
     Restarted(u64),
     DiskRolledBack(u64),
 }
 
-/// Faults, and what nodes said, by stamp: an answer that was asked for before a restart counts before it.
+/// Extracts the faults and the observations from the history.
+///
+/// Observations are sorted by timestamp, so a status that was requested before a restart is processed before
+/// it, even if the response was recorded later.
 fn faults_and_observations(lines: &[HistoryLine]) -> (Vec<Fault>, Vec<(u64, Observation)>) {
     let (mut faults, mut observations) = (Vec::new(), Vec::new());
     for line in lines {
@@ -157,7 +169,7 @@ fn faults_and_observations(lines: &[HistoryLine]) -> (Vec<Fault>, Vec<(u64, Obse
             HistoryLine::Event(Event { name, at_ns, node: Some(node), .. }) if name == "restarted" => {
                 observations.push((*at_ns, Observation::Restarted(*node)));
             }
-            HistoryLine::Event(Event { name, at_ns, node: Some(node), .. }) if name == "forgot" => {
+            HistoryLine::Event(Event { name, at_ns, node: Some(node), .. }) if name == "disk_rolled_back" => {
                 observations.push((*at_ns, Observation::DiskRolledBack(*node)));
             }
             _ => {}
@@ -167,8 +179,8 @@ fn faults_and_observations(lines: &[HistoryLine]) -> (Vec<Fault>, Vec<(u64, Obse
     (faults, observations)
 }
 
-/// How much there was for each invariant that views can violate. Digests are rare, and one says nothing alone: those count that met
-/// another one of their group at the same index.
+/// Counts how often each status-based invariant was checked. A digest counts only if there is an earlier one
+/// of the same group at the same applied index to compare it with.
 fn count_checks(observations: &[(u64, Observation)]) -> BTreeMap<&'static str, u64> {
     let responses = observations.iter().filter_map(|(_, observation)| match observation {
         Observation::View(view) => view.replicas.as_ref(),
@@ -199,7 +211,7 @@ fn check_invariants(observations: Vec<(u64, Observation)>) -> Vec<Violation> {
     found
 }
 
-/// Counts of what happened, for the sums over many runs.
+/// Counts elections, restarts, moves and other events, for the totals across many runs.
 pub(crate) fn count_events(lines: &[HistoryLine]) -> BTreeMap<String, u64> {
     let mut counter = EventCounter::default();
     for line in lines {
@@ -221,9 +233,9 @@ pub(crate) fn count_events(lines: &[HistoryLine]) -> BTreeMap<String, u64> {
 #[derive(Default)]
 struct EventCounter {
     counts: BTreeMap<String, u64>,
-    /// By shard: the group whose leader served it last.
+    /// The group whose leader last served each shard.
     owners: BTreeMap<u32, u64>,
-    /// By member: its last snapshot.
+    /// The latest snapshot index of each member.
     snapshots: BTreeMap<u64, u64>,
 }
 
@@ -248,7 +260,7 @@ impl EventCounter {
     }
 }
 
-/// No node may have panicked.
+/// Records a violation for each node whose log contains a panic.
 pub(crate) fn check_for_panics(recorder: &HistoryRecorder, nodes: &NodeSet) {
     for node in nodes.ids() {
         let Ok(entry) = nodes.node(node) else { continue };
@@ -269,7 +281,7 @@ mod tests {
 
     const SHARDS: u32 = 5;
 
-    /// How many keys each checker judges, and what is wrong.
+    /// Returns the number of keys that each checker checked, and the violation messages.
     fn check_in_parts(history: &[Operation], parts: u32) -> (Vec<usize>, BTreeSet<String>) {
         check_with_dumps(history, &[], parts)
     }
@@ -282,8 +294,9 @@ mod tests {
         let path = std::env::temp_dir().join(format!("record-{}-in-{parts}", std::process::id()));
         let recorder = HistoryRecorder::create(&path, Stopwatch::start()).expect("a temporary file");
         history.iter().for_each(|operation| recorder.put(HistoryLine::Op(operation.clone())));
-        let results = CheckerResults::compute(&recorder, SHARDS, dumps, parts).expect("a whole record");
-        std::fs::remove_file(&path).expect("it is ours");
+        let results =
+            CheckerResults::compute(&recorder, SHARDS, dumps, parts).expect("a complete history file");
+        std::fs::remove_file(&path).expect("remove the temporary file");
         let keys = results.verdicts.iter().map(|verdict| verdict.keys).collect();
         (keys, results.violations.into_iter().map(|violation| violation.message).collect())
     }
@@ -296,8 +309,9 @@ mod tests {
         assert!(good.1.is_empty(), "{good:?}");
         assert_eq!(check_in_parts(&history(1, &shape), 3), good);
         for anomaly in [Anomaly::StaleRead, Anomaly::VersionRegression, Anomaly::TwoOwners] {
-            let history =
-                (0..).find_map(|seed| history_with_anomaly(seed, &shape, anomaly)).expect("an occasion");
+            let history = (0..)
+                .find_map(|seed| history_with_anomaly(seed, &shape, anomaly))
+                .expect("a seed that produces the anomaly");
             let whole = check_in_parts(&history, 1);
             assert!(!whole.1.is_empty(), "{anomaly:?}");
             assert_eq!(check_in_parts(&history, 3), whole, "{anomaly:?}");
@@ -316,10 +330,10 @@ mod tests {
         assert_eq!(
             check_with_dumps(&history, &[first], 2).1,
             BTreeSet::new(),
-            "before everything it may be empty"
+            "a dump taken before all writes may be empty"
         );
         let violations = check_with_dumps(&history, &[last], 2).1;
-        assert!(violations.iter().any(|message| message.contains("is not in it")), "{violations:?}");
+        assert!(violations.iter().any(|message| message.contains("is not in the dump")), "{violations:?}");
     }
 
     #[test]
@@ -328,9 +342,9 @@ mod tests {
         let limits = CheckLimits { search_ops_max: 0, ..CheckLimits::default() };
         let mut results = CheckerResults::default();
         results.add(check_history_with_limits(&history, &limits), &history);
-        assert_eq!(results.decided, BTreeMap::from([("B", 0), ("C", 0)]));
-        assert!(results.summary_lines(7)[1].ends_with("left open; 0 of 7 operations decided"));
+        assert_eq!(results.decided, BTreeMap::from([("wgl", 0), ("porcupine", 0)]));
+        assert!(results.summary_lines(7)[1].ends_with("undecided; 0 of 7 operations decided"));
         results.add(check_history_with_limits(&history, &CheckLimits::default()), &history);
-        assert_eq!(results.decided["B"], history.len() as u64);
+        assert_eq!(results.decided["wgl"], history.len() as u64);
     }
 }

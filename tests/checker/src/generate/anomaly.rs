@@ -1,41 +1,41 @@
-//! Ways to break a promise.
+//! Consistency anomalies, and how the model store injects them.
 
 use crate::byte_string::ByteString;
 use crate::history::{Action, Expected, OpReply};
 
 use super::store::{ModelStore, PastState, matches_expected};
 
-/// One way.
+/// A kind of incorrect behaviour to inject into a generated history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Anomaly {
-    /// A read answers what was there before an acknowledged change.
+    /// A read returns the value from before an acknowledged write.
     StaleRead,
-    /// An append starts from the value before an acknowledged append, which is gone with it.
+    /// An append builds on the value from before an acknowledged append, which is lost as a result.
     LostUpdate,
-    /// A write is acknowledged and forgotten, and its number is given to the next.
+    /// A write is acknowledged but not stored, and the next write reuses its version.
     LostWrite,
     /// An append is applied twice.
     DuplicatedAppend,
-    /// An append of unknown outcome is applied twice, with time between.
+    /// An append with an unknown outcome is applied twice, as if a retry had not been deduplicated.
     RetriedAppend,
-    /// A key is back that was removed.
+    /// A deleted key reappears.
     ResurrectedDelete,
-    /// A write that was said not to have been done is done.
+    /// A write is applied although the client was told that it failed.
     FailedWriteApplied,
-    /// A swap is done on a value that is no longer there.
+    /// A swap succeeds although its expected value has been overwritten.
     ReorderedSwap,
-    /// A swap is refused though the key is as expected.
+    /// A swap is refused although its condition holds.
     RefusedSwap,
-    /// The shard's counter goes back; no value is wrong.
+    /// The shard's write counter decreases. All values are correct.
     VersionRegression,
-    /// Another group answers for the shard at the same configuration; no value is wrong.
+    /// A second group replies for the shard in the same config. All values are correct.
     TwoOwners,
-    /// An answer names an older configuration than one before it; no value is wrong.
+    /// A reply carries an older config than an earlier reply. All values are correct.
     ConfigRegression,
 }
 
 impl Anomaly {
-    /// All of them.
+    /// All anomalies.
     pub const ALL: [Self; 12] = [
         Self::StaleRead,
         Self::LostUpdate,
@@ -51,24 +51,25 @@ impl Anomaly {
         Self::ConfigRegression,
     ];
 
-    /// Whether only numbers are wrong, so that who looks at values alone cannot see it.
+    /// Returns whether the anomaly affects only reply metadata, so that checkers that use only values cannot
+    /// detect it.
     pub fn is_metadata_only(self) -> bool {
         matches!(self, Self::VersionRegression | Self::TwoOwners | Self::ConfigRegression)
     }
 }
 
-/// What will be heard of an operation.
+/// The outcome that the client will record for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PlannedOutcome {
-    /// Its answer.
+    /// The client receives a reply.
     Acknowledged,
-    /// That it was not done.
+    /// The client learns that the request had no effect.
     Failed,
-    /// Nothing.
+    /// The client receives no response.
     Unknown,
 }
 
-/// An operation on its way.
+/// A request in flight.
 #[derive(Clone, Debug)]
 pub(super) struct PendingRequest {
     pub(super) key: ByteString,
@@ -79,7 +80,7 @@ pub(super) struct PendingRequest {
 }
 
 impl ModelStore {
-    /// Acts wrongly, if this operation gives an occasion.
+    /// Executes `request` incorrectly. Returns `None` if the request is not suitable for `anomaly`.
     pub(super) fn apply_with_anomaly(
         &mut self,
         anomaly: Anomaly,
@@ -108,7 +109,8 @@ impl ModelStore {
         }
     }
 
-    /// The two latest states of a key, if the latest was settled before the call.
+    /// Returns the key's previous and current state, if the latest write was acknowledged before `request`
+    /// was called.
     fn last_two_states(&self, request: &PendingRequest) -> Option<(PastState, PastState)> {
         let past_states = self.past_states.get(&request.key)?;
         let now = past_states.last()?.clone();
@@ -215,7 +217,8 @@ impl ModelStore {
 
     fn falsify_config_or_group(&mut self, anomaly: Anomaly, request: &PendingRequest) -> Option<OpReply> {
         let shard = self.shard(&request.key);
-        // Somebody has heard who answers for this shard at the present configuration.
+        // The anomaly is detectable only if a client has already received a reply for this shard in the
+        // current config.
         self.first_reply[shard]
             .filter(|(config, at_ns)| *config == self.config && *at_ns < request.called_ns)?;
         let reply = self.apply(&request.key, &request.action, request.returns_ns);

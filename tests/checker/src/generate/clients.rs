@@ -1,4 +1,5 @@
-//! The clients: each calls, waits, calls again; one whose operation got lost gives way to a new one.
+//! Simulated closed-loop clients. A client is replaced by a new one after an operation with an unknown
+//! outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +11,12 @@ use super::store::ModelStore;
 use super::{Anomaly, HistoryShape};
 use flotilla_env::Rng;
 
-/// The longest way to the store or back.
+/// The maximum one-way latency between a client and the store.
 const LATENCY_NS_MAX: u64 = 2_000_000;
-/// How much later an operation may act that nobody waits for any more.
+/// The maximum delay before an unknown operation takes effect.
 const LATE_APPLY_NS_MAX: u64 = 50_000_000;
 
-/// Runs it: the history, and whether the break happened.
+/// Generates a history, and returns it with a flag that tells whether the anomaly was injected.
 pub(super) fn run(seed: u64, shape: &HistoryShape, anomaly: Option<Anomaly>) -> (Vec<Operation>, bool) {
     let rng = Rng::new(seed);
     let from = rng.index(shape.operations.max(2) / 2);
@@ -45,17 +46,17 @@ struct Generator {
     store: ModelStore,
     shape: HistoryShape,
     rng: Rng,
-    /// What happens next, by time and then in the order of scheduling.
+    /// Scheduled steps, keyed by time and then by sequence number.
     queue: BTreeMap<(u64, u64), Step>,
     scheduled: u64,
     clients: u64,
     calls: usize,
     history: Vec<Operation>,
-    /// What was last read of each key, so that some swaps fit.
+    /// The value and version last read from each key, used as the condition of swaps so that some succeed.
     last_read: BTreeMap<ByteString, (Option<ByteString>, u64)>,
-    /// What is to be broken, from which call on.
+    /// The anomaly to inject, and the number of calls to make before trying.
     anomaly: Option<(Anomaly, usize)>,
-    /// The key of what was broken.
+    /// The key on which the anomaly was injected.
     broken_key: Option<ByteString>,
     now: u64,
 }
@@ -110,12 +111,7 @@ impl Generator {
         };
         let request = PendingRequest { key, action, called_ns: self.now, returns_ns, outcome };
         if outcome == PlannedOutcome::Unknown {
-            self.record(
-                client,
-                &request,
-                None,
-                OpOutcome::Unknown { reason: "the answer was lost".to_owned() },
-            );
+            self.record(client, &request, None, OpOutcome::Unknown { reason: "reply lost".to_owned() });
             self.new_client();
             let late = self.now + 1 + self.rng.below(LATE_APPLY_NS_MAX);
             if self.rng.permille(600) {
@@ -136,7 +132,8 @@ impl Generator {
         }
     }
 
-    /// A key that may be used, and whether it is a log. None: it is better left alone.
+    /// Picks a key, and returns it with a flag that tells whether it is append-only. Returns `None` for the
+    /// key with the anomaly, which must not be overwritten.
     fn pick_key(&mut self, number: usize) -> Option<(ByteString, bool)> {
         let at = self.rng.index(self.shape.keys);
         let is_log = at < self.shape.append_only_keys;
@@ -172,7 +169,7 @@ impl Generator {
     }
 
     fn apply(&mut self, client: u64, request: &PendingRequest) {
-        // What was on its way to a broken key must not hide what happened to it.
+        // Requests already in flight must not overwrite the evidence of the anomaly.
         if self.broken_key.as_ref() == Some(&request.key) {
             return self.refuse(client, request);
         }
@@ -231,12 +228,12 @@ impl Generator {
         self.history.push(Operation { client, key, action, called_ns, returned_ns, outcome });
     }
 
-    /// One read of each key, by one more client, when all is quiet.
+    /// Reads every key once from a new client, after all other operations have finished.
     fn read_all_keys(&mut self) {
         self.clients += 1;
         let client = self.clients;
         let keys: BTreeSet<ByteString> = self.history.iter().map(|op| op.key.clone()).collect();
-        // Whatever was still on its way has acted, but not all answers were heard.
+        // All requests have been applied, but the last replies may still be in flight.
         self.now += 2 * LATENCY_NS_MAX;
         for key in keys {
             self.now += 10;

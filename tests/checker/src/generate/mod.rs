@@ -1,16 +1,17 @@
-//! Histories for testing those who judge them: of a small store that keeps its promises, and of ones that break one.
+//! Generates histories to test the checkers: valid ones, and ones with a single injected anomaly.
 //!
 //! ```text
-//!   clients --call--> [latency] --> the store acts (here: one map, one moment) --> [latency] --return--> history
+//!   clients --call--> [latency] --> model store (applies atomically) --> [latency] --return--> history
 //!                        |                     ^
-//!                        `-- unknown: later, or never      a Break makes it act wrongly once
+//!                        |                     `-- an Anomaly makes it misbehave once
+//!                        `-- unknown outcome: applied late, or never
 //! ```
 //!
-//! Everything comes from the seed. A [`Anomaly`] acts on the first operation, from a random one on, that it can break in
-//! a way that shows; after it, the key is left alone and read once more at the end, so that what was broken is not
-//! overwritten.
+//! Generation is deterministic in the seed. An [`Anomaly`] is injected into the first suitable operation
+//! after a random starting point. The affected key is then left alone until a final read, so that the
+//! evidence is not overwritten.
 //!
-//! Absent: batches, scans, time to live.
+//! Batches, scans and TTLs are not generated.
 
 mod anomaly;
 mod clients;
@@ -20,26 +21,26 @@ pub use anomaly::Anomaly;
 
 use crate::history::Operation;
 
-/// What a history is like.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct HistoryShape {
-    /// How many operations, those of the final reads left out.
+    /// The number of operations, excluding the final reads.
     pub operations: usize,
-    /// How many clients work at a time.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// How many keys are in use at a time.
+    /// The number of keys in use at a time.
     pub keys: usize,
-    /// After how many operations a key is used no more, on average.
+    /// The average number of operations on a key before it is replaced by a fresh one.
     pub operations_per_key: usize,
-    /// How many of the keys in use are only appended to and read, and never retire.
+    /// How many of `keys` receive only appends and reads. These keys are never replaced.
     pub append_only_keys: usize,
-    /// How many shards there are.
+    /// The number of shards.
     pub shards: u32,
-    /// In how many of a thousand operations the outcome is unknown.
+    /// The share of operations with an unknown outcome, in thousandths.
     pub unknown_per_mille: u64,
-    /// In how many of a thousand operations nothing is done, for certain.
+    /// The share of operations that fail without effect, in thousandths.
     pub failed_per_mille: u64,
-    /// In how many of a thousand operations a shard goes to another group before it.
+    /// The share of operations that are preceded by a shard move, in thousandths.
     pub moved_per_mille: u64,
 }
 
@@ -59,12 +60,12 @@ impl Default for HistoryShape {
     }
 }
 
-/// A history without a fault.
+/// Generates a valid history.
 pub fn history(seed: u64, shape: &HistoryShape) -> Vec<Operation> {
     clients::run(seed, shape, None).0
 }
 
-/// A history with one fault of this class; none: no operation gave an occasion.
+/// Generates a history with one instance of `anomaly`. Returns `None` if no operation was suitable for it.
 pub fn history_with_anomaly(seed: u64, shape: &HistoryShape, anomaly: Anomaly) -> Option<Vec<Operation>> {
     let (history, happened) = clients::run(seed, shape, Some(anomaly));
     happened.then_some(history)

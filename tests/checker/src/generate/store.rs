@@ -1,4 +1,4 @@
-//! The store: one map, shards with write counters, owners that change.
+//! An in-memory model of the store, with a write counter and an owning group per shard.
 
 use std::collections::BTreeMap;
 
@@ -8,38 +8,37 @@ use flotilla_types::shard_of_key;
 use crate::byte_string::ByteString;
 use crate::history::{Action, Expected, OpReply};
 
-/// How many states of a key are remembered.
+/// The number of states kept per key.
 const PAST_STATES_MAX: usize = 8;
 
-/// One key's row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Row {
     pub(super) value: Bytes,
     pub(super) version: u64,
 }
 
-/// A state that a key was in.
+/// The state of a key after one write.
 #[derive(Clone, Debug)]
 pub(super) struct PastState {
     pub(super) row: Option<Row>,
-    /// The shard's counter then.
+    /// The shard's write counter after the write.
     pub(super) counter: u64,
-    /// When the change that led to it was answered.
+    /// The time at which the write was acknowledged.
     pub(super) returned_ns: u64,
-    /// Whether that change was an append.
+    /// Whether the write was an append.
     pub(super) by_append: bool,
 }
 
-/// The store.
 pub(super) struct ModelStore {
     pub(super) counters: Vec<u64>,
     pub(super) rows: BTreeMap<ByteString, Row>,
-    /// The latest states of each key, the present one last.
+    /// The latest states of each key, oldest first.
     pub(super) past_states: BTreeMap<ByteString, Vec<PastState>>,
-    /// The configuration, and each shard's owner in it.
+    /// The current config number.
     pub(super) config: u64,
+    /// The gid that owns each shard.
     pub(super) owners: Vec<u64>,
-    /// For each shard, a configuration that an answer named, and when it was heard.
+    /// For each shard, the latest config in which it replied, and the return time of the first such reply.
     pub(super) first_reply: Vec<Option<(u64, u64)>>,
 }
 
@@ -56,17 +55,17 @@ impl ModelStore {
     }
 
     pub(super) fn shard(&self, key: &ByteString) -> usize {
-        let shards = u32::try_from(self.counters.len()).expect("made from a u32");
+        let shards = u32::try_from(self.counters.len()).expect("the shard count fits in u32");
         shard_of_key(key.bytes(), shards).get() as usize
     }
 
-    /// A shard goes to the next of three groups.
+    /// Moves a shard to the next of three groups.
     pub(super) fn move_shard(&mut self, shard: usize) {
         self.config += 1;
         self.owners[shard] = self.owners[shard] % 3 + 1;
     }
 
-    /// Notes that an answer was heard, once for each configuration.
+    /// Records the return time of the shard's first reply in the current config.
     pub(super) fn record_reply(&mut self, key: &ByteString, at_ns: u64) {
         let shard = self.shard(key);
         if self.first_reply[shard].is_none_or(|(config, _)| config < self.config) {
@@ -74,7 +73,7 @@ impl ModelStore {
         }
     }
 
-    /// Acts, and answers.
+    /// Executes an action correctly and returns the reply.
     pub(super) fn apply(&mut self, key: &ByteString, action: &Action, returned_ns: u64) -> OpReply {
         let row = self.rows.get(key).cloned();
         match action {
@@ -98,7 +97,7 @@ impl ModelStore {
         }
     }
 
-    /// What a read of this row answers.
+    /// Returns the reply to a get that finds `row`.
     pub(super) fn read(&self, key: &ByteString, row: Option<&Row>) -> OpReply {
         let reply = self.make_reply(key, true);
         match row {
@@ -109,7 +108,7 @@ impl ModelStore {
         }
     }
 
-    /// Signed, with the shard's counter.
+    /// Returns a reply that carries the shard's write counter, config and owner.
     pub(super) fn make_reply(&self, key: &ByteString, done: bool) -> OpReply {
         let shard = self.shard(key);
         OpReply {
@@ -121,7 +120,7 @@ impl ModelStore {
         }
     }
 
-    /// Counts on and writes (none: removes).
+    /// Increments the shard's write counter and sets the key to `new`, or deletes it if `new` is `None`.
     pub(super) fn write(
         &mut self,
         key: &ByteString,
@@ -148,7 +147,7 @@ impl ModelStore {
     }
 }
 
-/// Whether a row is as a swap expects it.
+/// Returns whether `row` satisfies a swap's condition.
 pub(super) fn matches_expected(expected: &Expected, row: Option<&Row>) -> bool {
     match (expected, row) {
         (Expected::Absent, row) => row.is_none(),

@@ -1,16 +1,18 @@
-//! I8: shards that do not move show no gap above a bound.
+//! The `availability` invariant: a stable shard has no outage longer than a bound.
 //!
-//! A gap is a time in which somebody waited for a shard and nobody was answered (the report's outages). It counts only as far as
-//! nothing excuses it: no fault was there or had just ended, and as far as the views tell nothing stirred about the shard:
-//! the same group served it in the same life, under the same leader in the same term, not frozen. Other shards may come and go
-//! meanwhile. What stirs while a gap lasts excuses the rest of it, not the time before.
+//! An outage is a period in which clients wait for a shard and none receives a successful reply. It counts
+//! only while it is unexplained: no fault is active or has just ended, and the views show the shard as
+//! *stable*, that is, served by the same group incarnation under the same leader and term, and not frozen.
+//! Moves of other shards explain nothing. A fault or instability that begins during an outage exempts the
+//! rest of the outage, but not the part before it.
 //!
-//! Time in which nobody asked is no part of a gap: a call that was refused at once, as in a short freeze, begins none that lasts until
-//! somebody happens to come again.
+//! Idle time does not count. For example, a request that a short freeze refuses at once does not start an
+//! outage that lasts until the next request.
 //!
-//! What it does not check: shards that move, or whose group elects (the report's table shows those gaps); runs whose trouble is
-//! no fault of the record, such as a network that is always bad: whoever calls must leave these out. Between two views of the
-//! record something may stir and rest again unseen, and then a gap is called one that was not.
+//! Limits: outages during moves and elections are not bounded, although the report lists them. The caller
+//! must skip runs with disturbances that are not recorded as faults, such as a permanently lossy network.
+//! Views are samples, so instability that begins and ends between two views is missed and can cause a false
+//! positive.
 
 use std::collections::BTreeMap;
 
@@ -18,25 +20,25 @@ use crate::history::{HistoryLine, NodeView, OpOutcome, ReplicaView, Violation};
 use crate::report::outage::{Outage, attribution_window, outages};
 use crate::report::sorted_history::SortedHistory;
 
-/// What is seen in two views has stirred in between, and a view may be a moment older than its stamp.
+/// The margin added on both sides of an unstable interval, since a view's timestamp is only approximate.
 const SLACK_NS: u64 = 500_000_000;
 
-/// Whoever was refused and comes again so soon has waited all the while.
+/// A client that retries within this interval counts as having waited continuously.
 const RETRY_INTERVAL_NS_MAX: u64 = 300_000_000;
 
-/// From when until when something excuses a gap that is there.
+/// The start and end of a period in which outages are expected.
 type ExemptInterval = (u64, u64);
 
-/// A gap that nothing excuses.
+/// An outage that no fault, election, move or freeze explains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnexplainedOutage {
     shard: u32,
     outage: Outage,
-    /// For how long somebody waited in it without a pause.
+    /// The longest time for which clients waited continuously during the outage.
     waited_ns: u64,
 }
 
-/// The gaps in which somebody waited for longer than this.
+/// Returns the unexplained outages in which clients waited for longer than `above_ns`.
 pub fn find(lines: &[HistoryLine], above_ns: u64) -> Vec<UnexplainedOutage> {
     let history = SortedHistory::new(lines);
     let unstable = unstable_intervals(&history.views);
@@ -60,12 +62,12 @@ pub fn find(lines: &[HistoryLine], above_ns: u64) -> Vec<UnexplainedOutage> {
 }
 
 impl UnexplainedOutage {
-    /// What is wrong with it, if somebody waited for longer than this.
+    /// Returns a violation if clients waited for longer than `bound_ns`.
     pub fn violation(&self, bound_ns: u64) -> Option<Violation> {
         let ms = |ns: u64| ns / 1_000_000;
         let Self { shard, outage, waited_ns } = *self;
         let message = format!(
-            "shard {shard}, which did not move, answered nobody for {} ms (from {} to {} ms), more than {}",
+            "shard {shard} was not moving but was unavailable for {} ms (from {} to {} ms); the limit is {} ms",
             ms(outage.length()),
             ms(outage.from),
             ms(outage.to),
@@ -76,8 +78,8 @@ impl UnexplainedOutage {
     }
 }
 
-/// For how long somebody waited without a pause during an outage. When those of unknown outcome gave up is not known: they do not count,
-/// and those that came after them do.
+/// Returns the longest time for which clients waited continuously during `outage`. Unknown operations are
+/// ignored, because the history does not record when they timed out.
 fn waited_ns(history: &SortedHistory<'_>, shard: u32, outage: Outage) -> u64 {
     let own = history.operations.iter().filter(|operation| history.shard_of(&operation.key) == shard);
     let known = own.filter(|operation| !matches!(operation.outcome, OpOutcome::Unknown { .. }));
@@ -101,17 +103,19 @@ fn waited_ns(history: &SortedHistory<'_>, shard: u32, outage: Outage) -> u64 {
     longest
 }
 
-/// An outage up to the first excuse. Nothing is left of it if there was one when it began.
+/// Cuts an outage off at the first exemption. The result is empty if an exemption covers its start.
 fn truncate_at_exemption<'a>(outage: Outage, exemptions: impl Iterator<Item = &'a ExemptInterval>) -> Outage {
     let ahead = exemptions.filter(|(_, until)| *until >= outage.from).map(|(since, _)| *since);
     let to = ahead.min().unwrap_or(outage.to).clamp(outage.from, outage.to);
     Outage { to, ..outage }
 }
 
-/// Who serves a shard, as its leader says: node, group, incarnation and term; none: it does not rest.
+/// The leader that serves a shard, as `(node, gid, incarnation, term)`. `None` if the shard is moving or
+/// frozen.
 type StableOwner = Option<(u64, u64, u64, u64)>;
 
-/// When something stirred about each shard: between two views that differ, and at each that says so itself.
+/// Returns the intervals in which each shard was unstable: from one leader view to the next, if the two
+/// differ or the second shows the shard moving or frozen.
 fn unstable_intervals(views: &[&NodeView]) -> BTreeMap<u32, Vec<ExemptInterval>> {
     let mut last: BTreeMap<u32, (u64, StableOwner)> = BTreeMap::new();
     let mut found: BTreeMap<u32, Vec<ExemptInterval>> = BTreeMap::new();
@@ -126,7 +130,7 @@ fn unstable_intervals(views: &[&NodeView]) -> BTreeMap<u32, Vec<ExemptInterval>>
             }
         }
     }
-    // Before the first view of a shard, and after its last one, nothing is known.
+    // The shard's state after its last view is unknown. (The loop covers the time before its first view.)
     for (shard, (at_ns, _)) in last {
         found.entry(shard).or_default().push(around(at_ns, u64::MAX));
     }
@@ -192,7 +196,11 @@ mod tests {
         );
         assert_eq!(check(&run(stable_views()), 4 * SECOND), []);
         let outages = find(&run(stable_views()), SECOND);
-        assert_eq!((outages.len(), outages[0].violation(4 * SECOND)), (1, None), "found, and not too long");
+        assert_eq!(
+            (outages.len(), outages[0].violation(4 * SECOND)),
+            (1, None),
+            "found, but within the bound"
+        );
     }
 
     fn refused(called: u64) -> HistoryLine {
@@ -249,7 +257,7 @@ mod tests {
     #[test]
     fn outage_time_before_fault_counts() {
         let late = || run([stable_views(), vec![get(30_000, 38_000), fault(36, 37)]].concat());
-        assert_eq!(check(&late(), 5 * SECOND).len(), 1, "six seconds before it");
+        assert_eq!(check(&late(), 5 * SECOND).len(), 1, "the outage began 6 s before the fault");
         assert_eq!(check(&late(), 7 * SECOND), []);
     }
 }

@@ -1,15 +1,15 @@
-//! What is applied or known to be committed never goes back while a replica is open, and nothing is applied that is not
-//! committed.
+//! The `commits` invariant: a replica's commit, applied and snapshot indexes never decrease while it is open,
+//! and it applies only committed entries.
 //!
-//! What it does not check: that what was committed stays in the log (the digests and the histories show that). After a
-//! restart, or once it was opened again, a replica may know of less: it learns what is committed from its leader.
+//! The indexes may decrease when the replica is restarted or reopened, because it relearns the commit index
+//! from the leader. That committed entries stay in the log is left to the digests and the history checkers.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, ReplicaId, running_replicas, violation};
 use crate::history::{NodeView, ReplicaView, Violation};
 
-/// The latest indices of each replica.
+/// Checks that each replica's indexes only increase.
 #[derive(Default)]
 pub struct CommitMonotonicity {
     latest: BTreeMap<(u64, ReplicaId, u64), [u64; 3]>,
@@ -21,7 +21,8 @@ impl Invariant for CommitMonotonicity {
             self.on_restart(view.node);
         }
         let mut violations = Vec::new();
-        // Who has stopped applies and learns nothing more; what it says of itself may be of different moments.
+        // Skip stopped replicas: they make no progress, and their indexes may have been sampled at different
+        // times.
         for (member, replica) in running_replicas(view).filter(|(_, replica)| replica.role != "stopped") {
             let before = self
                 .latest
@@ -48,11 +49,10 @@ fn check_indices(before: [u64; 3], replica: &ReplicaView) -> Option<String> {
     let names = ["committed", "applied", "snapshot"];
     let mut all = names.into_iter().zip(before).zip(indices(replica));
     if let Some(((name, before), now)) = all.find(|((_, before), now)| now < before) {
-        return Some(format!("its {name} index went back from {before} to {now}"));
+        return Some(format!("{name} index went back from {before} to {now}"));
     }
-    (replica.applied > replica.committed).then(|| {
-        format!("it has applied {} and knows only {} to be committed", replica.applied, replica.committed)
-    })
+    (replica.applied > replica.committed)
+        .then(|| format!("applied index {} exceeds commit index {}", replica.applied, replica.committed))
 }
 
 #[cfg(test)]
@@ -81,9 +81,9 @@ mod tests {
     #[test]
     fn index_regression_and_uncommitted_apply_are_detected() {
         let messages = |views: &[NodeView]| violation_messages(CommitMonotonicity::default(), views);
-        assert!(messages(&[at(9, 8, 5), at(8, 8, 5)]).contains("its committed index went back from 9 to 8"));
-        assert!(messages(&[at(9, 8, 5), at(9, 7, 5)]).contains("its applied index went back from 8 to 7"));
-        assert!(messages(&[at(9, 8, 5), at(9, 8, 4)]).contains("its snapshot index went back from 5 to 4"));
-        assert!(messages(&[at(9, 10, 5)]).contains("applied 10 and knows only 9"));
+        assert!(messages(&[at(9, 8, 5), at(8, 8, 5)]).contains("committed index went back from 9 to 8"));
+        assert!(messages(&[at(9, 8, 5), at(9, 7, 5)]).contains("applied index went back from 8 to 7"));
+        assert!(messages(&[at(9, 8, 5), at(9, 8, 4)]).contains("snapshot index went back from 5 to 4"));
+        assert!(messages(&[at(9, 10, 5)]).contains("applied index 10 exceeds commit index 9"));
     }
 }

@@ -1,16 +1,15 @@
-//! I5: numbers of configurations only grow, in each replica and in each of its shards, and no shard runs ahead of its
-//! group.
+//! The `config-order` invariant: the config numbers of a replica and of its shards never decrease, and no
+//! shard is at a later config than its group.
 //!
-//! What it does not check: that configurations are adopted one by one, as views are samples and may miss some (the
-//! machine's own tests do). After a restart, or once it was opened again, a replica may be behind where it was:
-//! it applies its log again.
+//! The numbers may decrease when the replica is restarted or reopened, because it replays its log. Views are
+//! samples and may miss configs, so the state machine's own tests check that configs are applied one by one.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, ReplicaId, running_replicas, violation};
 use crate::history::{NodeView, ReplicaView, Violation};
 
-/// The latest numbers of each replica.
+/// Checks that each replica's config numbers only increase.
 #[derive(Default)]
 pub struct ConfigOrder {
     latest: BTreeMap<(u64, ReplicaId, u64), LatestConfigs>,
@@ -47,11 +46,11 @@ impl Invariant for ConfigOrder {
 impl LatestConfigs {
     fn check(&mut self, replica: &ReplicaView) -> Option<String> {
         let before = std::mem::replace(&mut self.config, replica.config);
-        // A shard that is gone may come back, but not to where it was.
+        // Entries are kept after a shard leaves: if it returns, it must not be at an earlier config.
         let shards: Vec<(u32, u64)> =
             replica.shards.iter().map(|shard| (shard.shard, shard.config)).collect();
         if replica.config < before {
-            return Some(format!("its config went back from {before} to {}", replica.config));
+            return Some(format!("replica config went back from {before} to {}", replica.config));
         }
         for (shard, config) in shards {
             let before = self.shards.insert(shard, config).unwrap_or_default();
@@ -59,7 +58,10 @@ impl LatestConfigs {
                 return Some(format!("the config of shard {shard} went back from {before} to {config}"));
             }
             if config > replica.config {
-                return Some(format!("shard {shard} is at config {config}, its group at {}", replica.config));
+                return Some(format!(
+                    "shard {shard} is at config {config}, ahead of its group at {}",
+                    replica.config
+                ));
             }
         }
         None
@@ -94,7 +96,7 @@ mod tests {
     fn config_regression_is_detected() {
         assert!(
             violation_messages(ConfigOrder::default(), &[at(3, 3), at(2, 2)])
-                .contains("its config went back from 3 to 2")
+                .contains("replica config went back from 3 to 2")
         );
         assert!(
             violation_messages(ConfigOrder::default(), &[at(5, 5), at(5, 4)])
@@ -102,7 +104,7 @@ mod tests {
         );
         assert!(
             violation_messages(ConfigOrder::default(), &[at(5, 6)])
-                .contains("shard 0 is at config 6, its group at 5")
+                .contains("shard 0 is at config 6, ahead of its group at 5")
         );
     }
 }

@@ -1,31 +1,33 @@
-//! I9: once healed, everything converges. What is still missing, in words.
+//! The `convergence` invariant: once all faults are healed, the cluster reaches a consistent state.
 //!
-//! Everything: each node answers, each group has one leader that everybody follows, all replicas have applied the same,
-//! hold the same rows and know the same voters, every group has reached the newest configuration, and I7 holds.
+//! The cluster has converged when every node responds; every group has exactly one leader and is at the
+//! newest config; the replicas of a group agree on term, applied index, voters and digest; and the
+//! [`key_space`] invariant holds.
 //!
-//! What it does not check: that a last write succeeds (the load does), and how long it took (whoever waits does).
+//! The caller enforces the deadline, and the workload checks that a final write succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::key_space;
 use crate::history::{NodeView, ReplicaView};
 
-/// What a cluster shall have become.
+/// The state that the cluster must converge to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExpectedState {
     /// The number of the newest configuration.
     pub config: u64,
-    /// The owner of each shard in it; 0: nobody.
+    /// The gid that owns each shard in that config. 0 means unassigned.
     pub owners: Vec<u64>,
-    /// The nodes that host each group, the controller (0) included; groups that are gone are not named.
+    /// The nodes that host each existing group, including the controller (gid 0).
     pub groups: BTreeMap<u64, BTreeSet<u64>>,
 }
 
-/// What keeps the cluster from having converged; nothing: it has. One view of each node, taken at about one moment.
+/// Describes each unmet convergence condition; the result is empty if the cluster has converged. `views`
+/// holds one view per node, all taken at about the same time.
 pub fn unmet_conditions(views: &[NodeView], expected: &ExpectedState) -> Vec<String> {
     let unresponsive = views.iter().filter(|view| view.replicas.is_none());
     let mut problems: Vec<String> =
-        unresponsive.map(|view| format!("node {} does not answer", view.node)).collect();
+        unresponsive.map(|view| format!("node {} is not responding", view.node)).collect();
     problems.extend(stale_replicas(views, expected));
     for (gid, nodes) in &expected.groups {
         problems.extend(check_group(views, *gid, nodes, expected.config));
@@ -40,7 +42,7 @@ fn group_name(gid: u64) -> String {
     if gid == 0 { "the controller".to_owned() } else { format!("group {gid}") }
 }
 
-/// Replicas that should be gone.
+/// Describes the replicas that should have been removed.
 fn stale_replicas(views: &[NodeView], expected: &ExpectedState) -> Vec<String> {
     let hosted = |node: u64, gid: u64| expected.groups.get(&gid).is_some_and(|nodes| nodes.contains(&node));
     let all =
@@ -143,11 +145,11 @@ mod tests {
         let late = |replica| ReplicaView { config: 2, ..replica };
         assert!(problems(late(replica()), late(follower())).contains("is at config 2, the newest is 3"));
         let empty = |replica| ReplicaView { shards: vec![], ..replica };
-        assert!(problems(empty(replica()), empty(follower())).contains("nobody serves shard 0"));
+        assert!(problems(empty(replica()), empty(follower())).contains("no group serves shard 0"));
         let down = NodeView { at_ns: 0, node: 2, replicas: None };
         let alone = unmet_conditions(&[node_view(1, vec![replica()]), down], &expected()).join("; ");
         assert!(
-            alone.contains("node 2 does not answer") && alone.contains("no replica on node 2"),
+            alone.contains("node 2 is not responding") && alone.contains("no replica on node 2"),
             "{alone}"
         );
         let stale = ReplicaView { gid: 9, ..replica() };

@@ -1,38 +1,44 @@
-//! I11: a dump is one linearizable cut of the history.
+//! The `dump-consistency` invariant: a dump is a linearizable point-in-time cut of the history.
 //!
-//! A dump says of every shard how many writes it holds, and of every row which of them wrote it. A write's answer says the
-//! same number. So each acknowledged write stands on one side of the cut, and so does each read of something that is not
-//! in the dump. The cut is linearizable if time agrees: nothing that is missing was over before something that is in it was
-//! called. And it is the cut that was asked for if all that was acknowledged before is in, and nothing that was called after
-//! the migration was known to be done.
+//! A dump records each shard's write counter and each row's version, and every reply carries a version from
+//! the same counter. An acknowledged write is therefore *included* in the dump if its version is at most the
+//! dump's counter. Any operation, read or write, with a higher version is *excluded*. The checks are:
 //!
-//! The rows themselves: each key has what its last write before the cut left, or what a write of unknown outcome made of it.
-//! Two dumps of one moment are not compared here, nor sessions, nor which of several unknown writes came last: the dump's rows
-//! go into the history as reads ([`as_reads`]), and the checkers of histories judge that.
+//! - No excluded operation returned before an included write was called.
+//! - No excluded operation returned before the dump was requested, and no included write was called after the
+//!   dump finished.
+//! - Each key has the value left by its last included write, unless an unknown write may have changed it.
+//!
+//! Limits: sessions are not checked, and dumps are not compared with each other. To check which of several
+//! unknown writes came last, add the dump's rows to the history with [`as_reads`] and run the history
+//! checkers.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation, Violation};
 
-/// A dump, as it was read back.
+/// The contents of a dump, read back from the object store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DumpContents {
-    /// Which migration made it.
+    /// The id of the cloud migration that wrote the dump.
     pub migration: u64,
-    /// When it was asked for: the cut is later.
+    /// The time at which the migration was requested: a lower bound for the cut.
     pub requested_ns: u64,
-    /// When it was known to be done: the cut is earlier.
+    /// The time at which the migration was seen to be done: an upper bound for the cut.
     pub done_ns: u64,
-    /// How many shards the cluster has.
+    /// The number of shards in the cluster.
     pub shards: u32,
-    /// How many writes each shard had seen.
+    /// Each shard's write counter at the cut.
     pub counters: BTreeMap<u32, u64>,
-    /// The rows: the number of the write that left each, and its value.
+    /// The version and value of each key.
     pub rows: BTreeMap<ByteString, (u64, ByteString)>,
 }
 
 impl DumpContents {
-    /// Adds a row that was read. An error, in words: the key is there already.
+    /// Adds a row read from the dump.
+    ///
+    /// # Errors
+    /// Returns a message if the dump already contains `key`.
     pub fn add_row(&mut self, key: ByteString, version: u64, value: ByteString) -> Result<(), String> {
         match self.rows.insert(key.clone(), (version, value)) {
             Some(_) => Err(format!("{key} is in the dump twice")),
@@ -40,16 +46,21 @@ impl DumpContents {
         }
     }
 
-    /// Adds what a file says of its shard. An error, in words: another one says otherwise.
+    /// Records the write counter that a dump file states for its shard.
+    ///
+    /// # Errors
+    /// Returns a message if another file stated a different counter for the same shard.
     pub fn add_counter(&mut self, shard: u32, counter: u64) -> Result<(), String> {
         match *self.counters.entry(shard).or_insert(counter) {
             existing if existing == counter => Ok(()),
-            existing => Err(format!("its shard has {counter} writes here and {existing} in another file")),
+            existing => {
+                Err(format!("shard {shard} has write counter {counter} here but {existing} in another file"))
+            }
         }
     }
 }
 
-/// Everything that is wrong with a dump.
+/// Checks a dump against the client operations and returns all violations.
 pub fn check(dump: &DumpContents, history: &[Operation]) -> Vec<Violation> {
     let sides = CutSides::new(dump, history);
     let mut problems = Vec::new();
@@ -66,7 +77,8 @@ pub fn check(dump: &DumpContents, history: &[Operation]) -> Vec<Violation> {
     problems.into_iter().map(to_violation).collect()
 }
 
-/// The dump's rows as reads of the keys of a history, at some moment between request and end.
+/// Converts the dump into one get per key of `history`, each spanning the time from the migration's request
+/// to its end. The gets use consecutive client ids starting at `first_client`.
 pub fn as_reads(dump: &DumpContents, history: &[Operation], first_client: u64) -> Vec<Operation> {
     let mut keys: Vec<&ByteString> = history.iter().map(|operation| &operation.key).collect();
     keys.sort();
@@ -103,19 +115,20 @@ fn counter(dump: &DumpContents, key: &ByteString) -> u64 {
 
 fn missing_shard(dump: &DumpContents) -> Option<String> {
     let missing = (0..dump.shards).find(|shard| !dump.counters.contains_key(shard))?;
-    Some(format!("shard {missing} is not in it"))
+    Some(format!("shard {missing} is not in the dump"))
 }
 
-/// Whether an operation counted as a write of its shard.
+/// Whether an operation incremented its shard's write counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CountsAsWrite {
     No,
     Yes,
-    /// It left no row, and there may have been none before it.
+    /// A conditional delete by version, for which the key may already have been absent.
     Maybe,
 }
 
-/// What an operation of known outcome says of its key's shard: how many writes it had seen, and whether it was one.
+/// Returns the version in an operation's reply, and whether the operation was a write. Returns `None` if
+/// there is no reply or no version.
 fn version_of(operation: &Operation) -> Option<(u64, CountsAsWrite)> {
     let OpOutcome::Ok(reply) = &operation.outcome else { return None };
     let counted = match &operation.action {
@@ -128,7 +141,7 @@ fn version_of(operation: &Operation) -> Option<(u64, CountsAsWrite)> {
     Some((reply.version?, counted))
 }
 
-/// The acknowledged operations that certainly stand on one side.
+/// The acknowledged operations that are known to be before (`included`) or after (`excluded`) the cut.
 struct CutSides<'a> {
     included: Vec<&'a Operation>,
     excluded: Vec<&'a Operation>,
@@ -149,27 +162,33 @@ impl<'a> CutSides<'a> {
         sides
     }
 
-    /// Something that is missing was over before something that is in was called.
+    /// Reports an excluded operation that returned before an included write was called.
     fn check_real_time_order(&self) -> Option<String> {
         let last = self.included.iter().max_by_key(|operation| operation.called_ns)?;
         let first = self.excluded.iter().min_by_key(|operation| returned_ns(operation))?;
         (returned_ns(first) < last.called_ns).then(|| {
             format!(
-                "{} is in it, and {}, which was over before that was called, is not",
+                "{} is in the dump, but {}, which returned before it was called, is not",
                 describe_op(last),
                 describe_op(first)
             )
         })
     }
 
-    /// Something stands on a side on which it cannot stand.
+    /// Reports an operation that places the cut before the migration's request or after its end.
     fn check_cut_time(&self, dump: &DumpContents) -> Option<String> {
         let early = self.excluded.iter().find(|operation| returned_ns(operation) < dump.requested_ns);
         let late = self.included.iter().find(|operation| operation.called_ns > dump.done_ns);
-        let early = early
-            .map(|operation| format!("{}, over before it was begun, is not in it", describe_op(operation)));
+        let early = early.map(|operation| {
+            format!(
+                "{} returned before the dump was requested but is not in the dump",
+                describe_op(operation)
+            )
+        });
         early.or_else(|| {
-            late.map(|operation| format!("{}, called after its end, is in it", describe_op(operation)))
+            late.map(|operation| {
+                format!("{} was called after the dump finished but is in the dump", describe_op(operation))
+            })
         })
     }
 }
@@ -190,17 +209,19 @@ fn describe_op(operation: &Operation) -> String {
     )
 }
 
-/// What is wrong with the rows, key by key.
+/// Describes each row that the history cannot explain, and each row that is missing.
 fn check_rows(dump: &DumpContents, history: &[Operation]) -> Vec<String> {
     let keys = crate::keys::group_by_key(history);
     let mut problems: Vec<String> = Vec::new();
     for (key, (version, _)) in &dump.rows {
         if *version > counter(dump, key) {
-            problems
-                .push(format!("{key} has version {version}, its shard only {} writes", counter(dump, key)));
+            problems.push(format!(
+                "{key} has version {version}, above its shard's write counter {}",
+                counter(dump, key)
+            ));
         }
         if !keys.contains_key(key) {
-            problems.push(format!("{key} is in it, and nobody has ever written it"));
+            problems.push(format!("{key} is in the dump but was never written"));
         }
     }
     problems.extend(keys.iter().filter_map(|(key, operations)| check_row(dump, key, operations)));
@@ -219,29 +240,32 @@ fn check_row(dump: &DumpContents, key: &ByteString, operations: &[&Operation]) -
     let row = dump.rows.get(key);
     let since = last.map_or(0, |(version, _)| version);
     match (last, row) {
-        // Whatever it is, somebody whose answer got lost may have left it.
+        // A row newer than the last acknowledged write can only come from an unknown write.
         (_, Some((version, _))) if *version > since => {
-            (!unknown).then(|| format!("{key} has version {version}, which nobody has written"))
+            (!unknown).then(|| format!("{key} has version {version}, which no write produced"))
         }
         (_, None) if unknown => None,
         (None, None) => None,
-        (None, Some(_)) => Some(format!("{key} is in it, and nobody has written it by then")),
+        (None, Some(_)) => Some(format!("{key} is in the dump but was not written before the cut")),
         (Some((_, write)), None) => {
             leaves_row(write).then(|| format!("{key} is missing after {}", describe_op(write)))
         }
         (Some((_, write)), Some((version, value))) => (*version < since || !may_have_written(write, value))
             .then(|| {
-                format!("{key} is {value:?} of version {version}, not what {} left", describe_op(write))
+                format!(
+                    "{key} is {value:?} at version {version}, which does not match {}",
+                    describe_op(write)
+                )
             }),
     }
 }
 
-/// Whether a write leaves a row.
+/// Returns whether the key exists after `write`.
 fn leaves_row(write: &Operation) -> bool {
     !matches!(write.action, Action::Delete | Action::Swap { new: None, .. })
 }
 
-/// Whether a write may have left this value.
+/// Returns whether `write` can have produced `value`.
 fn may_have_written(write: &Operation, value: &ByteString) -> bool {
     match &write.action {
         Action::Put { value: written } => written == value,

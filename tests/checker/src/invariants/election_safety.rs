@@ -1,18 +1,20 @@
-//! A group has at most one leader in a term (Raft, election safety).
+//! The `leaders` invariant: a group has at most one leader per term (Election Safety, figure 3 of the Raft
+//! paper).
 //!
-//! What it does not check: leaders that no view caught.
+//! Leaders that appear in no view are not checked.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, running_replicas, violation};
 use crate::history::{NodeView, Violation};
 
-/// How many terms of a group are remembered.
+/// The number of terms remembered per group.
 const TERMS_MAX: usize = 4096;
 
-/// Who led each group in each term.
+/// Checks that no two members lead a group in the same term.
 #[derive(Default)]
 pub struct ElectionSafety {
+    /// The leader's member id, by `(gid, incarnation)` and term.
     groups: BTreeMap<(u64, u64), BTreeMap<u64, u64>>,
 }
 

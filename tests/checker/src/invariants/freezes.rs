@@ -1,32 +1,36 @@
-//! I11, its first half: while a freeze is in force nothing is written, and a freeze ends with its migration.
+//! The part of `dump-consistency` that views can check: a frozen group accepts no writes, and a freeze ends
+//! with its migration.
 //!
-//! A replica says which freezes are in force and what its shards' write counters add up to. That sum belongs to the freeze:
-//! every replica of the group says the same for as long as the freeze lasts. A freeze that the same replica calls thawed
-//! does not begin. (One that is in force may be called so: the thaw of a later freeze refuses all earlier ones, and ends only its own.) One that has
-//! ended does not begin again. And a migration that is over does not leave a group read-only for longer than a freeze's lease and the time in which
-//! a thaw may get lost.
+//! Each replica reports its active freezes and the sum of its shards' write counters. The checks are:
 //!
-//! What it does not check: that no write was acknowledged (the dump shows that: `cut`), a group that has no leader, and a freeze
-//! that ended and began again between two looks.
+//! - All replicas of a group report the same sum for the whole duration of a freeze.
+//! - A freeze does not start after it was thawed. A freeze that is already active may be reported as thawed,
+//!   because thawing a later freeze fences all earlier ids but ends only that later freeze.
+//! - A freeze that has ended on a replica does not become active again.
+//! - No leader is still frozen [`THAW_TIMEOUT_NS`] after the migration ended.
+//!
+//! Limits: writes that were acknowledged but not counted are left to [`super::dump_consistency`]. The timeout
+//! does not apply to a group without a leader. A freeze that ends and restarts between two views is missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Invariant, ReplicaId, running_replicas, violation};
 use crate::history::{FreezeView, NodeView, ReplicaView, Violation};
 
-/// How long a group may stay read-only once its migration is over: a lease of 30 s, and two elections.
+/// How long a group may stay frozen after its migration has ended: the 30 s lease, in case the thaw is lost,
+/// plus time for two elections.
 const THAW_TIMEOUT_NS: u64 = 50_000_000_000;
 
-/// What was seen of freezes.
+/// Checks that freezes block writes and end in time.
 #[derive(Default)]
 pub struct FreezeSafety {
-    /// By group, incarnation and freeze: the writes at its beginning, and who said so.
+    /// The first reported write count and the reporting node, by `(gid, incarnation, freeze)`.
     writes: BTreeMap<(u64, u64, u64), (u64, u64)>,
-    /// Those that began while nobody called them thawed.
+    /// The freezes that were seen active and not thawed, by `(gid, incarnation, freeze)`.
     started: BTreeSet<(u64, u64, u64)>,
-    /// By replica, since it was opened: the freezes that were seen in force, and whether they still are.
+    /// The freezes seen on each `(node, replica, open id)`, and whether each is still active.
     active: BTreeMap<(u64, ReplicaId, u64), BTreeMap<u64, bool>>,
-    /// By migration: when it was first seen to be over.
+    /// The time at which each job was first seen in a terminal state.
     job_ended_ns: BTreeMap<u64, u64>,
 }
 
@@ -39,7 +43,7 @@ impl Invariant for FreezeSafety {
                 violations.push(violation(
                     "dump-consistency",
                     view,
-                    format!("freeze {freeze} had ended on {member} and began again"),
+                    format!("freeze {freeze} had ended on {member} but is active again"),
                 ));
             }
             for freeze in &replica.freezes {
@@ -47,7 +51,7 @@ impl Invariant for FreezeSafety {
                 let (writes, node) = *self.writes.entry(key).or_insert((freeze.writes, view.node));
                 if writes != freeze.writes {
                     let message = format!(
-                        "{member} on node {} was written to during freeze {}: {} writes, and {writes} on node {node}",
+                        "{member} on node {} was written to during freeze {}: {} writes, but {writes} on node {node}",
                         view.node, freeze.freeze, freeze.writes
                     );
                     violations.push(violation("dump-consistency", view, message));
@@ -55,13 +59,12 @@ impl Invariant for FreezeSafety {
                 if !freeze.thawed {
                     self.started.insert(key);
                 } else if !self.started.contains(&key) {
-                    let message =
-                        format!("freeze {} began on {member} and was thawed for good", freeze.freeze);
+                    let message = format!("freeze {} started on {member} after it was thawed", freeze.freeze);
                     violations.push(violation("dump-consistency", view, message));
                 }
                 if replica.role == "leader" && self.outlives_job(view, freeze) {
                     let message = format!(
-                        "{member} is still read-only for migration {}, which is over",
+                        "{member} is still read-only for migration {}, which has ended",
                         freeze.migration
                     );
                     violations.push(violation("dump-consistency", view, message));
@@ -137,21 +140,23 @@ mod tests {
             violation_messages(FreezeSafety::default(), &[frozen(40, false), none(), frozen(40, true)]);
         assert!(
             reactivated
-                .contains("freeze 3 had ended on member 11 of group 1 (incarnation 1) and began again"),
+                .contains("freeze 3 had ended on member 11 of group 1 (incarnation 1) but is active again"),
             "{reactivated}"
         );
         let down = NodeView { at_ns: 0, node: 1, replicas: None };
         let mut replayed = FreezeSafety::default();
         [frozen(40, false), none(), down].iter().for_each(|view| drop(replayed.observe(view)));
         replayed.on_restart(1);
-        assert!(replayed.observe(&frozen(40, false)).is_empty(), "its log is applied again");
+        assert!(replayed.observe(&frozen(40, false)).is_empty(), "a restarted replica replays its log");
     }
 
     #[test]
     fn freeze_after_thaw_or_outliving_job_is_detected() {
-        assert!(violation_messages(FreezeSafety::default(), &[frozen(40, true)]).contains("thawed for good"));
+        assert!(
+            violation_messages(FreezeSafety::default(), &[frozen(40, true)]).contains("after it was thawed")
+        );
         let earlier = [frozen(40, false), frozen(40, true)];
-        assert_eq!(violation_messages(FreezeSafety::default(), &earlier), "", "the thaw of a later one");
+        assert_eq!(violation_messages(FreezeSafety::default(), &earlier), "", "a later freeze was thawed");
         let later = NodeView { at_ns: 90_000_000_000, ..frozen(40, false) };
         let messages = violation_messages(FreezeSafety::default(), &[ended(1_000), later]);
         assert!(messages.contains("still read-only for migration 7"), "{messages}");

@@ -1,18 +1,20 @@
-//! A cloud migration that is over stays as it is, and states only go forward.
+//! The `jobs` invariant: a cloud migration job's state only moves forward, and a terminal state never
+//! changes.
 //!
-//! Every change of a record has a revision of its own, so two replicas of the controller that say the same revision say the
-//! same state, whenever they say it; and what follows a terminal state is that state.
+//! Every update of a job increments its revision. States are compared in revision order, so it does not
+//! matter which controller replica reported them, or when.
 //!
-//! What it does not check: progress, files and parts, which the record's own tests judge.
+//! Progress, files and parts are left to the job state machine's own tests.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, running_replicas, violation};
 use crate::history::{JobView, NodeView, Violation};
 
-/// What was seen of migrations: by id and revision, the state.
+/// Checks that job states only move forward.
 #[derive(Default)]
 pub struct JobStateOrder {
+    /// The reported states, by job id and revision.
     states: BTreeMap<u64, BTreeMap<u64, String>>,
 }
 
@@ -23,7 +25,7 @@ impl Invariant for JobStateOrder {
     }
 }
 
-/// The order of states; those that end it are alike.
+/// Returns the position of a state in the job's life cycle. All terminal states have the same rank.
 fn rank(state: &str) -> usize {
     ["init", "setup", "dump", "upload"].iter().position(|known| *known == state).unwrap_or(4)
 }

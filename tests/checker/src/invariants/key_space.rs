@@ -1,22 +1,24 @@
-//! I7: once all is quiet, the groups' shards make up the whole key space, and nothing is left behind.
+//! The `key-space` invariant: in a converged cluster, the groups' shards cover the key space exactly.
 //!
-//! To be asked when everything has converged: every shard is served by exactly one group (the one the configuration names,
-//! if that is known), no group holds anything of a shard that is not its own, and nobody owes a deletion.
+//! Every assigned shard is served by exactly the group that the config names, no group holds a shard in any
+//! other phase, and no deletion at the source of a move is pending.
 //!
-//! What it does not check: rows of dead shards that wait to be swept; which keys there are (the histories do).
+//! Rows of departed shards that await garbage collection are not checked. The history checkers verify the
+//! keys themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{NodeView, ReplicaView};
 
-/// What is wrong, in words; nothing: it holds. `owners` has one group for each shard, 0 for one that has none.
+/// Describes each violation; the result is empty if the invariant holds. `owners` lists the gid of each
+/// shard, or 0 if it is unassigned.
 pub fn check<'a>(views: impl IntoIterator<Item = &'a NodeView>, owners: &[u64]) -> Vec<String> {
     let groups = leaders(views);
     let mut problems = Vec::new();
     let mut served: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
     for (gid, replica) in &groups {
         if replica.pending_source_gcs > 0 {
-            problems.push(format!("group {gid} still owes {} deletions", replica.pending_source_gcs));
+            problems.push(format!("group {gid} has {} pending source deletions", replica.pending_source_gcs));
         }
         for shard in &replica.shards {
             if shard.phase == "serving" {
@@ -31,7 +33,7 @@ pub fn check<'a>(views: impl IntoIterator<Item = &'a NodeView>, owners: &[u64]) 
         match (serving_groups.as_slice(), owner) {
             ([], 0) => {}
             ([], owner) => {
-                problems.push(format!("nobody serves shard {shard}, which belongs to group {owner}"))
+                problems.push(format!("no group serves shard {shard}, which belongs to group {owner}"))
             }
             ([gid], owner) if gid == owner => {}
             (serving_groups, owner) => problems.push(format!(
@@ -39,11 +41,12 @@ pub fn check<'a>(views: impl IntoIterator<Item = &'a NodeView>, owners: &[u64]) 
             )),
         }
     }
-    problems.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
+    problems.extend(served.keys().map(|shard| format!("shard {shard} is served but does not exist")));
     problems
 }
 
-/// What each group's leader says, the one of the greatest term if several believe to lead.
+/// Returns the view of each shard group's leader. If several replicas claim to lead, the highest
+/// `(incarnation, term)` wins.
 fn leaders<'a>(views: impl IntoIterator<Item = &'a NodeView>) -> BTreeMap<u64, &'a ReplicaView> {
     let mut leaders: BTreeMap<u64, &ReplicaView> = BTreeMap::new();
     let all = views.into_iter().flat_map(|view| view.replicas.iter().flatten());
@@ -79,7 +82,7 @@ mod tests {
     fn missing_duplicate_and_leftover_shards_are_detected() {
         let whole = || vec![shard(0, "serving", 3), shard(1, "serving", 3)];
         let problems = |views: &[NodeView], owners: &[u64]| check(views, owners).join("; ");
-        assert!(problems(&[group(1, whole())], &[1, 1, 1]).contains("nobody serves shard 2"));
+        assert!(problems(&[group(1, whole())], &[1, 1, 1]).contains("no group serves shard 2"));
         assert!(
             problems(&[group(1, whole()), group(2, vec![shard(1, "serving", 3)])], &[1, 1])
                 .contains("groups [1, 2] serve shard 1")
@@ -92,8 +95,8 @@ mod tests {
             problems(&[group(1, whole()), group(2, vec![shard(1, "sealed", 3)])], &[1, 1])
                 .contains("group 2 still has shard 1 as sealed")
         );
-        assert!(problems(&[group(1, whole())], &[1]).contains("shard 1 is served and does not exist"));
+        assert!(problems(&[group(1, whole())], &[1]).contains("shard 1 is served but does not exist"));
         let pending_gc = view(ReplicaView { pending_source_gcs: 2, shards: whole(), ..replica() });
-        assert!(problems(&[pending_gc], &[1, 1]).contains("owes 2 deletions"));
+        assert!(problems(&[pending_gc], &[1, 1]).contains("has 2 pending source deletions"));
     }
 }

@@ -1,44 +1,44 @@
-//! I13: nothing leaks. Once a cluster has come to rest, its tasks and files are as many as its nodes and replicas
-//! call for, whatever it has been through: how many lives, moves, snapshots and migrations came before makes no difference.
+//! The leak check of `process-health`: in an idle cluster, the numbers of tasks and files depend only on the
+//! numbers of nodes, replicas and clients, not on past restarts, moves, snapshots or migrations.
 //!
-//! What it does not check: memory (I10 does, where it is measured); handles of the operating system; a leak smaller than the bounds
-//! allow, and one that only a far longer run would show. A task that a dead node left behind counts; what it does is not asked.
+//! A task left behind by a dead node counts as a leak. Memory is left to [`super::resource_bounds`]. OS
+//! handles are not counted, and a leak that stays within the bounds for the length of the run is missed.
 
 use crate::history::Violation;
 
-/// What is left when all is quiet.
+/// The resources in use in an idle cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ResourceCounts {
-    /// When it was taken.
+    /// The time of the measurement.
     pub at_ns: u64,
-    /// Nodes that run.
+    /// The number of running nodes.
     pub nodes: u64,
-    /// Replicas on them.
+    /// The number of replicas on those nodes.
     pub replicas: u64,
-    /// Clients that are connected, with the run's own helpers.
+    /// The number of connected clients, including those of the harness.
     pub clients: u64,
-    /// Tasks that have not ended.
+    /// The number of live tasks.
     pub tasks: u64,
-    /// Files on the disk of each node, by path.
+    /// The paths of the files on each node's disk, by node id.
     pub files: Vec<(u64, Vec<String>)>,
 }
 
-/// The most that a census may count.
+/// The number of tasks and files allowed per node, replica and client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeakBounds {
-    /// Tasks of a node without replicas.
+    /// Tasks per node, excluding its replicas.
     pub node_tasks: u64,
-    /// Tasks of a replica.
+    /// Tasks per replica.
     pub replica_tasks: u64,
-    /// Tasks of a client or helper.
+    /// Tasks per client.
     pub client_tasks: u64,
-    /// Files of a node without replicas.
+    /// Files per node, excluding its replicas.
     pub node_files: u64,
-    /// Files of a replica.
+    /// Files per replica.
     pub replica_files: u64,
 }
 
-/// Everything that is more than it may be.
+/// Returns a violation for each exceeded bound, and for each node with leftover migration files.
 pub fn check(usage: &ResourceCounts, bounds: &LeakBounds) -> Vec<Violation> {
     let tasks = bounds.node_tasks * usage.nodes
         + bounds.replica_tasks * usage.replicas
@@ -47,14 +47,14 @@ pub fn check(usage: &ResourceCounts, bounds: &LeakBounds) -> Vec<Violation> {
     if usage.tasks > tasks {
         let ResourceCounts { nodes, replicas, clients, .. } = usage;
         found.push(format!(
-            "{} tasks are alive for {nodes} nodes, {replicas} replicas and {clients} others, more than {tasks}",
+            "{} tasks are alive for {nodes} nodes, {replicas} replicas and {clients} clients; the limit is {tasks}",
             usage.tasks
         ));
     }
     let files = bounds.node_files * usage.nodes + bounds.replica_files * usage.replicas;
     let all: u64 = usage.files.iter().map(|(_, files)| files.len() as u64).sum();
     if all > files {
-        found.push(format!("{all} files are on the disks, more than {files}: {}", largest_directory(usage)));
+        found.push(format!("{all} files are on disk; the limit is {files} ({})", largest_directory(usage)));
     }
     found.extend(usage.files.iter().filter_map(|(node, files)| leftover_migration_file(*node, files)));
     let to_violation =
@@ -62,13 +62,13 @@ pub fn check(usage: &ResourceCounts, bounds: &LeakBounds) -> Vec<Violation> {
     found.into_iter().map(to_violation).collect()
 }
 
-/// What a migration leaves on a node's disk is gone when it is over.
+/// Reports a file in a migration's staging directory, which must be removed when the migration ends.
 fn leftover_migration_file(node: u64, files: &[String]) -> Option<String> {
     let left = files.iter().find(|path| path.contains("/migration/"))?;
-    Some(format!("{left} is still on node {node}, and every migration is over and tidied up"))
+    Some(format!("{left} is still on node {node} after all migrations have been cleaned up"))
 }
 
-/// The directory with the most files.
+/// Describes the directory with the most files.
 fn largest_directory(usage: &ResourceCounts) -> String {
     let mut counts = std::collections::BTreeMap::new();
     for (node, path) in

@@ -1,21 +1,33 @@
-//! What must hold of every node at every moment, judged from what nodes say of themselves as it comes in.
+//! Cluster invariants, checked against node views, dumps and resource measurements.
 //!
-//! One file each, with a header that says what it does not check. The names are those of the scenarios (wiki/Testing.md).
+//! A view ([`NodeView`]) is one node's status at one instant. Views of different nodes are taken at different
+//! times, and a follower's state may be stale, so the continuous checks never compare the "current" state of
+//! two nodes. They compare facts that must agree whenever they are observed, such as the leader of a term or
+//! the digest at a log index.
 //!
-//! ```text
-//!   views as they come ----> Invariants::see ----> violations, at once
-//!   a node was restarted --> Invariants::restarted   (what is kept in memory only may go back)
-//!   an old disk came back -> Invariants::forgot      (and so may what was synced)
-//!   all is quiet ----------> converged::missing (I9), key_space::check (I7)
-//!   the run is over -------> non_vacuity::check (I12), bounds (I10), the verdicts on the history (I1, I2, I3)
-//! ```
+//! The harness passes every view to [`Invariants::observe`]. It must also call [`Invariants::on_restart`] and
+//! [`Invariants::on_disk_rollback`], because volatile and durable state, respectively, may then regress.
 //!
-//! A view is what a node said at one moment; views of two nodes are of two moments, and a follower's may be old. So
-//! nothing here compares two nodes "now": it compares what cannot differ at any two moments.
+//! | name in violations    | checked by                           | when                    |
+//! |-----------------------|--------------------------------------|-------------------------|
+//! | `single-owner`        | [`SingleOwner`]                      | every view              |
+//! | `config-order`        | [`ConfigOrder`]                      | every view              |
+//! | `replica-consistency` | [`ReplicaConsistency`]               | every view              |
+//! | `terms`               | [`TermMonotonicity`]                 | every view              |
+//! | `leaders`             | [`ElectionSafety`]                   | every view              |
+//! | `commits`             | [`CommitMonotonicity`]               | every view              |
+//! | `jobs`                | [`JobStateOrder`]                    | every view              |
+//! | `dump-consistency`    | [`FreezeSafety`]                     | every view              |
+//! | `dump-consistency`    | [`dump_consistency`]                 | after reading a dump    |
+//! | `resource-bounds`     | [`resource_bounds`]                  | every measurement       |
+//! | `convergence`         | [`convergence`]                      | after faults are healed |
+//! | `key-space`           | [`key_space`]                        | after convergence       |
+//! | `process-health`      | [`leaks`]; panics by the harness     | on an idle cluster      |
+//! | `availability`        | [`availability`]                     | after the run           |
+//! | `non-vacuity`         | [`non_vacuity`]                      | after the run           |
 //!
-//! I11 (a dump is one linearizable cut) is judged by `dump_consistency` when a dump was read back; its parts that views can violate by
-//! `freezes` and `jobs`. I8 (gaps of shards that do not move) is read off the whole record by `availability`. I13: `leaks` judges what
-//! is left when all is quiet; panics are seen by whoever runs the processes.
+//! The remaining invariants, `linearizability`, `durability` and `exactly-once`, are established by the
+//! history checkers ([`crate::check_history`]). Each invariant's module documents its limits.
 
 pub mod availability;
 mod commits;
@@ -44,19 +56,19 @@ pub use terms::TermMonotonicity;
 
 use crate::history::{NodeView, ReplicaView, Violation};
 
-/// Something that must hold.
+/// An invariant that is checked incrementally against node views.
 pub trait Invariant: Send {
-    /// What a node says of itself.
+    /// Checks a new view and returns the violations that it reveals.
     fn observe(&mut self, view: &NodeView) -> Vec<Violation>;
 
-    /// A node was started again: what it keeps in memory only may be older than before.
+    /// Called when a node restarts. Its volatile state may regress.
     fn on_restart(&mut self, _node: u64) {}
 
-    /// A node was given an old copy of its disk: also what it had on disk may be older than before.
+    /// Called when a node's disk is replaced by an older copy. Its durable state may regress too.
     fn on_disk_rollback(&mut self, _node: u64) {}
 }
 
-/// All invariants that views alone can violate.
+/// The set of all invariants that are checked against views.
 pub struct Invariants {
     all: Vec<Box<dyn Invariant>>,
 }
@@ -78,23 +90,24 @@ impl Default for Invariants {
 }
 
 impl Invariants {
-    /// Shows a view to all.
+    /// Checks a view against every invariant and returns the violations.
     pub fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
         self.all.iter_mut().flat_map(|invariant| invariant.observe(view)).collect()
     }
 
-    /// Tells all that a node was started again. To be called before the first view after it.
+    /// Records a node's restart. Must be called before the node's first view after the restart.
     pub fn on_restart(&mut self, node: u64) {
         self.all.iter_mut().for_each(|invariant| invariant.on_restart(node));
     }
 
-    /// Tells all that a node was given an old copy of its disk. To be called before it is started on it.
+    /// Records that a node's disk was replaced by an older copy. Must be called before the node starts on
+    /// that disk.
     pub fn on_disk_rollback(&mut self, node: u64) {
         self.all.iter_mut().for_each(|invariant| invariant.on_disk_rollback(node));
     }
 }
 
-/// A replica, wherever it runs: member numbers are never used twice.
+/// The cluster-wide identity of a replica. Member ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ReplicaId {
     gid: u64,
@@ -102,7 +115,8 @@ struct ReplicaId {
     member: u64,
 }
 
-/// The replicas that run, with who they are. One that could not be opened says nothing of itself but its group.
+/// Returns the replicas that have been opened, with their ids. A replica that is starting or failed to open
+/// reports only its gid.
 fn running_replicas(view: &NodeView) -> impl Iterator<Item = (ReplicaId, &ReplicaView)> {
     let opened = view.replicas.iter().flatten();
     let opened = opened.filter(|replica| replica.member != 0 && replica.role != "starting");
@@ -129,7 +143,7 @@ mod fixture {
     use super::*;
     use crate::history::ShardView;
 
-    /// Node 1's member 11 of group 1, which leads in term 5 and has one shard.
+    /// Returns member 11 of group 1, which leads in term 5 and serves one shard.
     pub(crate) fn replica() -> ReplicaView {
         ReplicaView {
             gid: 1,
@@ -152,7 +166,7 @@ mod fixture {
         ShardView { shard, phase: phase.to_owned(), config, ..ShardView::default() }
     }
 
-    /// Node 1 says this of its one replica.
+    /// Returns a view of node 1 with a single replica.
     pub(crate) fn view(replica: ReplicaView) -> NodeView {
         node_view(1, vec![replica])
     }
@@ -161,7 +175,7 @@ mod fixture {
         NodeView { at_ns: 1_000, node, replicas: Some(replicas) }
     }
 
-    /// What it says of these views in turn, in one text.
+    /// Passes `views` to `invariant` in order and concatenates the violation messages.
     pub(crate) fn violation_messages(mut invariant: impl Invariant, views: &[NodeView]) -> String {
         views.iter().flat_map(|view| invariant.observe(view)).map(|violation| violation.message).collect()
     }

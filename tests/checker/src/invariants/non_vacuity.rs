@@ -1,20 +1,20 @@
-//! I12: nothing passes vacuously. There was traffic, and every fault really fired.
+//! The `non-vacuity` invariant: a run passes only if it had traffic and every recorded fault took effect.
 //!
-//! What it does not check: that a fault hit anything that mattered (the sometimes-assertions of a night do).
+//! Whether the faults hit interesting code paths is checked across many runs, by [`crate::sometimes`].
 
 use crate::history::{Fault, OpOutcome, Operation, Violation};
 
-/// What a run must have had to prove anything.
+/// The activity that a run needs in order to be meaningful.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MinimumActivity {
-    /// So many acknowledged operations.
+    /// The minimum number of acknowledged operations.
     pub acknowledged: usize,
-    /// So many faults.
+    /// The minimum number of injected faults.
     pub faults: usize,
 }
 
-/// The operations that were answered before a moment. Once all is healed, clients ask until they are answered: that proves nothing of the
-/// time before.
+/// Returns the operations that returned before `at_ns`. Use it to exclude operations after healing: clients
+/// then retry until they succeed, which says nothing about the period with faults.
 pub fn returned_before(history: &[Operation], at_ns: u64) -> Vec<Operation> {
     history
         .iter()
@@ -23,7 +23,7 @@ pub fn returned_before(history: &[Operation], at_ns: u64) -> Vec<Operation> {
         .collect()
 }
 
-/// What is missing.
+/// Returns a violation for each unmet minimum and for each fault without evidence.
 pub fn check(history: &[Operation], faults: &[Fault], minimum: MinimumActivity) -> Vec<Violation> {
     let acknowledged = history.iter().filter(|op| matches!(op.outcome, OpOutcome::Ok(_))).count();
     let mut violations = Vec::new();
@@ -32,15 +32,15 @@ pub fn check(history: &[Operation], faults: &[Fault], minimum: MinimumActivity) 
     };
     if acknowledged < minimum.acknowledged {
         let (least, all) = (minimum.acknowledged, history.len());
-        add(0, format!("only {acknowledged} of {all} operations were acknowledged, the floor is {least}"));
+        add(0, format!("only {acknowledged} of {all} operations were acknowledged; the minimum is {least}"));
     }
     if faults.len() < minimum.faults {
-        add(0, format!("only {} faults were installed, the floor is {}", faults.len(), minimum.faults));
+        add(0, format!("only {} faults were injected; the minimum is {}", faults.len(), minimum.faults));
     }
     for fault in faults.iter().filter(|fault| fault.evidence.is_empty()) {
         add(
             fault.at_ns,
-            format!("nothing shows that the fault {} on nodes {:?} fired", fault.kind, fault.nodes),
+            format!("no evidence that fault {} on nodes {:?} took effect", fault.kind, fault.nodes),
         );
     }
     violations
@@ -68,13 +68,12 @@ mod tests {
             violations.into_iter().map(|violation| violation.message).collect::<String>()
         };
         assert!(
-            messages(check(&history, &[fault("")], minimum))
-                .contains("nothing shows that the fault partition")
+            messages(check(&history, &[fault("")], minimum)).contains("no evidence that fault partition")
         );
         assert!(messages(check(&history, &[], minimum)).contains("only 0 faults"));
         assert!(
             messages(check(&history[..50], &[fault("x")], minimum))
-                .contains("were acknowledged, the floor is 100")
+                .contains("were acknowledged; the minimum is 100")
         );
     }
 }

@@ -1,21 +1,22 @@
-//! I6: replicas of a group at the same applied index hold the same rows.
+//! The `replica-consistency` invariant: replicas of a group hold the same rows at the same applied index.
 //!
-//! A replica's rows are a function of the log up to its applied index, so a digest belongs to an index for ever: also
-//! after a restart, and on a replica that came by a snapshot.
+//! The rows are a function of the log up to the applied index, so the digest at an index never changes, even
+//! across restarts and snapshot installs.
 //!
-//! What it does not check: views without a digest; indices of which more than [`INDICES_MAX`] newer ones have been seen.
+//! Views without a digest are skipped, and only the latest [`INDICES_MAX`] indexes are remembered.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, running_replicas, violation};
 use crate::history::{NodeView, Violation};
 
-/// How many indices of a group are remembered.
+/// The number of indexes remembered per group.
 const INDICES_MAX: usize = 4096;
 
-/// The digests of each group, by index.
+/// Checks that replicas report the same digest at the same applied index.
 #[derive(Default)]
 pub struct ReplicaConsistency {
+    /// The first digest reported, by `(gid, incarnation)` and applied index.
     groups: BTreeMap<(u64, u64), BTreeMap<u64, ReportedDigest>>,
 }
 

@@ -1,38 +1,37 @@
-//! I10: disk and memory stay bounded, from measurements that are given.
+//! The `resource-bounds` invariant: disk and memory usage stay bounded.
 //!
-//! A measurement has a name and a limit. It may pass its limit for a moment (a snapshot is being built, the old one not
-//! yet removed), but not stay above it for longer than is allowed.
-//!
-//! What it does not check: whether a limit is wise; anything that is not measured.
+//! The harness supplies named measurements and their limits. A measurement may exceed its limit briefly, for
+//! example while an old and a new snapshot coexist, but not for longer than the grace period.
 
 use std::collections::BTreeMap;
 
 use crate::history::Violation;
 
-/// The limit of one kind of measurement.
+/// The limit for one kind of measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ResourceLimit {
-    /// The most that is allowed to stay.
+    /// The highest value that may be sustained.
     pub max: u64,
-    /// For how long more than that may be there.
+    /// How long the value may stay above `max`.
     pub grace_ns: u64,
 }
 
-/// Measurements against their limits.
+/// Checks measurements against their limits.
 #[derive(Clone, Debug, Default)]
 pub struct ResourceBounds {
     limits: BTreeMap<String, ResourceLimit>,
-    /// Since when a measurement of a node has been above its limit.
+    /// The time at which each `(measurement, node)` rose above its limit.
     exceeded_since: BTreeMap<(String, u64), u64>,
 }
 
 impl ResourceBounds {
-    /// With these limits, by name (`storage_bytes`, `memory_bytes`, `log_entries` ...).
+    /// Creates a checker from limits by measurement name, such as `storage_bytes` or `log_entries`.
     pub fn new(limits: impl IntoIterator<Item = (String, ResourceLimit)>) -> Self {
         Self { limits: limits.into_iter().collect(), exceeded_since: BTreeMap::new() }
     }
 
-    /// One measurement of one node.
+    /// Records a measurement, and returns a violation if it has exceeded its limit for longer than the grace
+    /// period. Measurements without a limit are ignored.
     pub fn measure(&mut self, at_ns: u64, node: u64, name: &str, value: u64) -> Option<Violation> {
         let limit = *self.limits.get(name)?;
         let key = (name.to_owned(), node);

@@ -1,22 +1,22 @@
-//! I4: at most one group serves a shard at any configuration.
+//! The `single-owner` invariant: at most one group owns a shard in any config.
 //!
-//! A replica that serves a shard says at which configuration its group owns it; one that the shard is leaving, that its
-//! group owned it at the configuration before that of the move. A configuration has one owner for each shard, so two
-//! groups that say the same number contradict each other, at whatever moments they said it.
+//! A replica that serves or pulls a shard claims ownership in the shard's current config. The source of a
+//! move claims ownership in the config before the move. A config assigns each shard to one group, so two
+//! groups that claim the same config contradict each other, regardless of when they reported it.
 //!
-//! What it does not check: that an old owner has stopped before the new one begins (both say true numbers, which
-//! differ): the histories show that, by stale or lost values and by configurations that go back. A replica that falls
-//! behind may truthfully say that it serves at an old configuration.
+//! This does not prove that the source stops serving before the target starts, because the two claim
+//! different configs, and a lagging replica may legitimately report an old one. The history checkers detect
+//! such an overlap as a stale read, a lost write or a config regression.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, running_replicas, violation};
 use crate::history::{NodeView, ShardView, Violation};
 
-/// Who has said to own which shard at which configuration.
+/// Checks that no two groups claim a shard in the same config.
 #[derive(Default)]
 pub struct SingleOwner {
-    /// By shard and configuration: the group, and the node that said so first.
+    /// The claiming gid and the first node that reported the claim, by `(shard, config)`.
     claims: BTreeMap<(u32, u64), (u64, u64)>,
 }
 
@@ -41,7 +41,7 @@ impl Invariant for SingleOwner {
     }
 }
 
-/// The last configuration at which the group certainly owns a shard of which it says this.
+/// Returns the latest config in which the reporting group is known to own the shard.
 fn owned_at(shard: &ShardView) -> Option<u64> {
     match &shard.phase[..] {
         "serving" | "gcing" | "pulling" => Some(shard.config),

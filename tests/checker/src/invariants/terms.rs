@@ -1,17 +1,18 @@
-//! A replica's term never goes back, whatever happens to its process: it is on disk before it is acted on (Raft, figure 2).
+//! The `terms` invariant: a replica's term never decreases, because Raft persists a term before acting on it
+//! (figure 2 of the Raft paper).
 //!
-//! A view shows a term as soon as it is in memory. What a restart may take back is a term that had not reached the disk yet,
-//! and so had not been acted on: a term in which the replica was seen to lead is none of those.
+//! A view shows the in-memory term, which a restart may lose if it was not yet persisted. A term in which the
+//! replica was leader must have been persisted, so after a restart the term is compared only with the last
+//! term in which the replica led.
 //!
-//! What it does not check: a replica that lost its disk, which comes back under another member number; and, across a restart,
-//! terms in which the replica only followed.
+//! A replica that loses its disk returns with a new member id and is tracked separately.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, ReplicaId, running_replicas, violation};
 use crate::history::{NodeView, Violation};
 
-/// The latest term in which each replica led.
+/// Checks that each replica's term only increases.
 #[derive(Default)]
 pub struct TermMonotonicity {
     members: BTreeMap<ReplicaId, TermState>,
@@ -22,7 +23,7 @@ struct TermState {
     node: u64,
     open_id: u64,
     latest: u64,
-    /// The latest term in which it led.
+    /// The latest term in which the replica was leader.
     last_led: u64,
 }
 
@@ -98,7 +99,7 @@ mod tests {
             violation_messages(TermMonotonicity::default(), &[at(3, "leader"), reopened(2, 2)])
                 .contains("went back from 3 to 2")
         );
-        assert_eq!(after(at(3, "leader"), at(2, "follower")), 1, "nobody leads before its vote is on disk");
+        assert_eq!(after(at(3, "leader"), at(2, "follower")), 1, "a leader has persisted its term");
     }
 
     #[test]
@@ -109,6 +110,6 @@ mod tests {
             terms.on_disk_rollback(node);
             terms.observe(&at(2, "follower")).len()
         };
-        assert_eq!((violation_count(1), violation_count(2)), (0, 1), "of that node only");
+        assert_eq!((violation_count(1), violation_count(2)), (0, 1), "only the rolled-back node is exempt");
     }
 }

@@ -1,7 +1,7 @@
-//! Marks: moments worth a line across the charts.
+//! Annotations: events drawn as ticks on the charts.
 //!
-//! They are the record's events. Elections and changes of a shard's owner are often not recorded as such: where the record
-//! has none, they are taken from the lanes, at the moment when they were first seen.
+//! Many histories do not record elections or shard moves as events. These are then inferred from the
+//! timeline, at the time of the first view that shows them.
 
 use serde::Serialize;
 
@@ -11,12 +11,11 @@ use super::time::ms;
 use super::timeline::Timeline;
 use crate::history::Event;
 
-/// More marks of a kind than these are left out, the last first.
+/// The limit on annotations per kind. Later ones are dropped.
 const ANNOTATIONS_PER_KIND_MAX: usize = 2_000;
-/// Characters of a mark's detail that are kept.
 const DETAIL_CHARS_MAX: usize = 200;
 
-/// What a mark is about, as far as its colour goes.
+/// The category of an annotation, which determines its colour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum AnnotationKind {
@@ -25,7 +24,7 @@ enum AnnotationKind {
     Other,
 }
 
-/// One mark.
+/// One event on the charts. `at` is in milliseconds.
 #[derive(Serialize)]
 pub(super) struct Annotation {
     at: f64,
@@ -41,7 +40,7 @@ pub(super) struct Annotation {
     detail: String,
 }
 
-/// All marks, in the order of time.
+/// Returns the recorded and inferred annotations, sorted by time.
 pub(super) fn annotations(history: &SortedHistory<'_>, timeline: &Timeline) -> Vec<Annotation> {
     let mut annotations: Vec<Annotation> = history.events.iter().map(|event| from_event(event)).collect();
     if !annotations.iter().any(|annotation| annotation.kind == AnnotationKind::Election) {
@@ -75,13 +74,13 @@ fn from_event(event: &Event) -> Annotation {
 }
 
 fn inferred_election((at, node, gid, term): (f64, u64, u64, u64)) -> Annotation {
-    let detail = format!("term {term}; first seen here, it happened a little earlier");
+    let detail = format!("term {term}; inferred from node views; the actual time is slightly earlier");
     let (kind, name) = (AnnotationKind::Election, "elected".to_owned());
     Annotation { at, kind, name, node: Some(node), gid: Some(gid), shard: None, detail }
 }
 
 fn inferred_move((at, shard, gid): (f64, u32, u64)) -> Annotation {
-    let detail = "first seen here, it happened a little earlier".to_owned();
+    let detail = "inferred from node views; the actual time is slightly earlier".to_owned();
     let (kind, name) = (AnnotationKind::Move, "moved".to_owned());
     Annotation { at, kind, name, node: None, gid: Some(gid), shard: Some(shard), detail }
 }

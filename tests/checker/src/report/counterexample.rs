@@ -1,7 +1,8 @@
-//! The story of a key about which something was found wrong: its operations, the impossible one marked, and why.
+//! Counterexamples: the operations on a key with a violation, with the offending one highlighted.
 //!
-//! The impossible operation is the one that ended (or, without an end, was called) at the stamp of the violation: that
-//! is how checkers stamp what they find. If there is none, no operation is marked, and the stamp is drawn instead.
+//! Checkers stamp a violation with the offending operation's return time, or its call time if it never
+//! returned, so that timestamp identifies the operation. If no operation matches, the page draws a line at
+//! the timestamp instead.
 
 use serde::Serialize;
 
@@ -11,26 +12,25 @@ use super::time::{duration, ms, timestamp};
 use super::traffic::latency;
 use crate::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
 
-/// More keys than these are only named.
+/// The maximum number of keys that get a counterexample.
 const KEYS_MAX: usize = 4;
-/// Operations of one key that are drawn, around the impossible one.
+/// The maximum number of operations drawn per key, centred on the offending one.
 const OPERATIONS_MAX: usize = 240;
-/// Characters of a value that are kept; its end tells more than its beginning.
+/// The characters kept from the start and the end of a long value. The end shows the latest appends.
 const VALUE_HEAD_CHARS: usize = 14;
 const VALUE_TAIL_CHARS: usize = 34;
-/// So many equal characters in a row are padding.
+/// The shortest run of one character that is treated as padding.
 const PADDING_MIN: usize = 5;
-/// Characters of a reason that are kept.
 const REASON_CHARS_MAX: usize = 400;
 
-/// One key with what was found wrong about it.
+/// The violations on one key, and the operations around them.
 #[derive(Serialize)]
 pub(super) struct Counterexample {
     key: String,
     shard: Option<u32>,
     findings: Vec<Finding>,
     operations: Vec<OperationBar>,
-    /// Operations before and after those that are drawn.
+    /// The number of operations omitted before and after `operations`.
     before: usize,
     after: usize,
 }
@@ -42,24 +42,24 @@ struct Finding {
     reason: String,
 }
 
-/// One operation.
+/// An operation, drawn as a bar. Times are in milliseconds.
 #[derive(Serialize)]
 struct OperationBar {
     client: u64,
     called: f64,
-    /// None: it never returned.
+    /// `None` if the outcome is unknown.
     returned: Option<f64>,
     /// `read`, `write`, `fail` or `unknown`.
     class: &'static str,
-    /// In a word or two.
+    /// The short text above the bar.
     label: String,
-    /// In full.
+    /// The full text for the tooltip and the table.
     description: String,
-    /// Whether it is impossible.
+    /// Whether a checker flagged this operation.
     impossible: bool,
 }
 
-/// The stories of the first keys about which something was found wrong.
+/// Returns the counterexamples for the first keys with violations.
 pub(super) fn counterexamples(history: &SortedHistory<'_>) -> Vec<Counterexample> {
     let mut keys: Vec<&ByteString> = Vec::new();
     for key in history.violations.iter().filter_map(|violation| violation.key.as_ref()) {
@@ -95,7 +95,8 @@ fn counterexample(history: &SortedHistory<'_>, key: &ByteString) -> Counterexamp
     }
 }
 
-/// The first line: the page shows the whole above, and what follows here as bars.
+/// Returns the first line of a violation message. The remaining lines list operations, which are drawn as
+/// bars.
 fn headline(message: &str) -> String {
     truncate(message.lines().next().unwrap_or_default().trim_end_matches(':'), REASON_CHARS_MAX)
 }
@@ -122,7 +123,7 @@ fn bar(operation: &Operation, impossible: bool) -> OperationBar {
     }
 }
 
-/// What was asked and answered, as short as it goes.
+/// Returns a compact description of the request and its result.
 fn label(operation: &Operation) -> String {
     let reply = match &operation.outcome {
         OpOutcome::Ok(reply) => reply,
@@ -156,7 +157,7 @@ fn describe_action(action: &Action) -> String {
     }
 }
 
-/// Who, when, how long, and where it was answered.
+/// Returns a full description: client, request, timing and reply.
 fn describe_op(operation: &Operation) -> String {
     let action = describe_action(&operation.action);
     let called = timestamp(operation.called_ns);
@@ -165,9 +166,9 @@ fn describe_op(operation: &Operation) -> String {
         operation.returned_ns.map(|at| format!("{} after {}", timestamp(at), duration(latency(operation))));
     let ended = ended.unwrap_or_else(|| "never".to_owned());
     match &operation.outcome {
-        OpOutcome::Ok(reply) => format!("{prefix}, answered {ended}: {}", describe_reply(operation, reply)),
+        OpOutcome::Ok(reply) => format!("{prefix}, returned {ended}: {}", describe_reply(operation, reply)),
         OpOutcome::Fail { reason } => {
-            format!("{prefix}, certainly not done ({ended}): {}", truncate(reason, REASON_CHARS_MAX))
+            format!("{prefix}, failed ({ended}): {}", truncate(reason, REASON_CHARS_MAX))
         }
         OpOutcome::Unknown { reason } => {
             format!("{prefix}, outcome unknown: {}", truncate(reason, REASON_CHARS_MAX))
@@ -181,7 +182,7 @@ fn describe_reply(operation: &Operation, reply: &OpReply) -> String {
         _ if reply.done => "done".to_owned(),
         _ => "not done".to_owned(),
     };
-    let more = [("version", reply.version), ("configuration", reply.config), ("group", reply.gid)];
+    let more = [("version", reply.version), ("config", reply.config), ("group", reply.gid)];
     let more = more.iter().filter_map(|(name, number)| Some(format!(", {name} {}", (*number)?)));
     result + &more.collect::<String>()
 }
@@ -190,7 +191,7 @@ fn quoted_or_nothing(value: Option<&ByteString>) -> String {
     value.map_or_else(|| "nothing".to_owned(), quoted)
 }
 
-/// A value in quotes: padding folded to one `…`, and if it is still long, its beginning and its end.
+/// Quotes a value. Folds padding, and elides the middle if the value is still too long.
 fn quoted(value: &ByteString) -> String {
     let folded = fold_padding(&value.to_string());
     let length = folded.chars().count();
@@ -202,7 +203,7 @@ fn quoted(value: &ByteString) -> String {
     format!("“{head}…{tail}”")
 }
 
-/// Long runs of one character, which is how values are made long, as one `…`.
+/// Replaces each long run of one character, which workloads use as padding, with `…`.
 fn fold_padding(text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
@@ -230,8 +231,12 @@ mod tests {
     #[test]
     fn violating_operation_is_highlighted() {
         let mut lines: Vec<HistoryLine> = (0..1_000).map(|at| get(1, at * 100, "v")).collect();
-        let violation =
-            Violation { at_ns: 70_010, check: "A".into(), message: "stale".into(), key: Some("k".into()) };
+        let violation = Violation {
+            at_ns: 70_010,
+            check: "version".into(),
+            message: "stale".into(),
+            key: Some("k".into()),
+        };
         lines.push(HistoryLine::Violation(violation));
         let counterexamples = counterexamples(&SortedHistory::new(&lines));
         let [counterexample] = &counterexamples[..] else { panic!("one key") };

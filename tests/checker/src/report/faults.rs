@@ -1,4 +1,4 @@
-//! Faults as bands over all charts, as bars of a lane of their own, and as what they do to a node.
+//! Lays out faults as chart bands and classifies their effect on nodes.
 
 use serde::Serialize;
 
@@ -7,20 +7,19 @@ use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Fault;
 
-/// Rows of the lane of faults: more faults than these at one time share the last row.
+/// The number of rows in the fault track. Further concurrent faults share the last row.
 const ROWS_MAX: usize = 6;
-/// More faults than these are not drawn (they are counted).
+/// The maximum number of faults drawn.
 const FAULTS_MAX: usize = 2_000;
-/// Characters of a detail that are kept.
 const DETAIL_CHARS_MAX: usize = 300;
 
-/// One fault as it is drawn.
+/// A fault as drawn on the charts. Times are in milliseconds.
 #[derive(Serialize)]
 pub(super) struct FaultBand {
     at: f64,
     until: Option<f64>,
     kind: String,
-    /// What it does to its nodes: a name of [`FaultEffect`].
+    /// The name of a [`FaultEffect`], which is also the name of its CSS colour variable.
     effect: &'static str,
     nodes: Vec<u64>,
     detail: String,
@@ -28,25 +27,25 @@ pub(super) struct FaultBand {
     row: usize,
 }
 
-/// What a fault does to the nodes it acts on, as far as a lane shows it.
+/// The effect of a fault on its target nodes, which determines how it is drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FaultEffect {
-    /// No process.
+    /// The process is not running.
     Down,
-    /// A process that does not run.
+    /// The process is suspended.
     Paused,
-    /// It runs, and some or all messages do not pass.
+    /// The process runs, but some or all of its messages are blocked.
     Partitioned,
-    /// It runs, with trouble.
+    /// The process runs under any other fault, such as a slow disk.
     Degraded,
 }
 
 impl FaultEffect {
-    /// By the words in the fault's class, so that new classes of old kinds need nothing here.
+    /// Classifies a fault by keywords in its class name, so that most new classes need no change here.
     pub(super) fn of(kind: &str) -> Self {
         let has = |keywords: &[&str]| keywords.iter().any(|keyword| kind.contains(keyword));
         if has(&["rolling"]) {
-            // One node after the other: none is down all the while.
+            // Nodes restart one at a time, so none is down for the whole duration.
             Self::Degraded
         } else if has(&["crash", "kill", "power", "wipe", "restart"]) {
             Self::Down
@@ -73,13 +72,13 @@ impl FaultEffect {
         match self {
             Self::Down => "down",
             Self::Paused => "paused",
-            Self::Partitioned => "cut",
-            Self::Degraded => "trouble",
+            Self::Partitioned => "partitioned",
+            Self::Degraded => "degraded",
         }
     }
 }
 
-/// The faults as bars, packed into as few rows as overlap allows.
+/// Returns the faults as bands, packed into as few rows as their overlaps allow.
 pub(super) fn bands(history: &SortedHistory<'_>) -> Vec<FaultBand> {
     let mut busy_until = Vec::new();
     history.faults.iter().take(FAULTS_MAX).map(|fault| band(fault, row(&mut busy_until, fault))).collect()
@@ -135,6 +134,6 @@ mod tests {
     fn fault_class_determines_effect() {
         let effects = ["power_loss", "pause", "partition_ring", "slow_disk", "starve_cpu", "rolling_restart"]
             .map(|kind| FaultEffect::of(kind).name());
-        assert_eq!(effects, ["down", "paused", "cut", "trouble", "trouble", "trouble"]);
+        assert_eq!(effects, ["down", "paused", "partitioned", "degraded", "degraded", "degraded"]);
     }
 }

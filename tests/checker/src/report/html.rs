@@ -1,8 +1,8 @@
-//! Text from a run on its way into a page. Nothing of it may act as markup or as a script, whatever a key is called.
+//! Escaping of text from a history, so that no key, value or message can inject markup or script.
 
 use serde::Serialize;
 
-/// Text as it must stand between tags or inside a quoted attribute.
+/// Escapes text for use in an element or a quoted attribute.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -12,7 +12,8 @@ pub(super) fn escape(text: &str) -> String {
             '>' => escaped.push_str("&gt;"),
             '"' => escaped.push_str("&quot;"),
             '\'' => escaped.push_str("&#39;"),
-            // Control characters have no place in HTML; people still want to see that one was there.
+            // Control characters are not valid in HTML. Show a replacement character rather than dropping
+            // them.
             c if c.is_control() && c != '\n' => escaped.push('\u{fffd}'),
             c => escaped.push(c),
         }
@@ -20,17 +21,18 @@ pub(super) fn escape(text: &str) -> String {
     escaped
 }
 
-/// A value as JSON that may stand inside a `<script>` element: no `<` can end the element or open a comment.
+/// Serializes a value as JSON for a `<script>` element. Escapes `<`, which could end the element or open a
+/// comment.
 pub(super) fn json<T: Serialize>(value: &T) -> String {
     let json = serde_json::to_string(value).expect("the page's data has only string keys and finite numbers");
     json.replace('<', "\\u003c").replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029")
 }
 
-/// The first `max` characters of a text, with a word on how much was left out.
+/// Truncates `text` to `max` characters, appending the original length if anything was cut.
 pub(super) fn truncate(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         None => text.to_owned(),
-        Some((at, _)) => format!("{}… ({} bytes in all)", &text[..at], text.len()),
+        Some((at, _)) => format!("{}… ({} bytes total)", &text[..at], text.len()),
     }
 }
 
@@ -42,7 +44,7 @@ mod tests {
     fn markup_is_escaped() {
         assert_eq!(escape("<script>\"'&\u{7}"), "&lt;script&gt;&quot;&#39;&amp;\u{fffd}");
         assert_eq!(json(&"</script><!--\u{2028}"), "\"\\u003c/script>\\u003c!--\\u2028\"");
-        assert_eq!(truncate("äöü", 2), "äö… (6 bytes in all)");
+        assert_eq!(truncate("äöü", 2), "äö… (6 bytes total)");
         assert_eq!(truncate("äö", 2), "äö");
     }
 }

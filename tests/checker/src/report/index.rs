@@ -1,4 +1,4 @@
-//! The page over many runs: what was run, what was found, what happened at least once.
+//! The index page of a soak test: one row per run, known bugs, mutants and sometimes-assertions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,30 +12,30 @@ use super::table::MarkdownTable;
 use super::time::{count, duration};
 use crate::history::{HistoryLine, OpOutcome};
 
-/// More runs than these are only counted; those that broke come first.
+/// The maximum number of runs listed. Failed runs come first.
 const ROWS_MAX: usize = 500;
 const MESSAGE_CHARS_MAX: usize = 160;
 
-/// One run in a line.
+/// One run's row in the index.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RunSummary {
     name: String,
     verdict: RunVerdict,
-    /// The first thing found wrong.
+    /// The first line of the first violation. Empty if there is none.
     first_violation: String,
     span_ns: u64,
-    /// How many operations were acknowledged.
+    /// The number of acknowledged operations.
     pub operations: u64,
-    /// How many faults there were.
+    /// The number of injected faults.
     pub faults: u64,
     command: String,
     counts: BTreeMap<String, u64>,
-    /// Where its page is, seen from the index.
+    /// The path of the run's report, relative to the index.
     pub page: Option<String>,
 }
 
 impl RunSummary {
-    /// The summary of a record; `page` is where its page is, seen from the index.
+    /// Summarizes a complete history. `page` is the path of its report, relative to the index.
     pub fn new(lines: &[HistoryLine], page: Option<String>) -> Self {
         let history = SortedHistory::new(lines);
         let ok = |operation: &&&crate::history::Operation| matches!(operation.outcome, OpOutcome::Ok(_));
@@ -55,9 +55,10 @@ impl RunSummary {
         }
     }
 
-    /// The summary of a run of whose record only the first line, the violations and the last line are left: its counts say how
-    /// many operations and faults there were. They are not kept, for those of thousands of runs would fill the memory: their sum
-    /// stands in [`SoakReport::counts`].
+    /// Summarizes a history that was reduced to its `run`, `violation` and `end` lines.
+    ///
+    /// The numbers of operations and faults come from the counters. The counters are then dropped, to save
+    /// memory over thousands of runs; the caller should sum them into [`SoakReport::counts`].
     pub fn from_counts(lines: &[HistoryLine]) -> Self {
         let mut summary = Self::new(lines, None);
         let counts = std::mem::take(&mut summary.counts);
@@ -70,34 +71,34 @@ impl RunSummary {
         summary
     }
 
-    /// Whether something wrong was found in the run.
+    /// Returns whether the run had a violation.
     pub fn has_failed(&self) -> bool {
         self.verdict == RunVerdict::Failed
     }
 }
 
-/// Many runs, with what people keep about them by hand.
+/// The contents of the index page.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SoakReport {
-    /// Its name.
+    /// The page title.
     pub title: String,
-    /// The runs.
+    /// One summary per run.
     pub runs: Vec<RunSummary>,
-    /// Bugs found: seed, what, why, fix.
+    /// The hand-maintained table of bugs found so far.
     pub bugs: Option<MarkdownTable>,
-    /// Planted bugs and how many seeds found them.
+    /// The hand-maintained table of mutants and how quickly each is detected.
     pub mutants: Option<MarkdownTable>,
-    /// Counts that must not be zero over all runs.
+    /// The counters whose sum over all runs must not be zero.
     pub required_probes: Vec<String>,
-    /// What was counted in the runs whose summaries have no counts, together.
+    /// The summed counters of the runs that were summarized by [`RunSummary::from_counts`].
     pub counts: BTreeMap<String, u64>,
-    /// How long it took to run them all, if somebody looked.
+    /// The wall-clock time of all runs, if it was measured.
     pub elapsed: Option<Duration>,
 }
 
-/// The page over many runs.
+/// Renders the index page as HTML.
 pub fn index(soak: &SoakReport) -> String {
-    let mutants = section("Planted bugs", "planted", soak.mutants.as_ref());
+    let mutants = section("Mutants", "mutants", soak.mutants.as_ref());
     let bugs = section("Bugs found", "bugs", soak.bugs.as_ref());
     let body = [header(soak), figures(soak), runs(soak), bugs, mutants, probe_sections(soak)];
     document(&soak.title, "", &body.concat())
@@ -108,11 +109,12 @@ fn header(soak: &SoakReport) -> String {
     let (failed, inconclusive, missing) =
         (of(RunVerdict::Failed), of(RunVerdict::Inconclusive), missing_probes(soak).len());
     let mut parts =
-        vec![format!("{} of {} runs held", count(of(RunVerdict::Passed)), count(soak.runs.len() as u64))];
-    parts.extend((failed > 0).then(|| format!("{} broke", count(failed))));
-    parts.extend((inconclusive > 0).then(|| format!("{} without a verdict", count(inconclusive))));
+        vec![format!("{} of {} runs passed", count(of(RunVerdict::Passed)), count(soak.runs.len() as u64))];
+    parts.extend((failed > 0).then(|| format!("{} failed", count(failed))));
+    parts.extend((inconclusive > 0).then(|| format!("{} inconclusive", count(inconclusive))));
     parts.extend(
-        (missing > 0).then(|| format!("never happened: {missing} of {}", soak.required_probes.len())),
+        (missing > 0)
+            .then(|| format!("{missing} of {} sometimes-assertions never hit", soak.required_probes.len())),
     );
     let class = if failed > 0 || missing > 0 {
         "red"
@@ -134,13 +136,13 @@ fn figures(soak: &SoakReport) -> String {
     let rate = soak.elapsed.map(|elapsed| soak.runs.len() as f64 * 60.0 / elapsed.as_secs_f64().max(0.001));
     let figures = [
         ("runs", count(soak.runs.len() as u64)),
-        ("runs a minute", rate.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}"))),
-        ("hours in the runs", if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.0}") }),
+        ("runs per minute", rate.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}"))),
+        ("hours tested", if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.0}") }),
         ("acknowledged", count(sum(|run| run.operations))),
         ("faults", count(sum(|run| run.faults))),
-        ("runs that broke", count(sum(|run| u64::from(run.has_failed())))),
+        ("failed runs", count(sum(|run| u64::from(run.has_failed())))),
         (
-            "bugs in the ledger",
+            "bugs found",
             soak.bugs.as_ref().map_or_else(|| "-".to_owned(), |bugs| count(bugs.rows.len() as u64)),
         ),
     ];
@@ -148,7 +150,7 @@ fn figures(soak: &SoakReport) -> String {
     format!("<dl class=\"figures\">{}</dl>", figures.concat())
 }
 
-/// A table that people keep, if one was handed over.
+/// Renders a hand-maintained table as a section. Returns an empty string if there is no table.
 fn section(title: &str, id: &str, table: Option<&MarkdownTable>) -> String {
     let Some(table) = table else { return String::new() };
     let inner = match table.rows.is_empty() {
@@ -170,7 +172,7 @@ fn runs(soak: &SoakReport) -> String {
     };
     format!(
         "<section><h2>Runs</h2><div class=\"wide\"><table id=\"runs\"><thead><tr><th>run</th><th>verdict</th><th>duration</th>\
-         <th>acknowledged</th><th>faults</th><th>found, and how to run it again</th></tr></thead><tbody>{rows}</tbody></table></div>{more}</section>"
+         <th>acknowledged</th><th>faults</th><th>first violation, and command to reproduce</th></tr></thead><tbody>{rows}</tbody></table></div>{more}</section>"
     )
 }
 
@@ -181,9 +183,9 @@ fn row(run: &RunSummary) -> String {
         None => name,
     };
     let verdict = match run.verdict {
-        RunVerdict::Failed => "broken",
-        RunVerdict::Inconclusive => "no verdict",
-        RunVerdict::Passed => "held",
+        RunVerdict::Failed => "failed",
+        RunVerdict::Inconclusive => "inconclusive",
+        RunVerdict::Passed => "passed",
     };
     let found = match run.verdict {
         RunVerdict::Passed => String::new(),
@@ -194,7 +196,7 @@ fn row(run: &RunSummary) -> String {
         ),
     };
     format!(
-        "<tr><td class=\"number\">{name}</td><td><span class=\"lamp {}\">{verdict}</span></td><td class=\"number\">{}</td>\
+        "<tr><td class=\"number\">{name}</td><td><span class=\"verdict {}\">{verdict}</span></td><td class=\"number\">{}</td>\
          <td class=\"number\">{}</td><td class=\"number\">{}</td><td>{found}</td></tr>",
         run.verdict.class(),
         duration(run.span_ns),
@@ -203,7 +205,7 @@ fn row(run: &RunSummary) -> String {
     )
 }
 
-/// A relative path as a link: it cannot become a scheme such as `javascript:`.
+/// Percent-encodes a relative path, so that it cannot be read as a URL scheme such as `javascript:`.
 fn link(page: &str) -> String {
     let escaped = page.bytes().map(|byte| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/' => char::from(byte).to_string(),
@@ -212,7 +214,7 @@ fn link(page: &str) -> String {
     escaped.collect()
 }
 
-/// Sums over all runs: what must have happened, and what did.
+/// Sums the counters of all runs. Required counters are included even if they are zero.
 fn sums(soak: &SoakReport) -> BTreeMap<&str, u64> {
     let mut sums: BTreeMap<&str, u64> = soak.required_probes.iter().map(|name| (&name[..], 0)).collect();
     for (name, number) in soak.runs.iter().flat_map(|run| &run.counts).chain(&soak.counts) {
@@ -237,7 +239,7 @@ fn probe_sections(soak: &SoakReport) -> String {
         let state = if sum == 0 { "never".to_owned() } else { format!("{}×", count(sum)) };
         let name = escape(name);
         format!(
-            "<li class=\"{class}\" data-mark=\"{name}\"><span>{}</span><em>{state}</em></li>",
+            "<li class=\"{class}\" data-probe=\"{name}\"><span>{}</span><em>{state}</em></li>",
             name.replace('_', " ")
         )
     };
@@ -249,14 +251,14 @@ fn probe_sections(soak: &SoakReport) -> String {
         checked.into_iter().map(|(name, sum)| (&name[CHECKED_PREFIX.len()..], sum)).collect();
     let list = |title: &str, id: &str, probes: Vec<(&str, u64)>, required: bool| {
         let probes: String = probes.into_iter().map(|probe| render_probe(probe, required)).collect();
-        let list = format!("<h2>{title}</h2><ul class=\"lights marks\" id=\"{id}\">{probes}</ul>");
+        let list = format!("<h2>{title}</h2><ul class=\"checks probes\" id=\"{id}\">{probes}</ul>");
         if probes.is_empty() { String::new() } else { list }
     };
     format!(
         "<section>{}{}{}</section>",
-        list("What must happen sometimes", "sometimes", required, true),
-        list("What was checked", "checked", checked, false),
-        list("What else was counted", "counted", other, false)
+        list("Sometimes-assertions", "sometimes", required, true),
+        list("Checks run", "checked", checked, false),
+        list("Other counters", "counted", other, false)
     )
 }
 
@@ -294,7 +296,7 @@ mod tests {
             MarkdownTable::read("| seed | what | fix |\n|---|---|---|\n| 2 | lost <i>write</i> | abc |", "");
         let required = vec!["elected".to_owned(), "snapshot_installed".to_owned()];
         let soak = SoakReport {
-            title: "a night".into(),
+            title: "soak test".into(),
             runs: vec![run(1, false), run(2, true)],
             bugs,
             required_probes: required,
@@ -303,11 +305,11 @@ mod tests {
         let page = index(&soak);
         assert!(page.find("2.html").expect("a link") < page.find("1.html").expect("a link"));
         for part in [
-            "0 of 2 runs held, 1 broke, 1 without a verdict, never happened: 1 of 2",
+            "0 of 2 runs passed, 1 failed, 1 inconclusive, 1 of 2 sometimes-assertions never hit",
             "lost &lt;i&gt;write",
             "sim &lt;2&gt;",
-            "class=\"red\" data-mark=\"snapshot_installed\"",
-            "class=\"green\" data-mark=\"elected\"",
+            "class=\"red\" data-probe=\"snapshot_installed\"",
+            "class=\"green\" data-probe=\"elected\"",
             "<dd>2.00</dd>",
         ] {
             assert!(page.contains(part), "{part} is missing");
@@ -333,7 +335,7 @@ mod tests {
             elapsed,
             ..SoakReport::default()
         });
-        for part in ["class=\"green\" data-mark=\"fault_kill\"", "<dt>runs a minute</dt><dd>4</dd>"] {
+        for part in ["class=\"green\" data-probe=\"fault_kill\"", "<dt>runs per minute</dt><dd>4</dd>"] {
             assert!(page.contains(part), "{part} is missing");
         }
     }

@@ -1,4 +1,4 @@
-//! The last messages before things went wrong, for the diagram of who said what to whom.
+//! The sequence diagram of the last network messages before the first violation.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +9,17 @@ use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Message;
 
-/// So many messages are drawn.
+/// The maximum number of messages drawn.
 const MESSAGES_MAX: usize = 200;
-/// Characters of a message that are kept.
 const MESSAGE_CHARS_MAX: usize = 160;
 
-/// The diagram.
+/// The data of the sequence diagram. Times are in milliseconds.
 #[derive(Serialize)]
 pub(super) struct SequenceDiagram {
-    /// Everybody who sent one or was to get one; 0: clients.
+    /// The senders and receivers. 0 stands for all clients.
     nodes: BTreeSet<u64>,
-    /// The moment of the violation that they lead up to; none: they are the last ones of the record.
+    /// The time of the violation that the messages precede. `None` if they are simply the last of the
+    /// history.
     violation: Option<f64>,
     messages: Vec<Arrow>,
 }
@@ -27,15 +27,15 @@ pub(super) struct SequenceDiagram {
 #[derive(Serialize)]
 struct Arrow {
     sent: f64,
-    /// None: lost.
+    /// `None` if the message was lost.
     arrived: Option<f64>,
     from: u64,
     to: u64,
     description: String,
 }
 
-/// The last messages that were sent before the first violation that has a moment (what is wrong with the whole run is stamped 0); if
-/// none were kept from then, the last of all.
+/// Returns the last messages sent before the first violation, ignoring violations at time 0, which concern
+/// the whole run. Falls back to the last messages of the history, and returns `None` if it has none.
 pub(super) fn diagram(history: &SortedHistory<'_>) -> Option<SequenceDiagram> {
     let sent_by = |at_ns: u64| history.messages.partition_point(|message| message.sent_ns <= at_ns);
     let violation = history.violations.iter().map(|violation| violation.at_ns).find(|at_ns| *at_ns > 0);
@@ -73,7 +73,7 @@ mod tests {
                 description: "Put".into(),
             })
         };
-        // The violations, the moment that is named, and the last message that is shown.
+        // Each case lists the violation times, the violation that is chosen, and the last message shown.
         let cases = [
             (vec![300, 0], Some(300), 300),
             (vec![0], None, 599),
@@ -83,7 +83,7 @@ mod tests {
         for (timestamps, named, last) in cases {
             let violation_at = |at_ns: &u64| {
                 let violation =
-                    Violation { at_ns: *at_ns, check: "A".into(), message: String::new(), key: None };
+                    Violation { at_ns: *at_ns, check: "version".into(), message: String::new(), key: None };
                 HistoryLine::Violation(violation)
             };
             let lines: Vec<HistoryLine> =

@@ -1,18 +1,21 @@
-//! The report of a run: one HTML page that needs no network, no server and no other file.
+//! Renders a history as a self-contained HTML page that needs no network, server or other file.
 //!
 //! ```text
-//!   lines of a record --> Gathered --+--> traffic, lanes, faults, offence, messages --> JSON --.
-//!                                    |                                                        v
-//!                                    `--> sections, damage_table ----------------> HTML --> the page <-- assets
+//!   history --> SortedHistory --+--> traffic, timeline, faults, counterexamples, messages --> JSON --.
+//!                               |                                                                   v
+//!                               `--> sections, outage table --> HTML ----------------------------> page
 //! ```
 //!
-//! * Everything that can be long is made short here: operations become buckets of time, views become segments, lists
-//!   are cut at a limit that the page names. So a page stays small however long the run was.
-//! * Verdict, lights, findings and tables are plain HTML and can be read without a script. The charts are drawn by
-//!   `tests/checker/assets/report.js` from the JSON, with uPlot (`tests/checker/assets/uplot`).
-//! * Text from a run is data: escaped in HTML, and only ever set as text by the script.
-//! * A light is green only where the record says that somebody looked (see [`CHECKED_PREFIX`]).
-//! * Absent on purpose: any judgement. The page shows what checkers found; it finds nothing itself.
+//! * The page size is bounded for any run length: operations are aggregated into time buckets, views are
+//!   merged into segments, and lists are truncated.
+//! * The verdict, check statuses, violations and tables are plain HTML and need no JavaScript.
+//!   `assets/report.js` draws the charts from the embedded JSON, using uPlot. It reads the serialized field
+//!   names, so renaming a field requires a change there too.
+//! * Text from the history is untrusted: it is escaped in HTML, and the script inserts it only as text.
+//! * A check is shown as passed only if the history records that it ran (see [`CHECKED_PREFIX`]).
+//! * The report runs no checks itself. It shows only the violations recorded in the history.
+//!
+//! [`page`] renders one run, and [`index()`] the overview of a soak test.
 
 mod annotations;
 mod counterexample;
@@ -48,7 +51,7 @@ const SCRIPT: &str = include_str!("../../assets/report.js");
 const UPLOT_CSS: &str = include_str!("../../assets/uplot/uPlot.min.css");
 const UPLOT: &str = include_str!("../../assets/uplot/uPlot.iife.min.js");
 
-/// What the script draws. Stamps are milliseconds from the start of the run.
+/// The JSON that `report.js` draws. Times are milliseconds since the start of the run.
 #[derive(Serialize)]
 struct ChartData {
     span: f64,
@@ -79,7 +82,7 @@ impl ChartData {
     }
 }
 
-/// The page of one run.
+/// Renders the report of one run as HTML.
 pub fn page(lines: &[HistoryLine]) -> String {
     let history = SortedHistory::new(lines);
     let impacts = outage::fault_impacts(&history);
@@ -88,7 +91,7 @@ pub fn page(lines: &[HistoryLine]) -> String {
         sections::figures(&history, &impacts),
         sections::check_statuses(&history),
         sections::violations(&history),
-        "<div id=\"offences\"></div><div id=\"diagram\"></div><div id=\"run\"></div>".to_owned(),
+        "<div id=\"counterexamples\"></div><div id=\"diagram\"></div><div id=\"run\"></div>".to_owned(),
         outage_table::table(&history, &impacts),
         sections::params_and_counts(&history),
         format!("<script type=\"application/json\" id=\"data\">{}</script>", json(&ChartData::new(&history))),
@@ -97,12 +100,15 @@ pub fn page(lines: &[HistoryLine]) -> String {
     document(&sections::name(&history), &format!("<style>{UPLOT_CSS}</style>"), &body.concat())
 }
 
-/// Writes the page of one run.
+/// Writes the report of one run to `out`.
+///
+/// # Errors
+/// Returns the I/O error if writing to `out` fails.
 pub fn write(lines: &[HistoryLine], mut out: impl io::Write) -> io::Result<()> {
     out.write_all(page(lines).as_bytes())
 }
 
-/// A whole document. The policy lets nothing be loaded from anywhere.
+/// Wraps `body` in an HTML document whose content security policy forbids loading external resources.
 fn document(title: &str, head: &str, body: &str) -> String {
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\

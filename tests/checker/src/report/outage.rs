@@ -1,63 +1,66 @@
-//! How long each shard was unavailable, by fault, and how soon after the fault it answered again.
+//! Computes shard outages from client operations and attributes them to faults.
 //!
-//! A shard is unavailable while somebody waits for it and nobody is answered: from the first call after its last
-//! acknowledgement to its next one. A shard that nobody asks is not unavailable. The record does not say when an operation
-//! of unknown outcome was given up: it counts as waiting for [`CLIENT_TIMEOUT_NS`], or until the shard's next acknowledgement.
+//! An outage lasts from the first call after a shard's last acknowledgement until its next acknowledgement,
+//! so a shard without requests has no outage. The history does not record when an unknown operation timed
+//! out; it counts as waiting for [`CLIENT_TIMEOUT_NS`], or until the shard's next acknowledgement.
 //!
-//! An outage is laid at the door of every fault that was there during it or up to [`FAULT_GRACE_NS`] before it. With several
-//! faults at a time this accuses the innocent too.
+//! An outage is attributed to every fault that was active during it or up to [`FAULT_GRACE_NS`] before it.
+//! With overlapping faults, some of these attributions are coincidental.
 
 use std::collections::BTreeMap;
 
 use super::sorted_history::SortedHistory;
 use crate::history::{Fault, OpOutcome};
 
-/// A fault without extent, such as a kill, shows in what is called a little later.
+/// How long after its end a fault is still blamed for outages. An instantaneous fault, such as a kill,
+/// affects only later calls.
 const FAULT_GRACE_NS: u64 = 1_000_000_000;
 
-/// Below this nobody speaks of an outage: it is the time that answers take.
+/// Shorter waits are ordinary request latency and do not count as recovery time.
 const OUTAGE_NS_MIN: u64 = 10_000_000;
 
-/// How long an operation of unknown outcome counts as waiting: the usual deadline of a client.
+/// How long an unknown operation counts as waiting: the usual client timeout.
 const CLIENT_TIMEOUT_NS: u64 = 10_000_000_000;
 
-/// Somebody waited for the shard, and nobody was answered.
+/// A period, in nanoseconds, in which clients waited for a shard and none was acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Outage {
     pub from: u64,
     pub to: u64,
-    /// It ended without an answer: with the record, or because the last to wait gave up.
+    /// Whether the outage ended without an acknowledgement, because the history ended or the last request
+    /// timed out.
     pub unresolved: bool,
 }
 
 impl Outage {
-    /// How long it was.
+    /// Returns the duration in nanoseconds.
     pub(crate) fn length(self) -> u64 {
         self.to - self.from
     }
 }
 
-/// What one fault (or no fault) did to the shards.
+/// The outages attributed to one fault.
 #[derive(Default)]
 pub(crate) struct FaultImpact<'a> {
-    /// None: what happened away from all faults.
+    /// `None` for the outages that are attributed to no fault.
     pub fault: Option<&'a Fault>,
     /// The longest outage of each shard.
     pub longest: BTreeMap<u32, Outage>,
-    /// From the fault's end until the last shard that was unavailable then answered; for a fault without extent, from
-    /// its moment until the last outage of its doing ended. None: at once.
+    /// The time from the fault's end until the last shard that was unavailable then recovered. For an
+    /// instantaneous fault, the time until the last outage attributed to it ended. `None` if recovery was
+    /// immediate.
     pub recovery: Option<Outage>,
 }
 
 impl FaultImpact<'_> {
-    /// The longest of all, with its shard.
+    /// Returns the longest outage and its shard.
     pub(crate) fn worst(&self) -> Option<(u32, Outage)> {
         let outages = self.longest.iter().map(|(shard, outage)| (*shard, *outage));
         outages.max_by_key(|(_, outage)| outage.length())
     }
 }
 
-/// Outages of all shards, by fault; last what happened away from all faults.
+/// Returns the impact of each fault, followed by one entry for the unattributed outages.
 pub(crate) fn fault_impacts<'a>(history: &SortedHistory<'a>) -> Vec<FaultImpact<'a>> {
     let outages = outages(history);
     let is_unattributed =
@@ -67,7 +70,7 @@ pub(crate) fn fault_impacts<'a>(history: &SortedHistory<'a>) -> Vec<FaultImpact<
     impacts
 }
 
-/// From when until when a fault is to blame for outages.
+/// Returns the start and end of the period in which outages are attributed to `fault`.
 pub(crate) fn attribution_window(fault: &Fault) -> (u64, u64) {
     (fault.at_ns, fault.until_ns.unwrap_or(fault.at_ns).saturating_add(FAULT_GRACE_NS))
 }
@@ -97,7 +100,7 @@ fn longest(outages: &BTreeMap<u32, Vec<Outage>>, counts: impl Fn(&Outage) -> boo
     outages.iter().filter_map(|(shard, outages)| Some((*shard, of(outages)?))).collect()
 }
 
-/// The outages of each shard, in the order of time.
+/// Returns the outages of each shard, sorted by time.
 pub(crate) fn outages(history: &SortedHistory<'_>) -> BTreeMap<u32, Vec<Outage>> {
     let mut events: Vec<(u64, u32, ClientEvent)> = Vec::new();
     for operation in &history.operations {
@@ -120,11 +123,11 @@ pub(crate) fn outages(history: &SortedHistory<'_>) -> BTreeMap<u32, Vec<Outage>>
     shards.into_iter().map(finish).collect()
 }
 
-/// What happens to a shard's clients; in this order at equal stamps.
+/// A call or return on one shard. Events with equal timestamps are processed in declaration order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ClientEvent {
     Called,
-    /// Called, and of unknown outcome.
+    /// The call of an operation whose outcome is unknown.
     CalledUnknown,
     Failed,
     Acknowledged,
@@ -132,10 +135,10 @@ enum ClientEvent {
 
 #[derive(Default)]
 struct OutageTracker {
-    /// Called, and not ended.
+    /// The number of operations that have been called and will return.
     in_flight: u64,
     since: Option<u64>,
-    /// When the last of unknown outcome was called.
+    /// The call time of the latest unknown operation.
     last_unknown_ns: u64,
     outages: Vec<Outage>,
 }
@@ -165,7 +168,7 @@ impl OutageTracker {
         }
     }
 
-    /// Ends an outage in which nobody waits any more.
+    /// Ends the current outage if no operation is in flight and the last unknown one has timed out.
     fn close_if_timed_out(&mut self, at: u64) {
         let until = self.last_unknown_ns.saturating_add(CLIENT_TIMEOUT_NS);
         if let Some(from) = self.since.filter(|from| self.in_flight == 0 && *from < until && until < at) {
@@ -224,9 +227,9 @@ mod tests {
         let history = SortedHistory::new(&lines);
         let impacts = fault_impacts(&history);
         let longest = impacts[0].worst().expect("an outage").1;
-        assert_eq!(longest.length(), 7_400_000_000, "from the call that was never answered");
+        assert_eq!(longest.length(), 7_400_000_000, "starts at the call with an unknown outcome");
         assert_eq!(impacts[0].recovery.expect("a recovery").length(), 1_500_000_000);
-        assert_eq!(impacts[1].worst().expect("calm").1.length(), 10_000_000);
+        assert_eq!(impacts[1].worst().expect("an unattributed outage").1.length(), 10_000_000);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The table of faults: when, what, whether it was seen to fire, how long which shard was unavailable, how soon all was well.
+//! The outage table: one row per fault, with its evidence, the longest outage per shard and the recovery
+//! time.
 
 use std::collections::BTreeSet;
 
@@ -8,15 +9,15 @@ use super::sorted_history::SortedHistory;
 use super::time::{duration, timestamp};
 use crate::history::Fault;
 
-/// More rows than these are left out, the mildest first.
+/// The maximum number of fault rows. Those with the shortest outages are omitted first.
 const ROWS_MAX: usize = 200;
-/// More shards than these get no column of their own: the worst one is named in any case.
+/// With more shards than this, the per-shard columns are omitted. The worst shard is always named.
 const COLUMNS_MAX: usize = 32;
 const DETAIL_CHARS_MAX: usize = 120;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The table; nothing where there is neither a fault nor an operation.
+/// Renders the table. Returns an empty string if the history has neither faults nor operations.
 pub(super) fn table(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) -> String {
     if history.faults.is_empty() && history.operations.is_empty() {
         return String::new();
@@ -29,24 +30,25 @@ pub(super) fn table(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) ->
     let rows: String = kept.iter().map(|impact| row(impact, &columns)).collect();
     let omitted = impacts.len() - kept.len();
     let omitted = if omitted > 0 {
-        format!("<p class=\"note\">{omitted} milder rows are left out</p>")
+        format!("<p class=\"note\">{omitted} faults with shorter outages are omitted</p>")
     } else {
         String::new()
     };
     format!(
-        "<section><h2>Unavailability</h2><p class=\"note\">A shard is unavailable while somebody waits for it and nobody \
-         is answered. An outage counts for every fault that was there during it or up to a second before it. \
-         Recovery: from the end of the fault until the last shard that was unavailable then answered; for a fault without extent, \
-         from its moment until the last outage of its doing ended. An empty cell: nobody asked then.</p>\
+        "<section><h2>Unavailability</h2><p class=\"note\">A shard is unavailable while clients wait for it and \
+         no request succeeds. An outage is attributed to every fault that was active during it or up to a second \
+         before it. Recovery is the time from the end of a fault until the last affected shard served a request \
+         again. An empty cell means that the shard received no requests.</p>\
          <div class=\"wide\"><table id=\"outages\"><thead><tr><th colspan=\"4\"></th><th colspan=\"2\">longest</th><th></th>\
          <th colspan=\"{}\">longest by shard, in seconds</th></tr>\
-         <tr><th>from</th><th>lasted</th><th>fault</th><th>seen to fire</th><th>outage</th><th>shard</th>\
+         <tr><th>start</th><th>duration</th><th>fault</th><th>evidence</th><th>outage</th><th>shard</th>\
          <th>recovery</th>{heads}</tr></thead><tbody>{rows}</tbody></table></div>{omitted}</section>",
         columns.len().max(1)
     )
 }
 
-/// In the order of time, the mildest left out if there are too many; the last row, of no fault, always stays.
+/// Selects the rows with the longest outages, in time order. The last row, for unattributed outages, is
+/// always kept.
 fn rows_to_show<'a, 'b>(impacts: &'b [FaultImpact<'a>]) -> Vec<&'b FaultImpact<'a>> {
     let length = |impact: &FaultImpact<'_>| impact.worst().map_or(0, |(_, outage)| outage.length());
     let mut lengths: Vec<u64> = impacts.iter().map(length).collect();
@@ -66,14 +68,13 @@ fn row(impact: &FaultImpact<'_>, columns: &[u32]) -> String {
     };
     let recovery = match impact.recovery {
         Some(outage) => format_outage(Some(outage)),
-        None => "at once".to_owned(),
+        None => "immediate".to_owned(),
     };
     let recovery = if impact.fault.is_some() { recovery } else { String::new() };
     let cells: String = columns.iter().map(|shard| cell(impact.longest.get(shard).copied())).collect();
-    let fault = impact.fault.map_or_else(
-        || "<td></td><td></td><td><i>away from all faults</i></td><td></td>".to_owned(),
-        fault_cells,
-    );
+    let fault = impact
+        .fault
+        .map_or_else(|| "<td></td><td></td><td><i>no active fault</i></td><td></td>".to_owned(), fault_cells);
     format!(
         "<tr>{fault}<td class=\"number\">{outage}</td><td class=\"number\">{shard}</td><td class=\"number\">{recovery}</td>{cells}</tr>"
     )
@@ -82,9 +83,9 @@ fn row(impact: &FaultImpact<'_>, columns: &[u32]) -> String {
 fn fault_cells(fault: &Fault) -> String {
     let lasted = fault.until_ns.map(|until| duration(until.saturating_sub(fault.at_ns)));
     let nodes: Vec<_> = fault.nodes.iter().map(u64::to_string).collect();
-    let nodes = if nodes.is_empty() { String::new() } else { format!(" of {}", nodes.join(", ")) };
+    let nodes = if nodes.is_empty() { String::new() } else { format!(" on {}", nodes.join(", ")) };
     let evidence = match &fault.evidence[..] {
-        "" => "<span class=\"bad\">nothing showed it</span>".to_owned(),
+        "" => "<span class=\"bad\">none</span>".to_owned(),
         evidence => escape(&truncate(evidence, DETAIL_CHARS_MAX)),
     };
     format!(
@@ -101,13 +102,13 @@ fn format_outage(outage: Option<Outage>) -> String {
     match outage {
         None => "-".to_owned(),
         Some(outage) if outage.unresolved => {
-            format!("<span class=\"bad\">{} and no end</span>", duration(outage.length()))
+            format!("<span class=\"bad\">{}, unresolved</span>", duration(outage.length()))
         }
         Some(outage) => duration(outage.length()),
     }
 }
 
-/// Seconds with one digit, the warmer the longer. Below a tenth of a second a dot says enough.
+/// Renders a heat map cell with the outage in seconds, or a dot if it is below 0.1 s.
 fn cell(outage: Option<Outage>) -> String {
     let Some(outage) = outage else { return "<td class=\"cell\"></td>".to_owned() };
     let ns = outage.length();

@@ -1,4 +1,5 @@
-//! The parts of a page that need no script: verdict, figures, lights, what was found, choices and counts.
+//! The static HTML sections of a report: verdict, key figures, check statuses, violations, parameters and
+//! counters.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,20 @@ use super::time::{count, duration, timestamp};
 use super::traffic::{latency, quantile};
 use crate::history::{OpOutcome, Violation};
 
-/// More violations than these are folded away.
+/// The number of violations shown expanded. The rest are collapsed.
 const EXPANDED_VIOLATIONS_MAX: usize = 4;
-/// More than these are only counted.
+/// The maximum number of violations listed.
 const VIOLATIONS_MAX: usize = 100;
-/// Characters of one that are shown.
 const MESSAGE_CHARS_MAX: usize = 4_000;
 
-/// What a run amounts to.
+/// The overall result of a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum RunVerdict {
-    /// Something is wrong.
+    /// The history contains a violation.
     Failed,
-    /// The record stops before its last line, or nothing happened in it: no proof of anything.
+    /// The history has no `end` line or no acknowledged operation.
     Inconclusive,
-    /// Nothing wrong was found.
+    /// The run completed without a violation.
     Passed,
 }
 
@@ -52,28 +52,28 @@ impl RunVerdict {
     }
 }
 
-/// The run's name, for the title.
+/// Returns the run's title, such as `sim seed 7`.
 pub(super) fn name(history: &SortedHistory<'_>) -> String {
     let kind = history.run.map_or("run", |run| &run.kind);
     let seed = history.run.and_then(|run| run.seed).map(|seed| format!(" seed {seed}"));
     format!("{kind}{}", seed.unwrap_or_default())
 }
 
-/// Verdict, seed and how to run it again.
+/// Renders the verdict, the seed and the command that reproduces the run.
 pub(super) fn header(history: &SortedHistory<'_>) -> String {
     let verdict = RunVerdict::of(history);
     let headline = match verdict {
         RunVerdict::Failed => failure_headline(&history.violations),
         RunVerdict::Inconclusive if history.end.is_none() => {
-            "No verdict: the record ends before the run did".to_owned()
+            "Inconclusive: the history is incomplete".to_owned()
         }
-        RunVerdict::Inconclusive => "No verdict: nothing was acknowledged".to_owned(),
-        RunVerdict::Passed => "Held: nothing wrong was found".to_owned(),
+        RunVerdict::Inconclusive => "Inconclusive: no operation was acknowledged".to_owned(),
+        RunVerdict::Passed => "Passed: no violations found".to_owned(),
     };
     let version = history.run.map(|run| format!("<p class=\"version\">{}</p>", escape(&run.version)));
     let command = history.run.filter(|run| !run.command.is_empty()).map(|run| {
         format!(
-            "<p class=\"again\"><span>run it again</span><code id=\"again\">{}</code><button id=\"copy\" hidden>copy</button></p>",
+            "<p class=\"command\"><span>reproduce with</span><code id=\"command\">{}</code><button id=\"copy\" hidden>copy</button></p>",
             escape(&run.command)
         )
     });
@@ -94,10 +94,10 @@ fn failure_headline(violations: &[&Violation]) -> String {
         .iter()
         .map(|(by, count)| if *count == 1 { (*by).to_owned() } else { format!("{by} ×{count}") })
         .collect();
-    format!("Broken: {}", by.join(", "))
+    format!("Failed: {}", by.join(", "))
 }
 
-/// The figures that people ask for first.
+/// Renders the key figures: duration, throughput, latency, faults and the longest outage.
 pub(super) fn figures(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) -> String {
     let mut latencies: Vec<u64> = Vec::new();
     let [mut fail, mut unknown] = [0, 0];
@@ -116,8 +116,8 @@ pub(super) fn figures(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) 
     let figures = [
         ("duration", duration(history.span_ns)),
         ("acknowledged", count(latencies.len() as u64)),
-        ("a second", format!("{rate:.0}")),
-        ("refused", count(fail)),
+        ("per second", format!("{rate:.0}")),
+        ("failed", count(fail)),
         ("unknown", count(unknown)),
         ("latency p50", quantile(0.5)),
         ("p99", quantile(0.99)),
@@ -129,7 +129,7 @@ pub(super) fn figures(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) 
     format!("<dl class=\"figures\">{}</dl>", figures.concat())
 }
 
-/// A light for each invariant, each judge, and whoever else had a say.
+/// Renders the status of each invariant, each history checker and every other check that the history names.
 pub(super) fn check_statuses(history: &SortedHistory<'_>) -> String {
     let of = |check: &CheckInfo| {
         status_item(
@@ -142,8 +142,8 @@ pub(super) fn check_statuses(history: &SortedHistory<'_>) -> String {
     let others: String =
         status::other_statuses(history).iter().map(|(name, status)| status_item(name, "", *status)).collect();
     format!(
-        "<section><h2>Invariants</h2><ul class=\"lights\" id=\"invariants\">{}</ul>\
-         <h3>Verdicts on the history, and other checks</h3><ul class=\"lights\">{checkers}{others}</ul></section>",
+        "<section><h2>Invariants</h2><ul class=\"checks\" id=\"invariants\">{}</ul>\
+         <h3>History checkers and other checks</h3><ul class=\"checks\">{checkers}{others}</ul></section>",
         INVARIANTS.iter().map(of).collect::<String>()
     )
 }
@@ -152,17 +152,17 @@ fn status_item(id: &str, description: &str, status: CheckStatus) -> String {
     let (class, state) = match status {
         CheckStatus::Passed(1) => ("green", "checked once".to_owned()),
         CheckStatus::Passed(times) => ("green", format!("checked {}×", count(times))),
-        CheckStatus::Failed(1) => ("red", "broken".to_owned()),
-        CheckStatus::Failed(times) => ("red", format!("broken {times}×")),
+        CheckStatus::Failed(1) => ("red", "violated".to_owned()),
+        CheckStatus::Failed(times) => ("red", format!("violated {times}×")),
         CheckStatus::NotChecked => ("grey", "not checked".to_owned()),
     };
     let id = escape(id);
     format!(
-        "<li class=\"{class}\" data-light=\"{id}\"><b>{id}</b><span>{description}</span><em>{state}</em></li>"
+        "<li class=\"{class}\" data-check=\"{id}\"><b>{id}</b><span>{description}</span><em>{state}</em></li>"
     )
 }
 
-/// What was found wrong, in words.
+/// Renders the list of violations.
 pub(super) fn violations(history: &SortedHistory<'_>) -> String {
     if history.violations.is_empty() {
         return String::new();
@@ -178,8 +178,7 @@ pub(super) fn violations(history: &SortedHistory<'_>) -> String {
     let shown: Vec<String> = history.violations.iter().take(VIOLATIONS_MAX).map(render).collect();
     let (first, more) = shown.split_at(shown.len().min(EXPANDED_VIOLATIONS_MAX));
     let omitted = history.violations.len() - shown.len();
-    let omitted =
-        if omitted > 0 { format!("<p>and {omitted} that are not shown</p>") } else { String::new() };
+    let omitted = if omitted > 0 { format!("<p>and {omitted} more, not shown</p>") } else { String::new() };
     let more = match more.len() {
         0 => String::new(),
         _ => format!(
@@ -190,12 +189,12 @@ pub(super) fn violations(history: &SortedHistory<'_>) -> String {
         ),
     };
     format!(
-        "<section><h2>What is wrong</h2><ol class=\"violations\" id=\"violations\">{}</ol>{more}</section>",
+        "<section><h2>Violations</h2><ol class=\"violations\" id=\"violations\">{}</ol>{more}</section>",
         first.concat()
     )
 }
 
-/// What was drawn or given, and what happened how often.
+/// Renders the run's parameters and counters.
 pub(super) fn params_and_counts(history: &SortedHistory<'_>) -> String {
     let params = history.run.map(|run| &run.params).into_iter().flatten();
     let params: Vec<_> = params.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -203,8 +202,8 @@ pub(super) fn params_and_counts(history: &SortedHistory<'_>) -> String {
     let counts = counts.filter(|(name, _)| !name.starts_with(CHECKED_PREFIX));
     let counts: Vec<_> = counts.map(|(name, number)| (name.replace('_', " "), count(*number))).collect();
     format!(
-        "<section class=\"pair\"><div><h2>Choices</h2>{}</div><div><h2>Counts</h2>{}</div></section>",
-        list("choices", &params),
+        "<section class=\"pair\"><div><h2>Parameters</h2>{}</div><div><h2>Counters</h2>{}</div></section>",
+        list("params", &params),
         list("counts", &counts)
     )
 }

@@ -1,4 +1,4 @@
-//! The lines of a record, sorted by what they are and by time.
+//! A history indexed for reporting.
 
 use flotilla_types::shard_of_key;
 
@@ -6,7 +6,7 @@ use crate::history::{
     ByteString, Event, Fault, HistoryLine, Message, NodeView, Operation, RunEnd, RunInfo, Violation,
 };
 
-/// A record, taken apart. Each list is in the order of time.
+/// A history's lines, split by type. Each list is sorted by time.
 #[derive(Default)]
 pub(crate) struct SortedHistory<'a> {
     pub run: Option<&'a RunInfo>,
@@ -17,9 +17,9 @@ pub(crate) struct SortedHistory<'a> {
     pub messages: Vec<&'a Message>,
     pub violations: Vec<&'a Violation>,
     pub end: Option<&'a RunEnd>,
-    /// The last stamp of all.
+    /// The latest timestamp in the history.
     pub span_ns: u64,
-    /// How many shards the keys are spread over; none: the record does not say.
+    /// The number of shards, if it can be determined.
     pub shards: Option<u32>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> SortedHistory<'a> {
         self.span_ns = self.span_ns.max(last);
     }
 
-    /// From the run's choices, or else from the greatest shard that any replica spoke of.
+    /// Returns the run's `shards` parameter, or else infers it from the highest shard number in any view.
     fn shard_count(&self) -> Option<u32> {
         let configured = self.run.and_then(|run| run.params.get("shards")?.parse().ok());
         let replicas = self.views.iter().filter_map(|view| view.replicas.as_ref()).flatten();
@@ -88,7 +88,7 @@ impl<'a> SortedHistory<'a> {
             .filter(|shards| (1..=flotilla_types::slot::SLOTS).contains(shards))
     }
 
-    /// The shard of a key; 0 where the number of shards is not known.
+    /// Returns the shard of `key`, or 0 if the number of shards is unknown.
     pub(crate) fn shard_of(&self, key: &ByteString) -> u32 {
         self.shards.map_or(0, |shards| shard_of_key(key.bytes(), shards).0)
     }

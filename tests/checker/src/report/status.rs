@@ -1,23 +1,26 @@
-//! A light for each invariant: green if it was looked at and held, red if not, grey if nobody looked.
+//! The status of each check in a report: passed (green), failed (red) or not checked (grey).
 //!
-//! Green needs a word from whoever ran the checks: the run's counts hold `checked_I4` and the like, how often each was
-//! looked at. A record without these has grey lights, because silence proves nothing.
+//! The absence of violations does not prove that a check ran. A check counts as passed only if the run's
+//! counters include an entry such as `checked_single-owner`.
 
 use std::collections::BTreeMap;
 
 use super::sorted_history::SortedHistory;
 use crate::check::Verdicts;
 use crate::history::{RunEnd, Violation};
+use crate::{append, porcupine, version, wgl};
 
-/// What a count's name begins with if it says how often something was checked.
+/// The prefix of the counters that tell how often a check ran.
 pub const CHECKED_PREFIX: &str = "checked_";
 
-/// What views alone can show to be broken, as it is named in [`Violation::by`].
+/// The checks that run on every view, by their name in [`Violation::check`].
 const VIEW_CHECKS: [&str; 7] =
     ["single-owner", "config-order", "replica-consistency", "terms", "leaders", "commits", "jobs"];
 
-/// The counts that say what was looked at, for the end of a record: each verdict by the keys it judged; by the views
-/// what they alone can show, if all of them were shown to [`crate::invariants::Invariants`]; once each of `extra_checks`.
+/// Returns the `checked_*` counters for a history's `end` line, omitting those that are zero.
+///
+/// Each history checker counts the keys it checked. Each view invariant counts `views`, the number of views
+/// passed to [`crate::invariants::Invariants`]. Each of `extra_checks` counts once.
 pub fn checked_counts(verdicts: &Verdicts, views: u64, extra_checks: &[&str]) -> BTreeMap<String, u64> {
     let by_checker = verdicts.per_checker.iter().map(|verdict| (verdict.checker, verdict.keys as u64));
     let by_views = VIEW_CHECKS.map(|name| (name, views));
@@ -28,10 +31,10 @@ pub fn checked_counts(verdicts: &Verdicts, views: u64, extra_checks: &[&str]) ->
         .collect()
 }
 
-/// One promise, who can show that it was broken, and what it says.
+/// One entry in the report's list of checks.
 pub(super) struct CheckInfo {
     pub id: &'static str,
-    /// Names in [`Violation::by`] and behind [`CHECKED_PREFIX`].
+    /// The checks that establish it, by their name in [`Violation::check`] and after [`CHECKED_PREFIX`].
     pub reported_by: &'static [&'static str],
     pub description: &'static str,
 }
@@ -44,43 +47,47 @@ const fn check_info(
     CheckInfo { id, reported_by, description }
 }
 
-/// The invariants I1 to I13.
+/// The invariants that every report lists.
 pub(super) const INVARIANTS: [CheckInfo; 13] = [
-    check_info("linearizability", &["linearizability", "A", "B", "C"], "each key's history is linearizable"),
-    check_info("durability", &["durability", "A", "D"], "no acknowledged write is lost"),
-    check_info("exactly-once", &["exactly-once", "D"], "each append acts exactly once"),
-    check_info("single-owner", &["single-owner"], "one group at most serves a shard"),
-    check_info("config-order", &["config-order"], "configurations come in order"),
-    check_info("replica-consistency", &["replica-consistency"], "equal index, equal digest"),
-    check_info("key-space", &["key-space"], "key space whole, nothing left behind"),
-    check_info("availability", &["availability"], "shards that stay show no gap"),
-    check_info("convergence", &["convergence", "liveness"], "once healed, all converges"),
+    check_info(
+        "linearizability",
+        &["linearizability", version::NAME, wgl::NAME, porcupine::NAME],
+        "each key's history is linearizable",
+    ),
+    check_info("durability", &["durability", version::NAME, append::NAME], "no acknowledged write is lost"),
+    check_info("exactly-once", &["exactly-once", append::NAME], "each append is applied exactly once"),
+    check_info("single-owner", &["single-owner"], "at most one group owns a shard"),
+    check_info("config-order", &["config-order"], "config numbers never decrease"),
+    check_info("replica-consistency", &["replica-consistency"], "same applied index, same digest"),
+    check_info("key-space", &["key-space"], "all shards served, no leftovers"),
+    check_info("availability", &["availability"], "stable shards have no outage"),
+    check_info("convergence", &["convergence", "liveness"], "the healed cluster converges"),
     check_info("resource-bounds", &["resource-bounds"], "disk and memory stay bounded"),
-    check_info("dump-consistency", &["dump-consistency"], "a dump is one cut and restores"),
-    check_info("non-vacuity", &["non-vacuity", "floor"], "faults fired and there was traffic"),
-    check_info("process-health", &["process-health", "panic"], "no panic, nothing leaks"),
+    check_info("dump-consistency", &["dump-consistency"], "dumps are consistent and restorable"),
+    check_info("non-vacuity", &["non-vacuity", "floor"], "faults took effect under traffic"),
+    check_info("process-health", &["process-health", "panic"], "no panics or leaks"),
 ];
 
-/// The four verdicts on histories.
+/// The history checkers.
 pub(super) const CHECKERS: [CheckInfo; 4] = [
-    check_info("A", &["A"], "versions, the whole run"),
-    check_info("B", &["B"], "search, values only"),
-    check_info("C", &["C"], "porcupine, values only"),
-    check_info("D", &["D"], "append tokens"),
+    check_info(version::NAME, &[version::NAME], "linearizability by reply versions"),
+    check_info(wgl::NAME, &[wgl::NAME], "Wing-Gong-Lowe search on values"),
+    check_info(porcupine::NAME, &[porcupine::NAME], "independent search on values"),
+    check_info(append::NAME, &[append::NAME], "lost or duplicated appends"),
 ];
 
-/// What a light shows.
+/// The result of one check.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum CheckStatus {
-    /// Looked at this often, and it held.
+    /// The check ran this many times without a violation.
     Passed(u64),
-    /// Broken this often.
+    /// The check found this many violations.
     Failed(u64),
-    /// Nobody looked.
+    /// The check did not run.
     NotChecked,
 }
 
-/// The light of one promise.
+/// Derives a check's status from the run's violations and counters.
 pub(super) fn check_status(
     check: &CheckInfo,
     violations: &[&Violation],
@@ -97,7 +104,7 @@ pub(super) fn check_status(
     }
 }
 
-/// Names in `by` that no promise answers to, each with how often it was broken, and what was looked at besides.
+/// Returns the status of each check that the history names but [`INVARIANTS`] does not cover.
 pub(super) fn other_statuses(history: &SortedHistory<'_>) -> Vec<(String, CheckStatus)> {
     let known = |by: &str| {
         INVARIANTS.iter().flat_map(|check| check.reported_by).any(|name| name.eq_ignore_ascii_case(by))
@@ -126,16 +133,16 @@ mod tests {
             (counts.get("checked_single-owner"), counts.get("checked_convergence")),
             (Some(&40), Some(&1))
         );
-        assert_eq!(counts.get("checked_A"), None, "it judged no key");
+        assert_eq!(counts.get("checked_version"), None, "the history has no keys");
         assert!(!checked_counts(&crate::check_history(&[]), 0, &[]).contains_key("checked_single-owner"));
     }
 
     #[test]
     fn unchecked_invariant_is_not_shown_as_passed() {
-        let end = RunEnd { counts: [("checked_i4".to_owned(), 7)].into(), ..RunEnd::default() };
-        let violation = Violation { at_ns: 1, check: "D".into(), message: String::new(), key: None };
+        let end = RunEnd { counts: [("checked_single-owner".to_owned(), 7)].into(), ..RunEnd::default() };
+        let violation = Violation { at_ns: 1, check: "append".into(), message: String::new(), key: None };
         let status_of = |id: &str| {
-            let check = INVARIANTS.iter().find(|check| check.id == id).expect("a promise");
+            let check = INVARIANTS.iter().find(|check| check.id == id).expect("a known invariant");
             check_status(check, &[&violation], Some(&end))
         };
         assert_eq!(

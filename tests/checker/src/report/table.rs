@@ -1,4 +1,4 @@
-//! Small tables that people keep by hand in text files: the bug ledger, the table of planted bugs.
+//! Reads hand-maintained Markdown tables, such as the list of bugs found and the table of mutants.
 //!
 //! ```text
 //!   | seed | what | why | fix |
@@ -6,22 +6,22 @@
 //!   | 4711 | a write acknowledged twice | ... | 1a2b3c4 |
 //! ```
 //!
-//! As in Markdown, so that the ledger may stand in a page of the book. A `|` inside a cell is written `\|`.
+//! Using Markdown lets the tables live in the wiki. A `|` inside a cell is written `\|`.
 
 use super::html::escape;
 
-/// A table: a head and rows of as many cells.
+/// A parsed Markdown table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MarkdownTable {
-    /// The names of its columns.
+    /// The column names.
     pub header: Vec<String>,
-    /// Its rows.
+    /// The rows, each with as many cells as `header`.
     pub rows: Vec<Vec<String>>,
 }
 
 impl MarkdownTable {
-    /// The first table after a heading (a line that starts with `#`) which contains `heading`, or the first of all if
-    /// `heading` is empty. None: there is no such table.
+    /// Parses the first table in the first section whose heading contains `heading`, ignoring case. If
+    /// `heading` is empty, parses the first table in `text`. Returns `None` if there is no such table.
     pub fn read(text: &str, heading: &str) -> Option<Self> {
         let heading = heading.to_lowercase();
         let is_heading = |line: &&str| line.starts_with('#') && line.to_lowercase().contains(&heading);
@@ -48,7 +48,7 @@ impl MarkdownTable {
         Some(Self { rows: rows.map(fit).collect(), header })
     }
 
-    /// As HTML.
+    /// Renders the table as HTML with the given element id.
     pub(super) fn html(&self, id: &str) -> String {
         let row = |cells: &Vec<String>, tag: &str| {
             let cells = cells.iter().map(|cell| format!("<{tag}>{}</{tag}>", escape(cell)));
@@ -68,7 +68,7 @@ fn cells(line: &str) -> Vec<String> {
     inner.split('|').map(|cell| cell.trim().replace('\0', "|").replace('`', "")).collect()
 }
 
-/// Whether it is the line of dashes below the head.
+/// Returns whether a row is the delimiter row below the header.
 fn is_rule(cells: &[String]) -> bool {
     cells.iter().all(|cell| cell.contains('-') && cell.chars().all(|c| matches!(c, '-' | ':')))
 }
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(ledger.header, ["seed", "what"]);
         assert_eq!(ledger.rows, [["7", "x | y"], ["8", ""]]);
         assert_eq!(MarkdownTable::read(text, "").expect("a table").header, ["a"]);
-        assert_eq!(MarkdownTable::read(text, "planted"), None);
+        assert_eq!(MarkdownTable::read(text, "mutants"), None);
         assert_eq!(MarkdownTable::read("", ""), None);
     }
 }

@@ -1,11 +1,11 @@
-//! Stamps as the page shows them.
+//! Formats times and counts for the report.
 
-/// Nanoseconds as milliseconds with three digits after the point, which keeps the inlined data short.
+/// Converts nanoseconds to milliseconds, rounded to three decimals to keep the embedded JSON short.
 pub(super) fn ms(ns: u64) -> f64 {
     (ns as f64 / 1e3).round() / 1e3
 }
 
-/// A duration for people: three digits that matter, and a unit.
+/// Formats a duration with about three significant digits and a unit.
 pub(super) fn duration(ns: u64) -> String {
     let seconds = ns as f64 / 1e9;
     match ns {
@@ -19,12 +19,12 @@ pub(super) fn duration(ns: u64) -> String {
     }
 }
 
-/// A moment of the run for people, in seconds from its start.
+/// Formats a timestamp as seconds since the start of the run.
 pub(super) fn timestamp(ns: u64) -> String {
     format!("{:.3} s", ns as f64 / 1e9)
 }
 
-/// A count with thin spaces between its thousands.
+/// Formats a count with narrow spaces as thousands separators.
 pub(super) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! Throughput and latency: operations put into buckets of time, so that a page stays small however long the run was.
+//! Throughput and latency, aggregated into a bounded number of time buckets.
 
 use serde::Serialize;
 
@@ -6,30 +6,31 @@ use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::{OpOutcome, Operation};
 
-/// No more points than these are drawn.
+/// The maximum number of points per chart.
 const BUCKETS_MAX: u64 = 480;
 
 const MILLISECOND: u64 = 1_000_000;
 
-/// Widths of a bucket that people find natural, in milliseconds.
+/// Round bucket widths to choose from.
 const WIDTHS_MS: [u64; 18] = [
     1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 1_200_000,
     3_600_000,
 ];
 
-/// What the two charts draw. All lists are of the same length; rates are per second, latencies in milliseconds.
+/// The series of both charts, with one element per bucket. Rates are per second; times and latencies are in
+/// milliseconds.
 #[derive(Serialize)]
 pub(super) struct Traffic {
     width: f64,
-    /// Where each bucket begins.
+    /// The start time of each bucket.
     at: Vec<f64>,
-    /// Acknowledged, by the time of the answer.
+    /// The rate of acknowledged operations, by return time.
     ok: Vec<f64>,
-    /// Certainly not done, by the time of the answer.
+    /// The rate of failed operations, by return time.
     fail: Vec<f64>,
-    /// Of unknown outcome, by the time of the call: they have no other.
+    /// The rate of unknown operations, by call time, since they have no return time.
     unknown: Vec<f64>,
-    /// Latencies of acknowledged operations; none where there was no answer.
+    /// The latency percentiles of acknowledged operations. `None` for a bucket without any.
     p50: Vec<Option<f64>>,
     p99: Vec<Option<f64>>,
     max: Vec<Option<f64>>,
@@ -71,19 +72,19 @@ impl Traffic {
     }
 }
 
-/// The narrowest natural width that needs few enough buckets.
+/// Returns the smallest round bucket width, in nanoseconds, that stays within [`BUCKETS_MAX`].
 fn width(span_ns: u64) -> u64 {
     let widths = WIDTHS_MS.map(|width| width * MILLISECOND);
     let fits = |width: &u64| span_ns / width < BUCKETS_MAX;
     widths.into_iter().find(fits).unwrap_or(span_ns / BUCKETS_MAX + 1)
 }
 
-/// How long an operation took; 0 if it never returned.
+/// Returns an operation's latency in nanoseconds, or 0 if it never returned.
 pub(super) fn latency(operation: &Operation) -> u64 {
     operation.returned_ns.map_or(0, |returned| returned.saturating_sub(operation.called_ns))
 }
 
-/// The smallest of sorted numbers that this share of them does not exceed.
+/// Returns the nearest-rank quantile of `sorted` for a `share` between 0 and 1, or `None` if it is empty.
 pub(super) fn quantile(sorted: &[u64], share: f64) -> Option<u64> {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted.get(rank.max(1) - 1).copied()

@@ -1,13 +1,13 @@
-//! Batches: what was asked together was done in one moment.
+//! Checks that batches are atomic.
 //!
-//! A batch is atomic within its shard (`wiki/Architecture.md`, "what is absent"; `shardkv/api/src/op.rs`). In a history it is one
-//! operation for each of its keys, all with one client and one stamp of call. By their versions
+//! A batch is atomic within its shard. The history records it as one operation per key, all with the same
+//! client and call time. The versions must show that:
 //!
-//! * nobody else changed the shard between two changes of a batch;
-//! * there was a moment, not in the middle of another batch, at which every key had what the batch read of it.
+//! * no other write to the shard lies between two writes of the batch;
+//! * all of the batch's reads were current at a single version, which is not in the middle of another batch.
 //!
-//! What it does not check: reads that found nothing, since in a batch they carry no version; changes of unknown outcome that
-//! no answer shows; batches that name a key twice.
+//! Not checked: reads of absent keys, which carry no version in a batch; unknown writes that no reply
+//! reveals; and batches that name a key twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::history::Operation;
 use super::OpViolation;
 use super::positions::{Position, PositionKind};
 
-/// What is wrong with the batches of one shard.
+/// Returns the first atomicity violation among the batches of one shard.
 pub(super) fn check<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     let batches = batches(positions);
     if batches.is_empty() {
@@ -32,14 +32,14 @@ pub(super) fn check<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     })
 }
 
-/// The same for all operations of a batch, and for no others.
+/// Returns an id that the operations of one batch share.
 fn batch_id(op: &Operation) -> (u64, u64) {
     (op.called_ns, op.client)
 }
 
 fn batches<'a>(positions: &[Position<'a>]) -> Vec<Vec<Position<'a>>> {
     let exact = positions.iter().filter(|position| position.kind != PositionKind::AtMost);
-    // With the stamps at hand: operations lie far apart in memory.
+    // Copy the sort keys out of the operations to avoid a cache miss per comparison.
     let mut all: Vec<((u64, u64), &Position<'a>)> =
         exact.map(|position| (batch_id(position.op), position)).collect();
     all.sort_by_key(|(id, _)| *id);
@@ -53,16 +53,16 @@ fn has_distinct_keys(batch: &[Position<'_>]) -> bool {
     keys.len() == batch.len()
 }
 
-/// The first and the last version that a batch left; none: it changed nothing.
+/// Returns the first and last version that a batch wrote, or `None` if it wrote nothing.
 fn span(batch: &[Position<'_>]) -> Option<(u64, u64)> {
     let versions =
         batch.iter().filter(|position| position.kind == PositionKind::Write).map(|position| position.version);
     Some((versions.clone().min()?, versions.max()?))
 }
 
-/// The changes of a shard.
+/// The writes to one shard.
 struct ShardWrites<'a> {
-    /// By version.
+    /// All writes, sorted by version.
     all: Vec<(u64, &'a Operation)>,
     /// The versions of each key, ascending.
     by_key: BTreeMap<&'a ByteString, Vec<u64>>,
@@ -80,22 +80,23 @@ impl<'a> ShardWrites<'a> {
         Self { all, by_key }
     }
 
-    /// Somebody else's change between two of a batch.
+    /// Reports a foreign write between two writes of `batch`.
     fn check_not_interleaved(&self, batch: &[Position<'a>]) -> Option<OpViolation<'a>> {
         let ((first, last), first_op) = (span(batch)?, batch[0].op);
         let behind = &self.all[self.all.partition_point(|(version, _)| *version <= first)..];
         let mut within = behind.iter().take_while(|(version, _)| *version < last);
         let (version, other) = within.find(|(_, op)| batch_id(op) != batch_id(first_op))?;
-        let message = format!("version {version} stands between two changes of one batch");
+        let message = format!("version {version} was written between two writes of one batch");
         let all = batch.iter().map(|position| position.op).chain([*other]);
         Some((*other, format!("{message}:{}", describe::operations(all))))
     }
 
-    /// Reads of a batch that were never true at the same time.
+    /// Reports reads of `batch` that were never current at the same time. `spans` holds the sorted version
+    /// ranges of all batches.
     fn check_not_torn(&self, batch: &[Position<'a>], spans: &[(u64, u64)]) -> Option<OpViolation<'a>> {
         let reads = || batch.iter().filter(|position| position.kind == PositionKind::KeyVersion);
         let newest = reads().map(|position| position.version).max()?;
-        // A batch that writes as well read just before its first change.
+        // A batch that also writes must have read the state just before its first write.
         let read_version = match span(batch) {
             Some((first, _)) => first.saturating_sub(1),
             None => skip_past_batch(newest, spans),
@@ -106,21 +107,21 @@ impl<'a> ShardWrites<'a> {
         let old = reads()
             .find(is_overwritten)
             .or_else(|| reads().find(|position| position.version > read_version))?;
-        let message = format!("a batch read what was not there at one moment, version {read_version}");
+        let message = format!("a batch's reads are not a consistent view of version {read_version}");
         Some((
             old.op,
             format!("{message}:{}", describe::operations(batch.iter().map(|position| position.op))),
         ))
     }
 
-    /// The version of the next change of a key after the one that was read.
+    /// Returns the version of the write that overwrote the value seen by `read`.
     fn next_write_version(&self, read: &Position<'a>) -> Option<u64> {
         let versions = self.by_key.get(&read.op.key)?;
         versions.get(versions.partition_point(|version| *version <= read.version)).copied()
     }
 }
 
-/// The first moment from this one on that is not in the middle of a batch.
+/// Returns the first version at or after `read_version` that is not in the middle of a batch.
 fn skip_past_batch(read_version: u64, spans: &[(u64, u64)]) -> u64 {
     let before = spans.partition_point(|(first, _)| *first <= read_version);
     before.checked_sub(1).map_or(read_version, |at| read_version.max(spans[at].1))

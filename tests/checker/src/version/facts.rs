@@ -1,4 +1,4 @@
-//! What the answers on one key say, each at its version.
+//! Converts the replies for one key into facts about the key at specific versions.
 
 use crate::byte_string::ByteString;
 use crate::expiry;
@@ -6,31 +6,31 @@ use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
 
 use super::unknown_ops::UnknownOps;
 
-/// What a change makes of the value.
+/// The effect of a write on the value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriteEffect<'a> {
-    /// It becomes this.
+    /// Replaces the value.
     Set(&'a ByteString),
-    /// This is added to its end.
+    /// Appends to the value.
     Append(&'a ByteString),
-    /// It goes away.
+    /// Deletes the key.
     Remove,
 }
 
-/// What an answer says of the key at its version.
+/// The information that a reply gives about the key at the reply's version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fact<'a> {
-    /// It was changed, giving it this version.
+    /// A write produced this version.
     Changed(WriteEffect<'a>),
-    /// It was there, with this value if it was read.
+    /// The key existed. Holds the value if it was read.
     Present(Option<&'a ByteString>),
-    /// It was not there when its shard had counted this far.
+    /// The key was absent when the shard's write counter had this value.
     Absent,
-    /// A swap did not find what it expected: either of the two above.
+    /// A swap's condition failed. The key may have been present or absent.
     NotAsExpected,
 }
 
-/// A fact with its version and its source.
+/// A fact, with its version and the operation that established it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VersionedFact<'a> {
     pub(super) version: u64,
@@ -38,18 +38,20 @@ pub(super) struct VersionedFact<'a> {
     pub(super) op: &'a Operation,
 }
 
-/// Everything known of one key.
+/// All facts about one key.
 pub(super) struct KeyFacts<'a> {
-    /// By version; at equal versions the change first, and last who found that it had expired.
+    /// Sorted by version. Within a version the write comes first and, if the key can expire, absences come
+    /// last.
     pub(super) facts: Vec<VersionedFact<'a>>,
-    /// Operations of unknown outcome that may have changed it.
+    /// The unknown operations that may have modified the key.
     pub(super) unknown_ops: UnknownOps<'a>,
-    /// Those that found nothing and carry no version: deletes, and reads in batches and scans.
+    /// The operations that found the key absent but carry no version: deletes, and reads in batches and
+    /// scans.
     pub(super) unversioned: Vec<&'a Operation>,
 }
 
 impl<'a> KeyFacts<'a> {
-    /// None if a change has no version, so that its place is not known.
+    /// Returns `None` if an acknowledged write has no version and therefore cannot be ordered.
     pub(super) fn new(operations: &[&'a Operation]) -> Option<Self> {
         let (mut facts, mut unknown, mut unversioned) =
             (Vec::with_capacity(operations.len()), Vec::new(), Vec::new());
@@ -96,7 +98,7 @@ fn fact<'a>(action: &'a Action, reply: &'a OpReply) -> Option<Fact<'a>> {
     })
 }
 
-/// What an action changes when it acts; none: nothing.
+/// Returns the effect of `action` if it is applied, or `None` if it never modifies the key.
 fn effect(action: &Action) -> Option<WriteEffect<'_>> {
     match action {
         Action::Get | Action::Swap { expected: Expected::Absent, new: None } => None,

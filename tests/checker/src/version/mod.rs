@@ -1,25 +1,35 @@
-//! Checker A. The version of each answer says where its operation stands, so nothing has to be searched: it judges a
-//! whole run in O(n log n).
+//! The `version` checker: verifies linearizability in O(n log n), using the versions in the replies.
 //!
-//! A shard counts its writes; a key's version is that count at its last change, and an absent key answers the count
-//! itself. So the answers to one key, sorted by version, *are* the order, and what is left is to look whether
+//! Each shard has a write counter. A key's version is the counter's value at the key's last write, and a
+//! reply for an absent key carries the counter itself. Sorting a key's replies by version therefore yields
+//! the linearization order without a search. The checker verifies that:
 //!
-//! * every change has a version of its own (of its shard, if the number of shards is known);
-//! * the order keeps real time: who is called after an answer stands behind it, a change strictly;
-//! * the values follow: a put leaves its value, an append the value before with its token at the end, a delete nothing;
-//!   every read at a version agrees with it; every swap was done, or not, as the value or version before it demanded;
-//! * a version that no acknowledged change carries comes from an operation of unknown outcome, each used once;
-//! * the configuration of the answers never goes back in real time, and at each one only one group answers
-//!   (for each shard, or for each key if the number of shards is not known);
-//! * the operations of a batch were done in one moment.
+//! * every write has a unique version;
+//! * the order respects real time: an operation called after a reply has at least that reply's version, and a
+//!   write has a higher one;
+//! * replaying the writes in order produces the values that were read, and every swap succeeded exactly if
+//!   its condition held;
+//! * a version that no acknowledged write produced is explained by an unknown operation, each used at most
+//!   once;
+//! * the configs in replies never decrease in real time, and only one group replies in each config;
+//! * batches are atomic.
 //!
-//! Without operations of unknown outcome this is complete: what it passes is linearizable.
+//! If the number of shards is known, versions, configs and batches are compared across all keys of a shard;
+//! otherwise each key is checked on its own.
 //!
-//! What it does not check. With unknown outcomes it is lenient where it cannot tell: one removal of unknown outcome may
-//! explain more than one gap, and a swap of unknown outcome counts as able to act whatever it expected, which is why it cannot
-//! tell which of several values expired. Deletes that found nothing carry no version, nor do such reads in batches and scans: a
-//! place is looked for, unless a removal of unknown outcome may have made one. Keys with an acknowledged change that carries no
-//! version stay open, and so do mismatches on keys whose words of unknown outcome cannot be told apart.
+//! # Limits
+//!
+//! Without unknown operations the check is complete: a history that passes is linearizable. With them, the
+//! checker accepts what it cannot refute:
+//!
+//! * One unknown delete may explain several absences.
+//! * An unknown swap is assumed to be applicable whatever its condition, so the checker cannot tell which of
+//!   several values expired.
+//! * Deletes, batch reads and scans carry no version if the key is absent. The checker looks for a version at
+//!   which the key was absent, but skips this if an unknown delete may have removed the key.
+//!
+//! A key is undecided if an acknowledged write has no version, or if there is a mismatch and the values of
+//! the key's unknown writes are ambiguous.
 
 mod batches;
 mod facts;
@@ -40,18 +50,21 @@ use crate::verdict::{CheckLimits, Verdict};
 use facts::KeyFacts;
 use positions::Position;
 
-/// Judges every key, then every shard.
+/// The name of this checker in verdicts and violations.
+pub(crate) const NAME: &str = "version";
+
+/// Checks each key on its own, then the keys that passed shard by shard.
 pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
-    let mut verdict = Verdict::new("A");
+    let mut verdict = Verdict::new(NAME);
     let mut shards: BTreeMap<u32, (Vec<Position>, Vec<&Operation>)> = BTreeMap::new();
     for (number, (key, operations)) in keys.iter().enumerate() {
-        // Without their number, each key counts as a shard of its own.
+        // If the number of shards is unknown, treat each key as a separate shard.
         let shard = limits.shards.map_or_else(
             || u32::try_from(number).unwrap_or(u32::MAX),
             |shards| shard_of_key(key.bytes(), shards).get(),
         );
         let Some(facts) = KeyFacts::new(operations) else {
-            verdict.add_undecided(key, "an acknowledged change carries no version");
+            verdict.add_undecided(key, "an acknowledged write has no version");
             continue;
         };
         let result = replay::check_key(facts);
@@ -77,5 +90,5 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
     verdict
 }
 
-/// What is wrong, with the operation that shows it.
+/// A violation: the offending operation and a message.
 type OpViolation<'a> = (&'a Operation, String);

@@ -1,4 +1,4 @@
-//! The order by versions against real time.
+//! Checks that the order given by versions and configs is consistent with real time.
 
 use std::collections::BTreeMap;
 
@@ -8,35 +8,35 @@ use crate::model::reply_of;
 
 use super::OpViolation;
 
-/// Where an operation stands in the order.
+/// An operation's place in the version order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position<'a> {
     pub(super) op: &'a Operation,
-    /// The version it answered or left; for what is only known to have acted before a version, one less.
+    /// The version that the operation read or wrote. For [`PositionKind::AtMost`], an upper bound.
     pub(super) version: u64,
-    /// How it stands to that version.
     pub(super) kind: PositionKind,
 }
 
-/// What a version says of the moment of its operation.
+/// The relation between an operation's linearization point and its version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PositionKind {
-    /// The shard had just counted this far.
+    /// The operation advanced the shard's write counter to this version.
     Write,
-    /// The shard had counted exactly this far.
+    /// The shard's write counter was exactly this version.
     ShardCounter,
-    /// The key had this version: the shard had counted at least this far.
+    /// The key had this version, so the shard's write counter was at least as high.
     KeyVersion,
-    /// It acted when the key's version was at most this.
+    /// An unknown operation that took effect at or before this version.
     AtMost,
 }
 
-/// What is wrong with the order of one key.
+/// Checks the real-time order of one key's operations.
 pub(super) fn check_key<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     check_real_time_order(positions, |_| true)
 }
 
-/// What is wrong with the order of all keys of a shard. The version of a key that is there says little of other keys.
+/// Checks version uniqueness and real-time order across all keys of a shard. A read of an existing key may
+/// return an old version, so it constrains later operations but is not constrained itself.
 pub(super) fn check_shard<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     check_unique_versions(positions).or_else(|| {
         check_real_time_order(positions, |position| {
@@ -45,35 +45,34 @@ pub(super) fn check_shard<'a>(positions: &[Position<'a>]) -> Option<OpViolation<
     })
 }
 
-/// What is wrong with who answered for a shard, and at which configuration. Also an answer that has no place says that.
+/// Checks the configs and gids in a shard's replies, including replies without a version.
 pub(super) fn check_config_and_group<'a>(operations: &[&'a Operation]) -> Option<OpViolation<'a>> {
     check_single_owner(operations).or_else(|| check_config_order(operations))
 }
 
 fn check_unique_versions<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     let changes = positions.iter().filter(|position| position.kind == PositionKind::Write);
-    // With their calls at hand: operations lie far apart in memory.
+    // Copy the sort keys out of the operations to avoid a cache miss per comparison.
     let mut changes: Vec<_> =
         changes.map(|position| (position.version, position.op.called_ns, position.op)).collect();
     changes.sort_by_key(|(version, called_ns, _)| (*version, *called_ns));
     let pair = changes.windows(2).find(|pair| pair[0].0 == pair[1].0)?;
     let [(version, _, first), (_, _, second)] = pair else { return None };
-    let message = format!(
-        "two changes of one shard carry version {version}:{}",
-        describe::operations([*first, *second])
-    );
+    let message =
+        format!("two writes to one shard have version {version}:{}", describe::operations([*first, *second]));
     Some((*second, message))
 }
 
 impl<'a> Position<'a> {
-    /// When its version was heard, if it was.
+    /// Returns `(return time, version, operation)` if the operation was acknowledged.
     pub(super) fn acknowledged(&self) -> Option<(u64, u64, &'a Operation)> {
         reply_of(self.op)?;
         Some((self.op.returned_ns?, self.version, self.op))
     }
 }
 
-/// The greatest number answered before each moment, with who answered it.
+/// The running maximum of a number (a version or config) in replies, as
+/// `(return time, maximum, operation that returned it)`, sorted by time.
 pub(super) struct MaxAcknowledged<'a>(Vec<(u64, u64, &'a Operation)>);
 
 impl<'a> MaxAcknowledged<'a> {
@@ -88,13 +87,14 @@ impl<'a> MaxAcknowledged<'a> {
         Self(all)
     }
 
+    /// Returns the highest number acknowledged before `called`, and its operation.
     pub(super) fn before(&self, called: u64) -> Option<(u64, &'a Operation)> {
         let until = self.0.partition_point(|(returned, ..)| *returned < called);
         until.checked_sub(1).map(|at| (self.0[at].1, self.0[at].2))
     }
 }
 
-/// Nobody stands before what was answered before his call.
+/// Checks that no position selected by `is_bound` precedes a version that was acknowledged before its call.
 fn check_real_time_order<'a>(
     positions: &[Position<'a>],
     is_bound: impl Fn(&Position) -> bool,
@@ -110,9 +110,11 @@ fn check_real_time_order<'a>(
         if !is_ordered {
             let message = match position.kind {
                 PositionKind::AtMost => {
-                    format!("it acted before version {seen}, which was answered before it was called")
+                    format!("an operation took effect before version {seen} but was called after it")
                 }
-                _ => format!("version {} goes back: {seen} was answered before the call", position.version),
+                _ => {
+                    format!("version {} is stale: {seen} was acknowledged before the call", position.version)
+                }
             };
             return Some((
                 position.op,
@@ -123,7 +125,7 @@ fn check_real_time_order<'a>(
     None
 }
 
-/// A configuration of which somebody answered, for each answer that says so.
+/// Returns `(return time, config, operation)` for each reply that carries a config.
 fn configs<'a>(operations: &[&'a Operation]) -> impl Iterator<Item = (u64, u64, &'a Operation)> {
     operations.iter().filter_map(|op| Some((op.returned_ns?, reply_of(op)?.config?, *op)))
 }
@@ -132,7 +134,7 @@ fn check_config_order<'a>(operations: &[&'a Operation]) -> Option<OpViolation<'a
     let acknowledged = MaxAcknowledged::new(configs(operations));
     configs(operations).find_map(|(_, config, op)| {
         let (seen, earlier) = acknowledged.before(op.called_ns).filter(|(seen, _)| config < *seen)?;
-        let message = format!("config {config} goes back: {seen} was answered before the call");
+        let message = format!("config {config} is stale: {seen} was acknowledged before the call");
         Some((op, format!("{message}:{}", describe::operations([earlier, op]))))
     })
 }
@@ -142,7 +144,7 @@ fn check_single_owner<'a>(operations: &[&'a Operation]) -> Option<OpViolation<'a
     configs(operations).find_map(|(_, config, op)| {
         let gid = reply_of(op)?.gid?;
         let (other, earlier) = *groups.entry(config).or_insert((gid, op));
-        let message = format!("groups {other} and {gid} both answered for one shard at config {config}");
+        let message = format!("groups {other} and {gid} both replied for one shard at config {config}");
         (other != gid).then(|| (op, format!("{message}:{}", describe::operations([earlier, op]))))
     })
 }

@@ -1,4 +1,4 @@
-//! When a key was there, by version, and whether who found nothing can have come at such a time.
+//! Checks operations that found a key absent but carry no version.
 
 use crate::describe;
 use crate::history::Operation;
@@ -6,17 +6,17 @@ use crate::history::Operation;
 use super::OpViolation;
 use super::positions::{MaxAcknowledged, Position, PositionKind};
 
-/// From each version on: whether the key is there.
+/// Whether the key exists from each version on, sorted by version.
 #[derive(Debug, Default)]
 pub(super) struct Presence(Vec<(u64, bool)>);
 
 impl Presence {
-    /// Versions come in order.
+    /// Records the key's presence at `version`. Must be called in version order.
     pub(super) fn record(&mut self, version: u64, is_present: bool) {
         self.0.push((version, is_present));
     }
 
-    /// The first moment from `version` on at which the key is not there.
+    /// Returns the first version at or after `version` at which the key is absent.
     fn absent_from(&self, version: u64) -> Option<u64> {
         let after = self.0.partition_point(|(from, _)| *from <= version);
         if after == 0 || !self.0[after - 1].1 {
@@ -25,8 +25,9 @@ impl Presence {
         self.0[after..].iter().find(|(_, is_present)| !is_present).map(|(from, _)| *from)
     }
 
-    /// Finds a place for each operation that found nothing and does not say when: as early as it can be, since that
-    /// leaves the most room to those behind it.
+    /// Assigns each unversioned miss a version at which the key was absent and that respects real time, and
+    /// reports the first miss that has none. Greedily picks the earliest version, which constrains later
+    /// misses least.
     pub(super) fn check_unversioned_misses<'a>(
         &self,
         mut unversioned: Vec<&'a Operation>,
@@ -49,7 +50,7 @@ impl Presence {
                 Some(at) => placed.push((returned, at)),
                 None => {
                     let message =
-                        format!("it found nothing, and from version {earliest} on the key was there");
+                        format!("the key was not found, although it existed from version {earliest} on");
                     return Some((op, format!("{message}:{}", describe::operations([op]))));
                 }
             }
@@ -58,7 +59,8 @@ impl Presence {
     }
 }
 
-/// The least version of whoever was called after a moment, by call.
+/// For each call time, the highest version at which an operation that returned before it can be linearized.
+/// Sorted by call time.
 struct VersionUpperBounds(Vec<(u64, u64)>);
 
 impl VersionUpperBounds {

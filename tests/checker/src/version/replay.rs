@@ -1,4 +1,4 @@
-//! One key, from version to version.
+//! Replays one key's facts in version order and checks the values.
 
 use crate::byte_string::ByteString;
 use crate::describe;
@@ -11,17 +11,17 @@ use super::presence::Presence;
 use super::state::KeyState;
 use super::unknown_ops::UnknownOps;
 
-/// What came of one key.
+/// The result of replaying one key.
 pub(super) struct KeyResult<'a> {
-    /// The first thing that is wrong with its values.
+    /// The first violation found.
     pub(super) violation: Option<OpViolation<'a>>,
-    /// Why something stayed open.
+    /// The reason why the key could not be decided, if any.
     pub(super) undecided: Option<String>,
-    /// Where its operations stand.
+    /// The positions of the key's operations, including the unknown ones that were seen to take effect.
     pub(super) positions: Vec<Position<'a>>,
 }
 
-/// Judges the values of a key.
+/// Checks that a key's reads and conditional writes are consistent with its writes.
 pub(super) fn check_key(facts: KeyFacts<'_>) -> KeyResult<'_> {
     let KeyFacts { facts, unknown_ops, unversioned } = facts;
     let is_unambiguous = unknown_ops.is_unambiguous;
@@ -36,14 +36,14 @@ pub(super) fn check_key(facts: KeyFacts<'_>) -> KeyResult<'_> {
         presence.record(at_version[0].version, replay.state.is_present());
     }
     let Replay { unknown_ops, positions, .. } = replay;
-    // A removal of unknown outcome may have made room for it anywhere.
+    // An unknown delete could explain a miss at any version, so skip the check if there is one.
     if violation.is_none() && !unknown_ops.any_removal_before(u64::MAX) {
         violation = presence.check_unversioned_misses(unversioned, &positions);
     }
-    // With nothing unknown the case is plain whatever the words are.
+    // With ambiguous unknown writes, the mismatch may come from attributing a value to the wrong write.
     if violation.is_some() && !is_unambiguous && !unknown_ops.all.is_empty() {
         let undecided =
-            Some("its words of unknown outcome cannot be told apart, and something does not fit".to_owned());
+            Some("found a mismatch, but the values of the unknown writes are ambiguous".to_owned());
         return KeyResult { violation: None, undecided, positions };
     }
     KeyResult { violation, undecided: None, positions }
@@ -59,32 +59,30 @@ fn position<'a>(fact: &VersionedFact<'a>) -> Position<'a> {
 }
 
 struct Replay<'a> {
-    /// The value behind the last version, if nothing of unknown outcome acted since.
+    /// The value after `last_version`, assuming that no unknown operation has taken effect since.
     state: KeyState<'a>,
-    /// The last version of a change.
+    /// The version of the latest write.
     last_version: u64,
-    /// What that change did, if it is known.
+    /// The effect of that write, if known.
     effect: Option<WriteEffect<'a>>,
     unknown_ops: UnknownOps<'a>,
     positions: Vec<Position<'a>>,
 }
 
 impl<'a> Replay<'a> {
-    /// All that was said of one version.
+    /// Checks all facts at one version and advances the state.
     fn check_version(&mut self, facts: &[VersionedFact<'a>]) -> Result<(), OpViolation<'a>> {
         let version = facts[0].version;
         if let [first, second, ..] = facts
             && second.is_change()
         {
-            let message = format!(
-                "two changes carry version {version}:{}",
-                describe::operations([first.op, second.op])
-            );
+            let message =
+                format!("two writes have version {version}:{}", describe::operations([first.op, second.op]));
             return Err((second.op, message));
         }
         if version == 0 && facts[0].is_change() {
             let message = format!(
-                "a change carries version 0, before the first:{}",
+                "a write has version 0, but versions start at 1:{}",
                 describe::operations([facts[0].op])
             );
             return Err((facts[0].op, message));
@@ -103,7 +101,9 @@ impl<'a> Replay<'a> {
         facts.iter().try_for_each(|fact| self.check_fact(fact))
     }
 
-    // An absent key answers the shard's count, which is its own version only if that removed it.
+    /// Checks that the key is not both absent and present at one version. A miss carries the shard's write
+    /// counter, which equals the version of a write to this key only if that write deleted it or the value
+    /// expired.
     fn check_absences(&self, facts: &[VersionedFact<'a>]) -> Result<(), OpViolation<'a>> {
         let Some(absent) = facts.iter().find(|fact| fact.fact == Fact::Absent) else { return Ok(()) };
         if self.unknown_ops.any_expiry_before(absent.op.returned_ns.unwrap_or(u64::MAX)) {
@@ -118,7 +118,7 @@ impl<'a> Replay<'a> {
             Some(other) => Err((
                 absent.op,
                 format!(
-                    "at version {} the key is there for one and not for the other:{}",
+                    "at version {} the key is both present and absent:{}",
                     absent.version,
                     describe::operations([other.op, absent.op])
                 ),
@@ -127,21 +127,22 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// The key has a version that no answer to a change carries.
+    /// Finds the unknown write behind a version that was read but that no acknowledged write produced.
     fn attribute_to_unknown_op(
         &mut self,
         facts: &[VersionedFact<'a>],
         version: u64,
     ) -> Result<(), OpViolation<'a>> {
         let by_return = |fact: &&VersionedFact<'a>| fact.op.returned_ns.unwrap_or(u64::MAX);
-        let first = facts.iter().min_by_key(by_return).expect("a version has a source");
+        let first = facts.iter().min_by_key(by_return).expect("each version has at least one fact");
         let until = by_return(&first);
         let read =
             facts.iter().find_map(|fact| if let Fact::Present(value) = fact.fact { value } else { None });
         (self.last_version, self.effect) = (version, None);
         let Some(value) = read else {
             if !self.unknown_ops.any_write_before(until) {
-                let message = format!("nobody wrote version {version}:{}", describe::operations([first.op]));
+                let message =
+                    format!("no write produced version {version}:{}", describe::operations([first.op]));
                 return Err((first.op, message));
             }
             self.state = KeyState::present_unread();
@@ -151,7 +152,7 @@ impl<'a> Replay<'a> {
             Ok(writer) => self.apply_unknown_write(writer, version, first.op),
             Err(0) => {
                 let message = format!(
-                    "nobody wrote version {version} with this value:{}",
+                    "no write produced version {version} with this value:{}",
                     describe::operations([first.op])
                 );
                 Err((first.op, message))
@@ -181,7 +182,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Whether a change was due: what a swap expected and a delete found was there before it.
+    /// Checks that the precondition of a successful swap or delete held just before it.
     fn check_precondition(&mut self, fact: &VersionedFact<'a>) -> Result<(), OpViolation<'a>> {
         let (op, until) = (fact.op, fact.op.returned_ns.unwrap_or(u64::MAX));
         match &op.action {
@@ -194,7 +195,8 @@ impl<'a> Replay<'a> {
                 if self.last_version != *version
                     && (self.last_version > *version || !self.unknown_ops.any_before(until))
                 {
-                    let message = format!("a swap was done though the key had version {}", self.last_version);
+                    let message =
+                        format!("a swap succeeded although the key had version {}", self.last_version);
                     return Err((op, format!("{message}:{}", describe::operations([op]))));
                 }
                 self.check_present(op, until)
@@ -210,7 +212,7 @@ impl<'a> Replay<'a> {
         Err((
             op,
             format!(
-                "the key was not there before version {}:{}",
+                "the key did not exist before version {}:{}",
                 self.version_after(op),
                 describe::operations([op])
             ),
@@ -225,11 +227,12 @@ impl<'a> Replay<'a> {
             self.state = KeyState::new();
             return Ok(());
         }
-        let message = format!("the key was there since version {}, and nobody removed it", self.last_version);
+        let message = format!("the key has existed since version {} and was not deleted", self.last_version);
         Err((op, format!("{message}:{}", describe::operations([op]))))
     }
 
-    /// The value just before `version`, or (for a read) at it.
+    /// Checks that the key can have had `value` just before `version` (for a swap) or at it (for a read).
+    /// Marks the unknown operations needed to explain the value as used.
     fn check_value(
         &mut self,
         value: &'a ByteString,
@@ -240,11 +243,11 @@ impl<'a> Replay<'a> {
         if !self.state.may_equal(value) {
             let Some(used) = self.state.explain(value, &self.unknown_ops, until) else {
                 let message = format!(
-                    "at version {} the value must differ from {}",
+                    "at version {} the value cannot be {}",
                     self.last_version,
                     describe::value(value)
                 );
-                return Err((op, format!("{message}; this does not fit:{}", describe::operations([op]))));
+                return Err((op, format!("{message}, which contradicts:{}", describe::operations([op]))));
             };
             for at in used {
                 self.unknown_ops.all[at].used = true;
@@ -256,12 +259,13 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Whether what was read, or not found, fits the value at its version.
+    /// Checks a read, a miss or a refused swap against the state at its version.
     fn check_fact(&mut self, fact: &VersionedFact<'a>) -> Result<(), OpViolation<'a>> {
         let (op, until) = (fact.op, fact.op.returned_ns.unwrap_or(u64::MAX));
         match fact.fact {
             Fact::Present(None) if self.effect == Some(WriteEffect::Remove) => {
-                let message = format!("the key was removed at version {}, and was found at it", fact.version);
+                let message =
+                    format!("the key was deleted at version {} but found at that version", fact.version);
                 Err((op, format!("{message}:{}", describe::operations([op]))))
             }
             Fact::Changed(_) | Fact::Present(None) => Ok(()),
@@ -271,7 +275,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// A value was read at the version of a change: whether the change can have left it.
+    /// Checks that the write that produced a version can have produced the value read at that version.
     fn check_read_matches_write(
         &mut self,
         value: &'a ByteString,
@@ -286,19 +290,20 @@ impl<'a> Replay<'a> {
         if matches_write {
             return self.check_value(value, fact, fact.version);
         }
-        let message = format!("the change of version {} did not leave what was read at it", fact.version);
+        let message =
+            format!("the value read at version {} does not match that version's write", fact.version);
         Err((fact.op, format!("{message}:{}", describe::operations([fact.op]))))
     }
 
-    /// A swap was not done: whether it rightly was not.
+    /// Checks that the condition of a refused swap can have been false.
     fn check_refused_swap(&self, fact: &VersionedFact<'a>, until: u64) -> Result<(), OpViolation<'a>> {
         let Action::Swap { expected, .. } = &fact.op.action else { return Ok(()) };
-        // At the version of a change the key is there with it, or went away with it.
+        // The reply carries the version of the latest write, and that write left the key present.
         let is_at = self.last_version == fact.version && self.state.is_present();
         let is_violation = match expected {
             Expected::Value(value) if is_at => self.state.must_equal(value),
             Expected::Version(version) if is_at => *version == fact.version,
-            // Between versions only an absent key answers.
+            // Any other version implies an absent key, unless an unknown operation intervened.
             _ if self.state.is_present() && !is_at => !self.unknown_ops.any_before(until),
             _ => false,
         };
@@ -306,7 +311,7 @@ impl<'a> Replay<'a> {
             return Ok(());
         }
         let message =
-            format!("a swap was refused though the key was as expected at version {}", self.last_version);
+            format!("a swap was refused although its condition held at version {}", self.last_version);
         Err((fact.op, format!("{message}:{}", describe::operations([fact.op]))))
     }
 

@@ -1,20 +1,20 @@
-//! The value of a key at some version, as far as it is known, and what can have become of it since.
+//! Tracks what is known about a key's value during replay, and which values unknown operations can explain.
 
 use crate::byte_string::ByteString;
 
 use super::facts::WriteEffect;
 use super::unknown_ops::UnknownOps;
 
-/// What was there when it was last certain.
+/// The value at the last point at which it was set, deleted or read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum BaseValue<'a> {
     Absent,
     Known(&'a [u8]),
-    /// It was there; nobody read it.
+    /// The key existed, but its value is not known.
     Unread,
 }
 
-/// The value: what was certain once, and the acknowledged appends since.
+/// A key's value: a base value, followed by the appends applied since.
 #[derive(Clone, Debug)]
 pub(super) struct KeyState<'a> {
     base: BaseValue<'a>,
@@ -22,17 +22,17 @@ pub(super) struct KeyState<'a> {
 }
 
 impl<'a> KeyState<'a> {
-    /// A key that was never written.
+    /// Returns the state of an absent key.
     pub(super) fn new() -> Self {
         Self { base: BaseValue::Absent, appended: Vec::new() }
     }
 
-    /// Something is there that nobody has read.
+    /// Returns the state of a key that exists with an unknown value.
     pub(super) fn present_unread() -> Self {
         Self { base: BaseValue::Unread, appended: Vec::new() }
     }
 
-    /// Exactly this is there, or nothing.
+    /// Returns the state of a key with exactly this value, or of an absent key for `None`.
     pub(super) fn exactly(value: Option<&'a ByteString>) -> Self {
         Self {
             base: value.map_or(BaseValue::Absent, |text| BaseValue::Known(text.bytes())),
@@ -40,7 +40,7 @@ impl<'a> KeyState<'a> {
         }
     }
 
-    /// The state after a change.
+    /// Applies a write.
     pub(super) fn apply(&mut self, effect: WriteEffect<'a>) {
         match effect {
             WriteEffect::Set(text) => *self = Self::exactly(Some(text)),
@@ -49,17 +49,17 @@ impl<'a> KeyState<'a> {
         }
     }
 
-    /// Whether the key is there if nothing of unknown outcome acted.
+    /// Returns whether the key exists, assuming that no further unknown operation took effect.
     pub(super) fn is_present(&self) -> bool {
         self.base != BaseValue::Absent || !self.appended.is_empty()
     }
 
-    /// Whether it is certain to be this value if nothing of unknown outcome acted.
+    /// Returns whether the value must be `value`, assuming that no further unknown operation took effect.
     pub(super) fn must_equal(&self, value: &ByteString) -> bool {
         self.base != BaseValue::Unread && self.may_equal(value)
     }
 
-    /// Whether this is the value if nothing of unknown outcome acted.
+    /// Returns whether the value can be `value`, assuming that no further unknown operation took effect.
     pub(super) fn may_equal(&self, value: &ByteString) -> bool {
         if !self.is_present() {
             return false;
@@ -76,7 +76,8 @@ impl<'a> KeyState<'a> {
         }
     }
 
-    /// Which operations of unknown outcome, called before this moment, make this value of it; none: no such are there.
+    /// Returns the indexes of unknown operations, called by time `until`, that turn this state into `value`.
+    /// Returns `None` if there are no such operations.
     pub(super) fn explain(
         &self,
         value: &ByteString,
@@ -86,11 +87,12 @@ impl<'a> KeyState<'a> {
         self.possible_starts(value.bytes(), unknown_ops, until)
             .into_iter()
             .find_map(|start| self.parse(&value.bytes()[start.offset..], start, unknown_ops, until))
-            // An empty value is no missing key: somebody wrote it.
+            // An empty value differs from an absent key, so some write must have created it.
             .filter(|used| !used.is_empty() || !value.bytes().is_empty())
     }
 
-    /// Where the appends may begin: behind the old value, behind one put anew, or at nothing after a removal.
+    /// Returns the offsets in `value` at which appended tokens may start: after the base value, after the
+    /// value of an unknown put, or at 0 after an unknown delete.
     fn possible_starts(&self, value: &[u8], unknown_ops: &UnknownOps<'a>, until: u64) -> Vec<ParseStart> {
         let mut starts = Vec::new();
         match self.base {
@@ -116,8 +118,9 @@ impl<'a> KeyState<'a> {
         starts
     }
 
-    /// Reads the rest as appends: the acknowledged ones in their order, others between them. After a reset, the
-    /// acknowledged ones before it are gone.
+    /// Parses `rest` as the acknowledged appends in order, interleaved with unknown appends, and returns the
+    /// unknown operations used. After a reset by an unknown put or delete, leading acknowledged appends may
+    /// be missing.
     fn parse(
         &self,
         mut rest: &[u8],
@@ -148,7 +151,8 @@ impl<'a> KeyState<'a> {
         is_complete.then_some(used)
     }
 
-    /// The acknowledged append that the rest begins with, if it is the next one (none yet: whichever it is).
+    /// Strips the acknowledged append with index `next` from the start of `rest`, or any acknowledged append
+    /// if `next` is `None`. Returns its index and the remainder.
     fn match_acknowledged_append<'v>(
         &self,
         next: Option<usize>,
@@ -162,11 +166,11 @@ impl<'a> KeyState<'a> {
     }
 }
 
-/// A place where the appends may begin.
+/// An offset in a value at which appended tokens may start.
 #[derive(Clone, Copy, Debug)]
 struct ParseStart {
     offset: usize,
-    /// The operation of unknown outcome that put what stands before it.
+    /// The index of the unknown put that wrote the bytes before `offset`, if any.
     writer: Option<usize>,
     was_reset: bool,
 }

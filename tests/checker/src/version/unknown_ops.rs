@@ -1,4 +1,4 @@
-//! The operations of unknown outcome on one key: what may have happened besides what was answered.
+//! The writes to one key whose outcome is unknown. Each may have taken effect once, or not at all.
 
 use crate::byte_string::ByteString;
 use crate::expiry;
@@ -6,19 +6,19 @@ use crate::history::Operation;
 
 use super::facts::WriteEffect;
 
-/// An operation of unknown outcome.
+/// A write with an unknown outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnknownOp<'a> {
     pub(super) op: &'a Operation,
     pub(super) effect: WriteEffect<'a>,
-    /// It has been seen to act, so it cannot act again.
+    /// Whether the write has been seen to take effect, so that it cannot explain another version.
     pub(super) used: bool,
 }
 
-/// Those of one key.
+/// The unknown writes to one key.
 pub(super) struct UnknownOps<'a> {
     pub(super) all: Vec<UnknownOp<'a>>,
-    /// Whether each written word says who wrote it.
+    /// Whether every written value or token identifies a single operation.
     pub(super) is_unambiguous: bool,
 }
 
@@ -32,32 +32,34 @@ impl<'a> UnknownOps<'a> {
         Self { all, is_unambiguous }
     }
 
-    /// Those that may still act, and were called before this moment.
+    /// Returns the unused operations that were called by time `until`, with their indexes.
     pub(super) fn before(&self, until: u64) -> impl Iterator<Item = (usize, &UnknownOp<'a>)> {
         self.all.iter().enumerate().filter(move |(_, unknown)| !unknown.used && unknown.op.called_ns <= until)
     }
 
-    /// Whether any may have acted before this moment.
+    /// Returns whether an unused operation may have taken effect by time `until`.
     pub(super) fn any_before(&self, until: u64) -> bool {
         self.before(until).next().is_some()
     }
 
-    /// Whether one that removes the key may have acted before this moment.
+    /// Returns whether an unused delete or expiry may have taken effect by time `until`.
     pub(super) fn any_removal_before(&self, until: u64) -> bool {
         self.before(until).any(|(_, unknown)| unknown.effect == WriteEffect::Remove)
     }
 
-    /// Whether its value may have expired before this moment: the one removal that no version counts.
+    /// Returns whether the value may have expired by time `until`. Expiry is the only removal that does not
+    /// increment the shard's write counter.
     pub(super) fn any_expiry_before(&self, until: u64) -> bool {
         self.before(until).any(|(_, unknown)| expiry::is_expiry(unknown.op))
     }
 
-    /// Whether one that leaves the key there may have acted before this moment.
+    /// Returns whether an unused operation that leaves the key present may have taken effect by time `until`.
     pub(super) fn any_write_before(&self, until: u64) -> bool {
         self.before(until).any(|(_, unknown)| unknown.effect != WriteEffect::Remove)
     }
 
-    /// The only one that can have left this value, used or not; an error counts how many could.
+    /// Returns the index of the only operation, used or not, that can have produced `value` by time `until`.
+    /// If there is not exactly one, returns the number of candidates as the error.
     pub(super) fn writer_of(&self, value: &ByteString, until: u64) -> Result<usize, usize> {
         let could_write = |unknown: &UnknownOp| match unknown.effect {
             WriteEffect::Set(text) => text == value,
@@ -70,7 +72,8 @@ impl<'a> UnknownOps<'a> {
     }
 }
 
-/// No written word is there twice, no appended one begins another, and no other one ends like an appended one.
+/// Returns whether values identify their writers: unknown puts have distinct values, none of which ends with
+/// the token of an unknown append, and all append tokens are non-empty and prefix-free.
 fn are_unambiguous<'a>(
     unknown: &[(&Operation, WriteEffect<'a>)],
     appended: impl Iterator<Item = &'a ByteString>,

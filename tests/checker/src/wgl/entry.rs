@@ -1,13 +1,14 @@
-//! An operation as the search sees it.
+//! The input of the linearizability search.
 
 use crate::history::{OpReply, Operation};
 use crate::model::{Value, is_relevant, reply_of, step};
 
-/// One operation in the search.
+/// An operation that the search must place.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SearchEntry<'a> {
     pub(crate) op: &'a Operation,
-    /// Its answer and when it came; none: it may act at any time after its call, or never.
+    /// The return time and reply. `None` if the operation may take effect at any time after its call, or
+    /// never.
     pub(crate) reply: Option<(u64, &'a OpReply)>,
 }
 
@@ -21,7 +22,7 @@ impl SearchEntry<'_> {
     }
 }
 
-/// What the search is about, in the order of the calls.
+/// Converts the relevant operations into search entries, sorted by call time.
 pub(crate) fn entries<'a>(operations: &[&'a Operation]) -> Vec<SearchEntry<'a>> {
     let reply_of = |op: &'a Operation| reply_of(op).map(|reply| (op.returned_ns.unwrap_or(u64::MAX), reply));
     let relevant = operations.iter().copied().filter(|op| is_relevant(op));

@@ -1,18 +1,23 @@
-//! Checker B. Is the history of each key linearizable? Wing and Gong's search with Lowe's memory of configurations
-//! already refuted ("Testing for linearizability", 2017), on values only.
+//! The `wgl` checker: searches for a linearization of each key's history, using values only.
+//!
+//! The algorithm is Wing and Gong's backtracking search, with Lowe's cache of visited states (Gavin Lowe,
+//! "Testing for linearizability", 2017).
 //!
 //! ```text
-//!   calls and returns in time ---> pick an operation that nobody returned before ---> does its answer fit the value?
-//!            ^                                                                        yes: go on with the rest
-//!            `--------------- undo the latest pick, take the next <------------------ no
+//!   pick an operation that no unplaced one precedes in real time ---> does its reply match the value?
+//!            ^                                                        yes: place it and continue
+//!            `---- try the next candidate, or backtrack <------------ no
 //! ```
 //!
-//! * An operation of unknown outcome may take effect at any time after its call, or never.
-//! * An operation that failed did not take effect: the value it would have written is never seen.
-//! * Keys are independent, so histories are judged key by key.
+//! * An unknown operation may take effect at any time after its call, or never.
+//! * A failed operation has no effect, so its value must never be read.
+//! * Linearizability is compositional, so each key is checked on its own.
 //!
-//! What it does not check: versions and configurations (A does), which version a swap found, and keys with more
-//! operations or more possible orders than the limits allow. Those stay open; appends on them are D's.
+//! [`prefix_pruning`] and [`unobserved`] keep the search tractable with many appends and unknown operations.
+//!
+//! Versions, configs and the conditions of swaps by version are left to the `version` checker. A key with
+//! more operations or search states than [`CheckLimits`] allows is undecided; the `append` checker still
+//! covers it if it is append-only.
 
 use std::collections::HashSet;
 
@@ -32,16 +37,19 @@ pub(crate) use prefix_pruning::PrefixPruner;
 pub(crate) use search::is_linearizable;
 pub(crate) use unobserved::unobserved_writes;
 
-/// How many operations before the impossible one are shown.
+/// The name of this checker in verdicts and violations.
+pub(crate) const NAME: &str = "wgl";
+
+/// The number of preceding operations shown in a violation message.
 const CONTEXT_OPS_MAX: usize = 12;
 
-/// Judges every key.
+/// Checks each key for linearizability.
 pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
-    let mut verdict = Verdict::new("B");
+    let mut verdict = Verdict::new(NAME);
     for (key, operations) in keys {
         if let Some((read, failed)) = find_read_of_failed_write(operations) {
             let message = format!(
-                "a value was read that was certainly not written:{}",
+                "a read returned the value of a failed write:{}",
                 describe::operations([failed, read])
             );
             verdict.add_violation(read, message);
@@ -60,13 +68,14 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
                 let (culprit, message) = explain(&entries, limits.search_steps_max);
                 verdict.add_violation(culprit, message);
             }
-            None => verdict.add_undecided(key, "too many orders are possible to try them all"),
+            None => verdict.add_undecided(key, "the search exceeded its state limit"),
         }
     }
     verdict
 }
 
-/// A read of exactly what a failed operation would have written, where nobody else wrote the same.
+/// Finds a read of a value that only a failed operation tried to write. Returns the read and the failed
+/// write.
 pub(crate) fn find_read_of_failed_write<'a>(
     operations: &[&'a Operation],
 ) -> Option<(&'a Operation, &'a Operation)> {
@@ -81,12 +90,13 @@ pub(crate) fn find_read_of_failed_write<'a>(
     operations.iter().find_map(|read| Some((*read, *failed.get(reply_of(read)?.value.as_ref()?)?)))
 }
 
-/// Finds the first answer that cannot be: up to it, the history has an order.
+/// Finds the earliest reply that makes the history non-linearizable. Returns its operation and a message.
 fn explain<'a>(entries: &[SearchEntry<'a>], steps_max: usize) -> (&'a Operation, String) {
     let mut returns: Vec<(u64, &'a Operation)> =
         entries.iter().filter_map(|entry| Some((entry.returned()?, entry.op))).collect();
     returns.sort_by_key(|(returned, _)| *returned);
-    // What has no order never finds one again when more is added, so the first time can be bisected.
+    // Every extension of a non-linearizable prefix is non-linearizable, so binary search finds the shortest
+    // one.
     let bad = returns.partition_point(|(until, _)| {
         is_linearizable(&history_prefix(entries, *until), steps_max) != Some(false)
     });
@@ -96,14 +106,14 @@ fn explain<'a>(entries: &[SearchEntry<'a>], steps_max: usize) -> (&'a Operation,
     let omitted = before.len().saturating_sub(CONTEXT_OPS_MAX);
     let before = before.split_off(omitted);
     let message = format!(
-        "no order of its operations explains this answer:{}\nafter ({omitted} earlier ones left out):{}",
+        "no linearization explains this reply:{}\npreceding operations ({omitted} earlier ones omitted):{}",
         describe::operations([culprit]),
         describe::operations(before)
     );
     (culprit, message)
 }
 
-/// The history as it was known at this moment.
+/// Returns the history as of time `until`. Operations that were still in flight become unknown operations.
 fn history_prefix<'a>(entries: &[SearchEntry<'a>], until: u64) -> Vec<SearchEntry<'a>> {
     let known = entries.iter().filter(|entry| entry.op.called_ns <= until);
     known

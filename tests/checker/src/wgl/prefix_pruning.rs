@@ -1,8 +1,8 @@
-//! On a key that is only read and appended to, the longest read tells the order.
+//! Prunes the search on keys that are only read and appended to.
 //!
-//! Every value there is the beginning of each later one. So a value that neither begins the longest read nor begins with
-//! it leads nowhere, and is not tried: without this, appends between two reads that are far apart could stand in more
-//! orders than anybody can try.
+//! On such a key, every value is a prefix of all later values. A value that is neither a prefix nor an
+//! extension of the longest value read cannot be part of a linearization. Without this pruning, the search
+//! would try every permutation of the concurrent appends between two reads.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use super::SearchEntry;
 use crate::history::Action;
 use crate::model::{Value, reply_of};
 
-/// What is known of all values; none: nothing.
+/// The longest value read from an append-only key. `None` disables pruning.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PrefixPruner(Option<Bytes>);
 
@@ -23,12 +23,12 @@ impl PrefixPruner {
         Self(reads.map(|text| text.0.clone()).max_by_key(Bytes::len))
     }
 
-    /// Whether it says anything.
+    /// Returns whether pruning applies to this key.
     pub(crate) fn is_active(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether a value can lead anywhere.
+    /// Returns whether `value` can be part of a linearization.
     pub(crate) fn allows(&self, value: &Value) -> bool {
         let value = value.as_deref().unwrap_or_default();
         self.0.as_ref().is_none_or(|longest| longest.starts_with(value) || value.starts_with(longest))

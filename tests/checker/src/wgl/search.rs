@@ -1,4 +1,4 @@
-//! The search for an order of one key's operations.
+//! The backtracking search for a linearization of one key's operations.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -7,10 +7,10 @@ use super::unobserved::UnobservedOps;
 use super::{PrefixPruner, SearchEntry};
 use crate::model::Value;
 
-/// The most bytes of values that are remembered at a time.
+/// The maximum total size of the values in the cache of visited states.
 const CACHE_BYTES_MAX: usize = 128 << 20;
 
-/// Which operations have been placed: one bit each.
+/// A bit set of the entries that have been linearized.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct LinearizedSet(Vec<u64>);
 
@@ -27,47 +27,49 @@ impl LinearizedSet {
         self.0[at / 64] ^= 1 << (at % 64);
     }
 
-    /// The first that is not; their number if all are.
+    /// Returns the index of the first entry not in the set, or the number of entries if it is full.
     fn first_missing(&self) -> usize {
         let full = self.0.iter().take_while(|bits| **bits == u64::MAX).count();
         full * 64 + self.0.get(full).map_or(0, |bits| bits.trailing_ones() as usize)
     }
 }
 
-/// The search of one key.
+/// The state of the search for one key.
 struct Search<'a, 'b> {
-    /// By call.
+    /// Sorted by call time.
     entries: &'b [SearchEntry<'a>],
     unobserved: UnobservedOps,
     pruner: PrefixPruner,
     linearized: LinearizedSet,
-    /// How many operations with an answer still wait for their place.
+    /// The number of acknowledged operations that are not yet linearized.
     remaining: usize,
-    /// Configurations from which nothing was found.
+    /// The states already explored.
     visited: HashSet<(LinearizedSet, Value)>,
     steps_max: usize,
-    /// The values in them.
+    /// The total size of the values in `visited`.
     cached_bytes: usize,
 }
 
-/// One pick: the operation, and the value before it.
+/// One choice on the current search path: the candidate number (see [`Search::next`]) and the value before
+/// it.
 struct StackFrame {
     candidate: usize,
     before: Value,
 }
 
-/// Whether there is an order; none: it was not found out within so many steps. Entries stand in the order of calls.
+/// Returns whether `entries`, which must be sorted by call time, are linearizable. Returns `None` if the
+/// search exceeds `steps_max` states or [`CACHE_BYTES_MAX`].
 pub(crate) fn is_linearizable(entries: &[SearchEntry<'_>], steps_max: usize) -> Option<bool> {
     let linearized = LinearizedSet::empty(entries.len());
     let remaining = entries.iter().filter(|entry| entry.reply.is_some()).count();
     let (unobserved, pruner) = (UnobservedOps::new(entries), PrefixPruner::new(entries));
-    // Mostly each operation is placed once. To grow would be to hash all values again.
+    // Usually each operation is placed once. Preallocate, because growing would rehash every value.
     let visited = HashSet::with_capacity(entries.len());
     Search { entries, unobserved, pruner, linearized, remaining, visited, steps_max, cached_bytes: 0 }.run()
 }
 
 impl Search<'_, '_> {
-    // Written as a loop with a stack of its own: a history is longer than a thread's stack is deep.
+    // Uses an explicit stack, because recursion would overflow the thread's stack on long histories.
     fn run(mut self) -> Option<bool> {
         let mut stack: Vec<StackFrame> = Vec::new();
         let mut value: Value = None;
@@ -98,8 +100,11 @@ impl Search<'_, '_> {
         }
     }
 
-    /// The next operation that can stand here and leads to a configuration not yet refuted; with its turn. Those with an
-    /// answer have the first turns: what need not be assumed is assumed last.
+    /// Returns the first candidate numbered `from` or higher that can be linearized next and leads to an
+    /// unvisited state, with the resulting value.
+    ///
+    /// An acknowledged entry's candidate number is its index; an unknown entry's is its index plus the number
+    /// of entries. Unknown operations are thus assumed to take effect only as a last resort.
     fn next(&mut self, from: usize, value: &Value) -> Option<(usize, Value)> {
         let (candidates, count) = (self.candidates(), self.entries.len());
         let order = candidates.clone().chain(candidates.start + count..candidates.end + count);
@@ -116,7 +121,7 @@ impl Search<'_, '_> {
             let Some(after) = after else { continue };
             let mut linearized = self.linearized.clone();
             linearized.flip(at);
-            // Inserted when it is entered: it is left again only when nothing was found from it.
+            // Marking a state on entry is safe, because the search leaves it only if it is a dead end.
             if self.visited.insert((linearized, after.clone())) {
                 self.cached_bytes += after.as_ref().map_or(0, bytes::Bytes::len);
                 return Some((candidate, after));
@@ -125,13 +130,13 @@ impl Search<'_, '_> {
         None
     }
 
-    /// Among whom the next one is: from the first that is not placed to the last that was called before anybody else's return, since
-    /// whoever was called later cannot stand before him.
+    /// Returns the range of entries that may be linearized next: from the first unplaced entry to the last
+    /// one called before any unplaced entry returned. Later entries must follow that returned entry.
     fn candidates(&self) -> Range<usize> {
         let from = self.linearized.first_missing();
         let mut first_return = u64::MAX;
         for (at, entry) in self.entries.iter().enumerate().skip(from) {
-            // Nobody called this late returns earlier.
+            // This entry and all later ones return after `first_return`, so they cannot lower it.
             if entry.op.called_ns > first_return {
                 break;
             }

@@ -1,9 +1,10 @@
-//! What of an operation of unknown outcome can never be read.
+//! Symmetry reduction for unknown operations whose values are never observed.
 //!
-//! A word that is in no answer may still have been written: it explains that a delete found something, or that a swap
-//! did not. Which such word it was, nobody can tell, so all values with one in them count as the same, and of
-//! operations that would write one only the earliest has to be tried: it can stand wherever a later one could. The same
-//! is true of deletes of unknown outcome. Without this, every operation of unknown outcome doubles the search.
+//! An unknown write whose value appears in no reply may still have taken effect: it can explain why a delete
+//! found the key or why a swap failed. No reply distinguishes such writes, so all values that contain one are
+//! represented by a single sentinel. Only the earliest unplaced one needs to be tried, since it can be
+//! linearized wherever a later one can. The same holds for unknown deletes. Without this reduction, each
+//! unknown operation doubles the search.
 
 use bytes::Bytes;
 
@@ -11,14 +12,15 @@ use super::SearchEntry;
 use crate::history::{Action, Expected};
 use crate::model::{Value, reply_of, written_value};
 
-/// The operations of which only the earliest has to be tried.
+/// The interchangeable unknown operations on one key.
 #[derive(Debug)]
 pub(super) struct UnobservedOps {
-    /// Puts and appends of unknown outcome whose word is in no answer, by call.
+    /// The indexes of unknown puts and appends whose value is never observed, in call order.
     pub(super) writes: Vec<usize>,
-    /// Deletes of unknown outcome, by call.
+    /// The indexes of unknown deletes, in call order.
     pub(super) removals: Vec<usize>,
-    /// Stands for every value with such a word in it. Longer than whatever is compared with it.
+    /// Represents any value that contains an unobserved write. It is longer than all values it is compared
+    /// with, so it equals none of them.
     sentinel: Bytes,
 }
 
@@ -44,7 +46,7 @@ impl UnobservedOps {
         Self { writes, removals, sentinel: vec![0; longest + 1].into() }
     }
 
-    /// Whether an earlier one, not placed yet, can stand wherever this one can.
+    /// Returns whether entry `at` can be skipped because an equivalent, earlier entry is still unplaced.
     pub(super) fn is_redundant(&self, at: usize, is_linearized: impl Fn(usize) -> bool) -> bool {
         let has_earlier = |all: &[usize]| {
             all.binary_search(&at).is_ok() && all.iter().find(|at| !is_linearized(**at)) != Some(&at)
@@ -52,7 +54,7 @@ impl UnobservedOps {
         has_earlier(&self.writes) || has_earlier(&self.removals)
     }
 
-    /// The value after an operation, if its answer fits the value before.
+    /// Like [`SearchEntry::step`], but maps values that contain an unobserved write to the sentinel.
     pub(super) fn step(&self, at: usize, entry: &SearchEntry<'_>, value: &Value) -> Option<Value> {
         let is_sentinel = value.as_ref() == Some(&self.sentinel);
         let appends = matches!(entry.op.action, Action::Append { .. });
@@ -63,12 +65,12 @@ impl UnobservedOps {
     }
 }
 
-/// Puts and appends of unknown outcome whose word is in no answer, by call.
+/// Returns the indexes of unknown puts and appends whose value is never observed, in call order.
 pub(crate) fn unobserved_writes(entries: &[SearchEntry<'_>]) -> Vec<usize> {
     UnobservedOps::new(entries).writes
 }
 
-/// Every text that some value is compared with, but those that another one begins with.
+/// Returns the values that were read or that a swap expected, except those that are a prefix of another.
 fn observed_values<'a>(entries: &[SearchEntry<'a>]) -> Vec<&'a [u8]> {
     let read = entries.iter().filter_map(|entry| reply_of(entry.op)?.value.as_ref());
     let expected = entries.iter().filter_map(|entry| match &entry.op.action {

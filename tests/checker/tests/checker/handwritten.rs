@@ -1,9 +1,12 @@
-//! Histories of a few operations, written by hand, with the letters of those who must object.
+//! Short handwritten histories, each with the exact set of checkers that must flag it.
 
 use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
-use flotilla_checker::{check_history, expiry};
+use flotilla_checker::{CHECKER_NAMES, SEARCH_CHECKER_NAMES, check_history, expiry};
 
-/// One operation on the one key, called at `at` and answered a little later.
+/// The checkers that apply to a key that is not append-only.
+const ALL_BUT_APPEND: &[&str] = &["version", "wgl", "porcupine"];
+
+/// Returns an operation on the key `k` that is called at time `at` and returns at `at + 1`.
 fn op(at: u64, action: Action, outcome: OpOutcome) -> Operation {
     let returned_ns = (!matches!(outcome, OpOutcome::Unknown { .. })).then_some(at + 1);
     Operation { client: at, key: "k".into(), action, called_ns: at, returned_ns, outcome }
@@ -56,7 +59,7 @@ fn expect_value(value: &'static str) -> Expected {
 }
 
 #[track_caller]
-fn assert_flagged_by(checkers: &str, history: &[Operation]) {
+fn assert_flagged_by(checkers: &[&str], history: &[Operation]) {
     let verdicts = check_history(history);
     let messages: Vec<_> = verdicts.violations().map(|violation| &violation.message[..]).collect();
     assert_eq!(verdicts.failed_checkers(), checkers, "{}", messages.join("\n"));
@@ -65,17 +68,17 @@ fn assert_flagged_by(checkers: &str, history: &[Operation]) {
 
 #[test]
 fn valid_histories_pass() {
-    assert_flagged_by("", &[]);
+    assert_flagged_by(&[], &[]);
     assert_flagged_by(
-        "",
+        &[],
         &[get(0, None, 0), put(2, "a", 5), get(4, Some("a"), 5), put(6, "b", 7), get(8, Some("b"), 7)],
     );
     assert_flagged_by(
-        "",
+        &[],
         &[put(0, "a", 1), delete(2, Some(2)), delete(4, None), get(6, None, 9), append(8, "x;", 10)],
     );
     assert_flagged_by(
-        "",
+        &[],
         &[
             put(0, "a", 1),
             swap(2, expect_value("a"), "b", true, 2),
@@ -83,11 +86,11 @@ fn valid_histories_pass() {
         ],
     );
     assert_flagged_by(
-        "",
+        &[],
         &[put(0, "a", 3), swap(2, Expected::Version(3), "b", true, 4), get(4, Some("b"), 4)],
     );
     assert_flagged_by(
-        "",
+        &[],
         &[swap(0, Expected::Absent, "a", true, 1), swap(2, Expected::Absent, "b", false, 1)],
     );
 }
@@ -96,67 +99,70 @@ fn valid_histories_pass() {
 fn unknown_outcome_may_apply_late_or_never() {
     let (before, lost, after) = (append(0, "a;", 1), unknown_append(2, "b;"), append(4, "c;", 3));
     let with = |read: &'static str| [before.clone(), lost.clone(), after.clone(), get(6, Some(read), 3)];
-    assert_flagged_by("", &with("a;c;"));
-    assert_flagged_by("", &with("a;b;c;"));
+    assert_flagged_by(&[], &with("a;c;"));
+    assert_flagged_by(&[], &with("a;b;c;"));
     let late = [before.clone(), lost.clone(), append(4, "c;", 2), get(6, Some("a;c;b;"), 3)];
-    assert_flagged_by("", &late);
+    assert_flagged_by(&[], &late);
     let seen_then_gone = [lost.clone(), get(4, Some("b;"), 1), get(6, None, 1)];
-    assert_flagged_by("ABCD", &seen_then_gone);
-    assert_flagged_by("ABCD", &[lost.clone(), get(4, Some("b;b;"), 2)]);
-    assert_flagged_by("ABCD", &[get(0, Some("b;"), 1), lost]);
+    assert_flagged_by(&CHECKER_NAMES, &seen_then_gone);
+    assert_flagged_by(&CHECKER_NAMES, &[lost.clone(), get(4, Some("b;b;"), 2)]);
+    assert_flagged_by(&CHECKER_NAMES, &[get(0, Some("b;"), 1), lost]);
 }
 
 #[test]
 fn impossible_values_are_flagged() {
-    assert_flagged_by("ABC", &[put(0, "a", 1), get(2, None, 1)]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), put(2, "b", 2), get(4, Some("a"), 1)]);
-    assert_flagged_by("ABC", &[get(0, Some("a"), 1), put(2, "a", 1)]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), delete(2, Some(2)), get(4, Some("a"), 1)]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), delete(2, None)]);
-    assert_flagged_by("ABC", &[delete(0, Some(1))]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), swap(2, expect_value("q"), "b", true, 2)]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), swap(2, expect_value("a"), "b", false, 1)]);
-    assert_flagged_by("ABC", &[put(0, "a", 1), swap(2, Expected::Absent, "b", true, 2)]);
-    assert_flagged_by("ABC", &[swap(0, Expected::Absent, "b", false, 0)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), get(2, None, 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), put(2, "b", 2), get(4, Some("a"), 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[get(0, Some("a"), 1), put(2, "a", 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), delete(2, Some(2)), get(4, Some("a"), 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), delete(2, None)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[delete(0, Some(1))]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("q"), "b", true, 2)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, expect_value("a"), "b", false, 1)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[put(0, "a", 1), swap(2, Expected::Absent, "b", true, 2)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[swap(0, Expected::Absent, "b", false, 0)]);
 }
 
 #[test]
 fn lost_duplicated_or_reordered_appends_are_flagged() {
     let (a, b) = (append(0, "a;", 1), append(2, "b;", 2));
     let read = |value| [a.clone(), b.clone(), get(4, Some(value), 2)];
-    assert_flagged_by("", &read("a;b;"));
-    assert_flagged_by("ABCD", &read("a;"));
-    assert_flagged_by("ABCD", &read("b;a;"));
-    assert_flagged_by("ABCD", &read("a;b;b;"));
-    assert_flagged_by("ABCD", &read("a;x;b;"));
-    assert_flagged_by("ABCD", &read("a;b"));
-    assert_flagged_by("ABCD", &[a.clone(), failed_append(2, "b;"), get(4, Some("a;b;"), 2)]);
-    assert_flagged_by("ABCD", &[a.clone(), b.clone(), get(4, Some("a;b;"), 2), get(6, Some("a;"), 1)]);
+    assert_flagged_by(&[], &read("a;b;"));
+    assert_flagged_by(&CHECKER_NAMES, &read("a;"));
+    assert_flagged_by(&CHECKER_NAMES, &read("b;a;"));
+    assert_flagged_by(&CHECKER_NAMES, &read("a;b;b;"));
+    assert_flagged_by(&CHECKER_NAMES, &read("a;x;b;"));
+    assert_flagged_by(&CHECKER_NAMES, &read("a;b"));
+    assert_flagged_by(&CHECKER_NAMES, &[a.clone(), failed_append(2, "b;"), get(4, Some("a;b;"), 2)]);
+    assert_flagged_by(
+        &CHECKER_NAMES,
+        &[a.clone(), b.clone(), get(4, Some("a;b;"), 2), get(6, Some("a;"), 1)],
+    );
 }
 
 #[test]
 fn impossible_versions_are_flagged_by_version_checker() {
-    assert_flagged_by("A", &[put(0, "a", 5), put(2, "b", 5)]);
-    assert_flagged_by("A", &[put(0, "a", 5), get(2, Some("a"), 4)]);
-    assert_flagged_by("A", &[put(0, "a", 5), put(2, "b", 4), get(4, Some("b"), 4)]);
-    assert_flagged_by("A", &[put(0, "a", 5), swap(2, Expected::Version(4), "b", true, 6)]);
-    assert_flagged_by("A", &[put(0, "a", 5), swap(2, Expected::Version(5), "b", false, 5)]);
-    assert_flagged_by("A", &[get(0, None, 7), put(2, "a", 7)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), put(2, "b", 5)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), get(2, Some("a"), 4)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), put(2, "b", 4), get(4, Some("b"), 4)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(4), "b", true, 6)]);
+    assert_flagged_by(&["version"], &[put(0, "a", 5), swap(2, Expected::Version(5), "b", false, 5)]);
+    assert_flagged_by(&["version"], &[get(0, None, 7), put(2, "a", 7)]);
     let with_config_and_group = |operation: Operation, config: u64, gid: u64| {
-        let OpOutcome::Ok(reply) = operation.outcome else { unreachable!("it was answered") };
+        let OpOutcome::Ok(reply) = operation.outcome else { unreachable!("the operation was acknowledged") };
         let reply = OpReply { config: Some(config), gid: Some(gid), ..reply };
         Operation { outcome: OpOutcome::Ok(reply), ..operation }
     };
     assert_flagged_by(
-        "",
+        &[],
         &[with_config_and_group(put(0, "a", 1), 3, 1), with_config_and_group(get(2, Some("a"), 1), 4, 2)],
     );
     assert_flagged_by(
-        "A",
+        &["version"],
         &[with_config_and_group(put(0, "a", 1), 3, 1), with_config_and_group(get(2, Some("a"), 1), 3, 2)],
     );
     assert_flagged_by(
-        "A",
+        &["version"],
         &[with_config_and_group(put(0, "a", 1), 3, 1), with_config_and_group(get(2, Some("a"), 1), 2, 1)],
     );
 }
@@ -165,11 +171,11 @@ fn impossible_versions_are_flagged_by_version_checker() {
 fn read_of_failed_write_is_flagged() {
     let failed = op(0, Action::Put { value: "a".into() }, OpOutcome::Fail { reason: "refused".to_owned() });
     let verdicts = check_history(&[failed, get(2, Some("a"), 1)]);
-    assert_eq!(verdicts.failed_checkers(), "ABC");
+    assert_eq!(verdicts.failed_checkers(), ALL_BUT_APPEND);
     let messages =
         verdicts.violations().map(|violation| &violation.message[..]).collect::<Vec<_>>().join("\n");
-    assert!(messages.contains("key k: a value was read that was certainly not written"), "{messages}");
-    assert!(messages.contains("certainly not done (refused)"), "{messages}");
+    assert!(messages.contains("key k: a read returned the value of a failed write"), "{messages}");
+    assert!(messages.contains("failed (refused)"), "{messages}");
 }
 
 #[test]
@@ -177,13 +183,13 @@ fn early_expiry_and_resurrection_are_flagged() {
     let expires = |from| expiry::operation("k".into(), "a".into(), from, 99);
     let gone = |at, version| get(at, None, version);
     let (a, b) = (put(0, "a", 1), put(6, "b", 4));
-    // An expiry is no write: the shard's counter may stand where the value left it.
+    // Expiry is not a write, so a miss may carry the same version as the expired value.
     let valid = [a.clone(), expires(0), gone(4, 1), get(2, Some("a"), 1), b.clone(), get(8, Some("b"), 4)];
-    assert_flagged_by("", &valid);
-    assert_flagged_by("ABC", &[a.clone(), gone(4, 1), expires(6)]);
-    // By versions alone this cannot be told.
-    assert_flagged_by("BC", &[a.clone(), expires(0), gone(2, 1), get(4, Some("a"), 1)]);
-    assert_flagged_by("BC", &[a, expires(0), b, gone(8, 4)]);
+    assert_flagged_by(&[], &valid);
+    assert_flagged_by(ALL_BUT_APPEND, &[a.clone(), gone(4, 1), expires(6)]);
+    // The `version` checker cannot detect these two.
+    assert_flagged_by(&SEARCH_CHECKER_NAMES, &[a.clone(), expires(0), gone(2, 1), get(4, Some("a"), 1)]);
+    assert_flagged_by(&SEARCH_CHECKER_NAMES, &[a, expires(0), b, gone(8, 4)]);
 }
 
 #[test]
@@ -197,7 +203,7 @@ fn hundreds_of_appends_on_one_key_are_decided() {
         let mut append = op(at * 10, Action::Append { value: token.clone().into() }, outcome);
         append.returned_ns = append.returned_ns.map(|_| at * 10 + 35);
         history.push(append);
-        // Half of the lost ones were applied.
+        // Half of the unknown appends take effect.
         if !is_lost || at % 40 == 7 {
             value += &token;
         }

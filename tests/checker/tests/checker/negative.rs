@@ -1,11 +1,11 @@
-//! Every class of broken history is found, by whom it should be; and what is not broken is left in peace.
+//! Negative tests: each kind of anomaly is detected by the expected checkers, and valid histories pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_checker::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
 use flotilla_checker::history::{Action, ByteString, OpOutcome, OpReply, Operation};
-use flotilla_checker::{CheckLimits, check_history_with_limits, describe};
+use flotilla_checker::{CHECKER_NAMES, CheckLimits, check_history_with_limits, describe};
 use flotilla_env::Rng;
 
 const SEEDS: u64 = 60;
@@ -34,8 +34,9 @@ fn valid_histories_pass() {
     }
 }
 
-/// In how many of a hundred histories each checker must find the class. Those that see values alone cannot see
-/// everything, as an operation of unknown outcome, or one under way, may explain it; and D sees appends only.
+/// Returns the percentage of histories in which each checker must detect the anomaly. The value-only checkers
+/// miss some, because an unknown or concurrent operation can explain the result. `append` covers only
+/// append-only keys.
 fn detection_percent_min(kind: Anomaly) -> [(&'static str, u64); 4] {
     let [values, appends] = match kind {
         Anomaly::VersionRegression | Anomaly::TwoOwners | Anomaly::ConfigRegression => [0, 0],
@@ -45,14 +46,14 @@ fn detection_percent_min(kind: Anomaly) -> [(&'static str, u64); 4] {
         Anomaly::ReorderedSwap | Anomaly::RefusedSwap => [95, 0],
         Anomaly::ResurrectedDelete => [85, 0],
     };
-    // It knows no more of unknown outcomes than the others.
+    // Versions help less here, because an unknown operation returns none.
     let all = if kind == Anomaly::RetriedAppend { 95 } else { 98 };
-    [("A", all), ("B", values), ("C", values), ("D", appends)]
+    [("version", all), ("wgl", values), ("porcupine", values), ("append", appends)]
 }
 
 #[test]
 fn each_anomaly_is_detected_by_expected_checkers() {
-    println!("{:<20} {:>6} {:>5} {:>5} {:>5} {:>5}", "class", "seeds", "A", "B", "C", "D");
+    println!("{:<20} {:>6}{}", "anomaly", "seeds", CHECKER_NAMES.map(|name| format!("{name:>10}")).concat());
     let mut failures = Vec::new();
     for kind in Anomaly::ALL {
         let mut found: BTreeMap<&str, u64> = BTreeMap::new();
@@ -67,35 +68,28 @@ fn each_anomaly_is_detected_by_expected_checkers() {
             let verdicts = check_history_with_limits(&history, &limits(&shape));
             assert_eq!(verdicts.disagreements, [], "{kind:?} seed {seed}");
             if verdicts.all_passed() {
-                failures.push(format!("{kind:?}: nobody found it in seed {seed}"));
+                failures.push(format!("{kind:?}: no checker detected it in seed {seed}"));
             }
             for verdict in verdicts.per_checker.iter().filter(|verdict| !verdict.passed()) {
                 *found.entry(verdict.checker).or_default() += 1;
             }
         }
         let count = |checker: &str| found.get(checker).copied().unwrap_or_default();
-        let row = ["A", "B", "C", "D"].map(count);
-        println!(
-            "{:<20} {seeds:>6} {:>5} {:>5} {:>5} {:>5}",
-            format!("{kind:?}"),
-            row[0],
-            row[1],
-            row[2],
-            row[3]
-        );
+        let row = CHECKER_NAMES.map(|checker| format!("{:>10}", count(checker))).concat();
+        println!("{:<20} {seeds:>6}{row}", format!("{kind:?}"));
         if seeds < SEEDS / 2 {
-            failures.push(format!("{kind:?}: only {seeds} histories gave an occasion"));
+            failures.push(format!("{kind:?}: injected into only {seeds} histories"));
         }
         for (checker, percent) in detection_percent_min(kind) {
             if count(checker) * 100 < percent * seeds {
                 failures.push(format!(
-                    "{kind:?}: {checker} found it in {} of {seeds}, {percent}% were due",
+                    "{kind:?}: {checker} detected it in {} of {seeds} histories, expected {percent}%",
                     count(checker)
                 ));
             }
             if percent == 0 && kind.is_metadata_only() && count(checker) > 0 {
                 failures.push(format!(
-                    "{kind:?}: {checker} cannot have seen it, and said so {} times",
+                    "{kind:?}: {checker} cannot detect it but flagged {} histories",
                     count(checker)
                 ));
             }
@@ -104,14 +98,15 @@ fn each_anomaly_is_detected_by_expected_checkers() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-/// What a read says that only knows that nothing was there: in a batch, or as a key that a scan did not bring.
+/// Returns the outcome of a miss without a version, as recorded for a batch read or for a key that a scan
+/// skipped.
 fn absent_without_version() -> OpOutcome {
     OpOutcome::Ok(OpReply { done: true, ..OpReply::default() })
 }
 
 #[test]
 fn scan_skipping_key_is_detected() {
-    // B and C do not search the long histories of logs.
+    // No append-only keys: their histories can be too long for the search checkers.
     let shape = HistoryShape { unknown_per_mille: 0, append_only_keys: 0, ..HistoryShape::default() };
     for seed in 0..SEEDS {
         let mut history = history(seed, &shape);
@@ -125,29 +120,29 @@ fn scan_skipping_key_is_detected() {
             .for_each(|op| op.outcome = absent_without_version());
         let verdicts = check_history_with_limits(&history, &limits(&shape));
         assert!(verdicts.all_passed(), "seed {seed}: {:?}", verdicts.violations().next());
-        // One of the last reads, when all is quiet.
-        let last = history.iter_mut().rev().find(|op| found(op) == Some(true)).expect("some key is there");
+        // Drop the result of one of the final reads, which run without concurrent writes.
+        let last = history.iter_mut().rev().find(|op| found(op) == Some(true)).expect("some key exists");
         last.outcome = absent_without_version();
-        let checker = check_history_with_limits(&history, &limits(&shape)).failed_checkers();
-        assert!(checker.starts_with("ABC"), "seed {seed}: found by {checker:?}");
+        let checkers = check_history_with_limits(&history, &limits(&shape)).failed_checkers();
+        assert!(checkers.starts_with(&["version", "wgl", "porcupine"]), "seed {seed}: found by {checkers:?}");
     }
 }
 
-/// How a batch is not atomic.
+/// The way in which a batch violates atomicity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Torn {
     No,
-    /// It reads one key as it was before another batch, and the rest as it is after it.
+    /// The batch reads one key from before another batch and the other keys from after it.
     Read,
-    /// Somebody else writes in the middle of it.
+    /// Another client writes in the middle of the batch.
     Write,
 }
 
-/// The last of the batches; it reads, and the one before it writes.
+/// The index of the last batch. It reads, and the batch before it writes.
 const LAST_BATCH: u64 = 30;
 
-/// Batches on three keys of one shard, of which one of the last two is torn. What stands near each other overlaps, so each key by
-/// itself is in order. A value is its version.
+/// Generates batches on three keys of one shard, tearing one of the last two as `torn` says. Neighbouring
+/// batches overlap in time, so each key on its own is linearizable. Each value equals its version.
 fn batches(seed: u64, torn: Torn) -> Vec<Operation> {
     let (rng, mut history) = (Rng::new(seed), Vec::new());
     let (mut rows, mut before) = ([0; 3], [0; 3]);
@@ -159,7 +154,7 @@ fn batches(seed: u64, torn: Torn) -> Vec<Operation> {
         for key in [0, 1, 2] {
             let is_torn = |kind| torn == kind && key == 1 && at >= LAST_BATCH - 1;
             if !reads {
-                rows[key] = rows.iter().max().expect("there are three") + 1;
+                rows[key] = rows.iter().max().expect("three rows") + 1;
             }
             let version = if reads && is_torn(Torn::Read) { before[key] } else { rows[key] };
             let client = if !reads && is_torn(Torn::Write) { LAST_BATCH + 1 } else { at };
@@ -186,11 +181,13 @@ fn in_batch(at: u64, client: u64, key: usize, reads: bool, version: u64) -> Oper
 fn torn_batch_is_detected_by_version_checker() {
     let limits = limits(&HistoryShape::default());
     for seed in 0..SEEDS {
-        for (torn, checker) in [(Torn::No, ""), (Torn::Read, "A"), (Torn::Write, "A")] {
+        for (torn, checkers) in
+            [(Torn::No, &[][..]), (Torn::Read, &["version"][..]), (Torn::Write, &["version"][..])]
+        {
             let history = batches(seed, torn);
             let verdicts = check_history_with_limits(&history, &limits);
             let message: Vec<_> = verdicts.violations().map(|violation| &violation.message[..]).collect();
-            assert_eq!(verdicts.failed_checkers(), checker, "seed {seed}, {torn:?}: {}", message.join("\n"));
+            assert_eq!(verdicts.failed_checkers(), checkers, "seed {seed}, {torn:?}: {}", message.join("\n"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A long history is judged in seconds.
+//! Performance tests: long histories are checked within seconds.
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +19,13 @@ fn shape(operations: usize) -> HistoryShape {
     }
 }
 
-/// Takes a history of so many operations; prints how long each checker takes.
+/// Generates and checks a history of `operations` operations. Prints each checker's time and returns the
+/// total.
 fn time_check(operations: usize) -> Duration {
     let shape = shape(operations);
     let started = Instant::now();
     let history = history(7, &shape);
-    println!("{} operations made in {:?}", history.len(), started.elapsed());
+    println!("{} operations generated in {:?}", history.len(), started.elapsed());
     let started = Instant::now();
     let verdicts = check_history_with_limits(
         &history,
@@ -34,7 +35,7 @@ fn time_check(operations: usize) -> Duration {
     for verdict in &verdicts.per_checker {
         println!("{verdict} in {:?}", verdict.elapsed);
     }
-    println!("{} operations judged in {elapsed:?}", history.len());
+    println!("{} operations checked in {elapsed:?}", history.len());
     assert!(verdicts.all_passed(), "{:?}", verdicts.violations().next());
     elapsed
 }
@@ -44,9 +45,10 @@ fn checks_20k_operations_quickly() {
     assert!(time_check(20_000) < Duration::from_secs(20));
 }
 
-/// On two cores. Needs a release build; `cargo test --release -p flotilla-checker speed -- --ignored --nocapture`.
+/// The target is for two cores. Run with `cargo test --release -p flotilla-checker speed -- --ignored
+/// --nocapture`.
 #[test]
-#[ignore = "its history takes a while to make, and only a release build is fast enough"]
+#[ignore = "slow to generate, and needs a release build"]
 fn checks_million_operations_in_ten_seconds() {
     assert!(time_check(1_000_000) < Duration::from_secs(10));
 }

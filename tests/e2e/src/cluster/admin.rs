@@ -1,4 +1,4 @@
-//! Administration through the client library: what a test needs of it, with failures that fail the test.
+//! Admin operations through the client library. Any error fails the test.
 
 use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::{NewGroup, Registry, ShardConfig};
@@ -10,68 +10,68 @@ use super::Cluster;
 /// Groups to join: each gid with the nodes of its replicas.
 pub type GroupSpecs<'a> = &'a [(u64, &'a [u64])];
 
-/// Groups as they travel.
+/// Converts group specs to their protobuf form.
 pub fn new_groups(groups: GroupSpecs<'_>) -> Vec<NewGroup> {
     groups.iter().map(|(gid, nodes)| NewGroup { gid: *gid, nodes: nodes.to_vec() }).collect()
 }
 
 impl Cluster {
-    /// Joins groups and waits until every shard is where it belongs. Gives the configuration's number.
+    /// Joins groups and waits until all resulting moves have finished. Returns the new config number.
     pub async fn join(&self, client: &Client, groups: GroupSpecs<'_>) -> u64 {
         let num = self.join_no_wait(client, groups).await;
         self.wait_settled(client).await;
         num
     }
 
-    /// Joins groups, without waiting for the shards.
+    /// Joins groups without waiting for the moves. Returns the new config number.
     pub async fn join_no_wait(&self, client: &Client, groups: GroupSpecs<'_>) -> u64 {
         let result = client.admin().join(new_groups(groups)).await;
         result.unwrap_or_else(|error| panic!("join {groups:?}: {error}")).config
     }
 
-    /// Makes groups leave and waits until every shard is where it belongs.
+    /// Removes groups and waits until all resulting moves have finished. Returns the new config number.
     pub async fn leave(&self, client: &Client, gids: &[u64]) -> u64 {
         let num = self.leave_no_wait(client, gids).await;
         self.wait_settled(client).await;
         num
     }
 
-    /// Makes groups leave, without waiting for the shards.
+    /// Removes groups without waiting for the moves. Returns the new config number.
     pub async fn leave_no_wait(&self, client: &Client, gids: &[u64]) -> u64 {
         let result = client.admin().leave(gids.iter().copied().map(GroupId)).await;
         result.unwrap_or_else(|error| panic!("leave {gids:?}: {error}")).config
     }
 
-    /// Moves a shard, without waiting for it.
+    /// Requests a shard move without waiting for it. Returns the resulting config number.
     pub async fn move_no_wait(&self, client: &Client, shard: u32, gid: u64) -> u64 {
         let result = client.admin().move_shard(ShardId(shard), GroupId(gid)).await;
         result.unwrap_or_else(|error| panic!("move {shard} {gid}: {error}")).config
     }
 
-    /// The latest configuration, from the controller's leader.
+    /// Returns the latest config, read from the controller leader.
     pub async fn config(&self, client: &Client) -> ShardConfig {
         let response = client.admin().query(None).await;
         response
             .unwrap_or_else(|error| panic!("query: {error}"))
             .config
-            .expect("there is always a latest configuration")
+            .expect("the latest config always exists")
     }
 
-    /// The directory, from the controller's leader.
+    /// Returns the registry of nodes and groups, read from the controller leader.
     pub async fn registry(&self, client: &Client) -> Registry {
-        client.admin().registry().await.unwrap_or_else(|error| panic!("directory: {error}"))
+        client.admin().registry().await.unwrap_or_else(|error| panic!("registry: {error}"))
     }
 }
 
-/// The shards that a group owns.
+/// Returns the shards that `config` assigns to group `gid`.
 pub fn shards_of(config: &ShardConfig, gid: u64) -> Vec<u32> {
     config.owners().filter(|(_, owner)| owner.get() == gid).map(|(shard, _)| shard.get()).collect()
 }
 
-/// A key of this shard, another one for each `nth`.
+/// Returns the `nth` key of the form `key-N` that hashes to `shard`, out of `shards` shards.
 pub fn key_in_shard(shard: u32, shards: u32, nth: usize) -> String {
     let mut keys = (0..)
         .map(|n| format!("key-{n}"))
         .filter(|key| shard_of_key(key.as_bytes(), shards) == ShardId(shard));
-    keys.nth(nth).expect("there is no end of keys")
+    keys.nth(nth).expect("the iterator is infinite")
 }

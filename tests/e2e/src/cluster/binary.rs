@@ -1,4 +1,4 @@
-//! Runs the binaries under test, `flotilla_path` and `flotilla-lab`, and captures their output.
+//! Runs the binaries under test, `flotilla` and `flotilla-lab`, and captures their output.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -6,23 +6,23 @@ use std::process::{Command, Stdio};
 
 use tokio::process::Command as AsyncCommand;
 
-/// The path of `flotilla_path`.
+/// Returns the path of the `flotilla` binary.
 pub fn flotilla_path() -> PathBuf {
     binary_path("flotilla")
 }
 
-/// The path of `flotilla-lab`.
+/// Returns the path of the `flotilla-lab` binary.
 pub fn flotilla_lab_path() -> PathBuf {
     binary_path("flotilla-lab")
 }
 
-/// A binary of the same profile as the running test, which is in `target/<profile>/deps`.
+/// Finds a binary built with the same profile as the running test, which is in `target/<profile>/deps`.
 ///
 /// Cargo cannot make this crate depend on a binary. `cargo test --workspace` builds both because their
 /// packages have integration tests; `cargo test -p flotilla-e2e` uses whatever was built last.
 fn binary_path(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("a running test knows its own path");
-    let profile = test.parent().and_then(Path::parent).expect("tests lie in target/<profile>/deps");
+    let test = std::env::current_exe().expect("the path of the test binary");
+    let profile = test.parent().and_then(Path::parent).expect("tests are in target/<profile>/deps");
     let path = profile.join(name);
     assert!(
         path.is_file(),
@@ -32,10 +32,12 @@ fn binary_path(name: &str) -> PathBuf {
     path
 }
 
-/// A command that dies with this test, however the test dies. Call it from a thread that outlives the
-/// process: the kernel looks at the thread that spawned it.
+/// Returns a command whose process is killed when the test exits, even if the test itself is killed.
+///
+/// Spawn it from a thread that outlives the process: the kernel sends the parent-death signal when the
+/// spawning thread exits.
 pub fn command_with_pdeathsig(program: &Path) -> Command {
-    // util-linux; without it an interrupted test leaves its nodes behind, nothing worse.
+    // `setpriv` is part of util-linux. Without it, an interrupted test leaves its nodes running.
     let setpriv = Path::new("/usr/bin/setpriv");
     if !setpriv.is_file() {
         return Command::new(program);
@@ -45,7 +47,8 @@ pub fn command_with_pdeathsig(program: &Path) -> Command {
     command
 }
 
-/// Environment variables that would change what we test: our settings, and somebody's keys to a store.
+/// Returns the inherited environment variables that must not reach a process under test: Flotilla settings
+/// and AWS credentials.
 pub fn inherited_setting_vars() -> Vec<OsString> {
     let is_setting = |name: &OsString| {
         let name = name.to_string_lossy();
@@ -54,12 +57,12 @@ pub fn inherited_setting_vars() -> Vec<OsString> {
     std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect()
 }
 
-/// What one run of the binary said.
+/// The exit code and output of one run of a binary.
 #[derive(Clone, Debug)]
 pub struct CommandOutput {
-    /// What was run.
+    /// The command line, for failure messages. Long arguments are truncated.
     pub command_line: String,
-    /// The exit code; -1 for a signal.
+    /// The exit code, or -1 if a signal killed the process.
     pub exit_code: i32,
     /// Standard output.
     pub stdout: String,
@@ -68,7 +71,8 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Insists on an exit code and on words in what was said (both streams); gives the run back.
+    /// Asserts that the process exited with `code`, did not panic, and printed every fragment of
+    /// `expected_text` to stdout or stderr, ignoring case. Returns `self` for further checks.
     #[track_caller]
     pub fn expect(self, code: i32, expected_text: &[&str]) -> Self {
         let CommandOutput { command_line, stdout, stderr, .. } = &self;
@@ -77,14 +81,14 @@ impl CommandOutput {
         for fragment in expected_text {
             assert!(
                 output.contains(&fragment.to_lowercase()),
-                "{command_line} does not say {fragment:?}\nstdout: {stdout}\nstderr: {stderr}"
+                "{command_line} did not print {fragment:?}\nstdout: {stdout}\nstderr: {stderr}"
             );
         }
         assert!(!output.contains("panicked"), "{command_line} panicked\n{stderr}");
         self
     }
 
-    /// Standard output as JSON.
+    /// Parses standard output as JSON.
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.stdout)
@@ -92,17 +96,17 @@ impl CommandOutput {
     }
 }
 
-/// Runs `flotilla_path` with these arguments, nothing on standard input, and no settings from outside.
+/// Runs `flotilla` with empty standard input and without the [`inherited_setting_vars`].
 pub async fn run<S: AsRef<OsStr>>(arguments: &[S]) -> CommandOutput {
     run_with_stdin(arguments, Stdio::null()).await
 }
 
-/// The same, with something on standard input.
+/// Like [`run`], with the given standard input.
 pub async fn run_with_stdin<S: AsRef<OsStr>>(arguments: &[S], stdin: Stdio) -> CommandOutput {
     run_with_env(arguments, stdin, &[]).await
 }
 
-/// The same, with these variables in its environment.
+/// Like [`run_with_stdin`], with additional environment variables.
 pub async fn run_with_env<S: AsRef<OsStr>>(
     arguments: &[S],
     stdin: Stdio,
@@ -111,7 +115,7 @@ pub async fn run_with_env<S: AsRef<OsStr>>(
     run_program(&flotilla_path(), arguments, stdin, env_vars).await
 }
 
-/// Runs `flotilla-lab` with these arguments, nothing on standard input, and no settings from outside.
+/// Runs `flotilla-lab` with empty standard input and without the [`inherited_setting_vars`].
 pub async fn run_lab<S: AsRef<OsStr>>(arguments: &[S]) -> CommandOutput {
     run_lab_with_env(arguments, &[]).await
 }
@@ -129,7 +133,7 @@ async fn run_program<S: AsRef<OsStr>>(
 ) -> CommandOutput {
     let shown_args: Vec<_> =
         arguments.iter().map(|arg| arg.as_ref().to_string_lossy().into_owned()).collect();
-    // Long values make unreadable messages.
+    // Truncate long arguments to keep failure messages readable.
     let shown_args: Vec<String> = shown_args.into_iter().map(|arg| arg.chars().take(60).collect()).collect();
     let mut command = AsyncCommand::new(program);
     command.args(arguments).stdin(stdin).kill_on_drop(true);
@@ -146,7 +150,7 @@ async fn run_program<S: AsRef<OsStr>>(
     }
 }
 
-/// A command such as `up` or `down`, in a directory.
+/// Runs a local-cluster command such as `up` or `down` with `--dir` set to `dir`.
 pub async fn run_local(command: &str, dir: &Path, extra_args: &[&str]) -> CommandOutput {
     let dir = dir.display().to_string();
     let mut arguments = vec![command, "--dir", &dir];
@@ -154,7 +158,7 @@ pub async fn run_local(command: &str, dir: &Path, extra_args: &[&str]) -> Comman
     run(&arguments).await
 }
 
-/// Stops what `up` started, also when the test fails.
+/// Runs `flotilla down` on a cluster directory when dropped, so that a failing test leaves no nodes running.
 pub struct DownGuard<'a>(pub &'a Path);
 
 impl Drop for DownGuard<'_> {

@@ -1,4 +1,4 @@
-//! How a cluster is put together.
+//! Configures and starts a test cluster.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,14 +14,15 @@ use super::process::{NodeProcess, NodeSpec};
 use super::{Cluster, ports};
 use crate::proxy::{LinkFaults, Proxy};
 
-/// How often a cluster is tried again on other ports, since another process took one of them in between.
+/// How many times to try starting a cluster. Another process can take a port between its allocation and the
+/// node's `bind`, so each attempt uses new ports.
 const PORT_ATTEMPTS_MAX: usize = 5;
-/// How long a process may take to listen.
+/// How long the nodes may take to start listening.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(20);
-/// After so many entries a group builds a snapshot, with [`Builder::tiny_snapshots`].
+/// The number of log entries between two Raft snapshots with [`ClusterBuilder::tiny_snapshots`].
 pub const TINY_SNAPSHOT_ENTRIES: u64 = 20;
 
-/// A cluster to be.
+/// Options for a test cluster. The default is 3 nodes, all of them controller replicas, and 10 shards.
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
     nodes: u64,
@@ -37,8 +38,8 @@ pub struct ClusterBuilder {
 
 impl Default for ClusterBuilder {
     fn default() -> Self {
-        // Small enough that many processes fit into a small machine.
-        // And leaders and replicas that stay where a test finds them; the tests of their balance say otherwise.
+        // A small block cache lets many nodes share a small host. Automatic balancing is off so that leaders
+        // and replicas stay where a test found them; the balancing tests turn it on.
         let settings = [
             ("block_cache_bytes", 8 << 20),
             ("balance_leaders_after_ms", 0),
@@ -61,69 +62,72 @@ impl Default for ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// How many nodes; their ids begin with 1.
+    /// Sets the number of nodes. Node ids start at 1.
     pub fn nodes(self, nodes: u64) -> Self {
         Self { nodes, ..self }
     }
 
-    /// How many of them, the first ones, run the controller.
+    /// Sets the number of controller replicas. They run on the nodes with the lowest ids.
     pub fn controllers(self, controllers: u64) -> Self {
         Self { controllers, ..self }
     }
 
-    /// How many shards.
+    /// Sets the number of shards.
     pub fn shards(self, shards: u32) -> Self {
         Self { shards, ..self }
     }
 
-    /// The zones of the nodes, from the first one on; the rest has none.
+    /// Assigns zones to the nodes in id order. Any remaining nodes have no zone.
     pub fn zones(self, zones: &[&str]) -> Self {
         Self { zones: zones.iter().copied().map(str::to_owned).collect(), ..self }
     }
 
-    /// A setting of every node, as in its TOML file.
+    /// Sets a node setting on every node. `value` is written to the settings file as is, so it must be valid
+    /// TOML.
     pub fn setting(mut self, name: &str, value: impl Display) -> Self {
         self.settings.insert(name.to_owned(), value.to_string());
         self
     }
 
-    /// Variables in the environment of every node.
+    /// Sets the environment variables of every node.
     pub fn env_vars(self, env_vars: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         Self { env_vars: env_vars.iter().map(owned).collect(), ..self }
     }
 
-    /// Snapshots after every few entries.
+    /// Makes every group take a Raft snapshot every [`TINY_SNAPSHOT_ENTRIES`] log entries.
     pub fn tiny_snapshots(self) -> Self {
         self.setting("snapshot_log_entries", TINY_SNAPSHOT_ENTRIES)
     }
 
-    /// Moves slow enough to be caught in the act: chunks of 1 KiB, so many bytes per second. Most of them come as tables all the same.
+    /// Slows shard moves so that a test can observe each phase: chunks of 1 KiB, limited to
+    /// `bytes_per_second`. Also enables [`Self::tiny_ssts`], so that most chunks are still ingested as SSTs.
     pub fn slow_moves(self, bytes_per_second: u64) -> Self {
         self.setting("chunk_bytes", 1024).setting("move_bytes_per_second", bytes_per_second).tiny_ssts()
     }
 
-    /// Whatever brings some rows brings them as a table.
+    /// Lowers the size from which a bulk write is ingested as an SST to 300 bytes.
     pub fn tiny_ssts(self) -> Self {
         self.setting("bulk_bytes_min", 300)
     }
 
-    /// Every connection, of clients and between nodes, goes through a proxy that injects these faults.
+    /// Routes every connection, from clients and between nodes, through a proxy that injects these faults.
     pub fn link_faults(self, link_faults: LinkFaults) -> Self {
         Self { link_faults: Some(link_faults), ..self }
     }
 
-    /// Every node serves HTTP as well, for [`Cluster::http`].
+    /// Enables the HTTP endpoint on every node, for [`Cluster::http`].
     pub fn http(self) -> Self {
         Self { http: true, ..self }
     }
 
-    /// The weight of the test for the [`limiter`]. The default is light, or medium for five or more nodes.
+    /// Sets the test's weight for the [`limiter`]. The default is light, or medium for five or more nodes.
     pub fn weight(self, weight: Weight) -> Self {
         Self { weight: Some(weight), ..self }
     }
 
-    /// Starts the processes, waits until the controller leads and knows all nodes. Waits for the limiter first.
+    /// Acquires a [`limiter`] permit, starts the nodes, and waits until the controller has a leader and has
+    /// registered every node.
     pub async fn start(self) -> Cluster {
         let weight = self.weight.unwrap_or(if self.nodes < 5 { Weight::Light } else { Weight::Medium });
         let permit = limiter::acquire(weight).await;
@@ -183,12 +187,12 @@ impl ClusterBuilder {
     }
 }
 
-/// Whether directories stay after the test, for people who look into one.
+/// Whether to keep the cluster's directory after the test, for debugging.
 fn should_keep_dirs() -> bool {
     std::env::var_os("KEEP_CLUSTERS").is_some()
 }
 
-/// Waits until every process accepts connections; says why one does not.
+/// Waits until every node accepts connections. Fails, with the node's log, if one exits or times out.
 async fn wait_listening(nodes: &BTreeMap<u64, NodeProcess>) -> Result<(), String> {
     let deadline = Instant::now() + LISTEN_TIMEOUT;
     for process in nodes.values() {
@@ -196,14 +200,14 @@ async fn wait_listening(nodes: &BTreeMap<u64, NodeProcess>) -> Result<(), String
         while tokio::net::TcpStream::connect(address).await.is_err() {
             if let Some(status) = process.exit_status() {
                 return Err(format!(
-                    "node {} ended ({status}):\n{}",
+                    "node {} exited ({status}):\n{}",
                     process.spec().node,
                     process.log_tail()
                 ));
             }
             if Instant::now() >= deadline {
                 return Err(format!(
-                    "{address} does not listen after {LISTEN_TIMEOUT:?}:\n{}",
+                    "{address} is not listening after {LISTEN_TIMEOUT:?}:\n{}",
                     process.log_tail()
                 ));
             }

@@ -1,4 +1,4 @@
-//! Plain gRPC to one node, without the client library: for what a library would never send.
+//! Raw gRPC calls to individual nodes, for requests that the client library would never send.
 
 use std::time::Duration;
 
@@ -17,67 +17,73 @@ use tonic::Status;
 
 use super::{Cluster, eventually};
 
-/// How long a request may be sent round until somebody leads.
+/// How long a request is retried across the nodes while looking for the leader.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request to change something, as it travels.
+/// A controller command in its protobuf form.
 #[derive(Clone, Debug)]
 pub enum AdminRequest {
-    /// New groups.
+    /// Adds groups.
     Join(Join),
-    /// Groups go.
+    /// Removes groups.
     Leave(Leave),
-    /// A shard moves.
+    /// Moves a shard.
     Move(Move),
 }
 
 impl Cluster {
-    /// The shard groups' service of one node.
+    /// Returns a `ShardKvService` client connected directly to `node`.
     pub fn kv_client(&self, node: u64) -> ShardKvServiceClient<GrpcService> {
-        // What a test sends on purpose may be larger than what a node takes.
+        // Some tests deliberately send messages above the node's size limit.
         ShardKvServiceClient::new(self.service(node))
             .max_decoding_message_size(4 * MESSAGE_BYTES_MAX)
             .max_encoding_message_size(4 * MESSAGE_BYTES_MAX)
     }
 
-    /// The controller's service of one node.
+    /// Returns a `ShardCtrlerService` client connected directly to `node`.
     pub fn ctrl_client(&self, node: u64) -> ShardCtrlerServiceClient<GrpcService> {
         ShardCtrlerServiceClient::new(self.service(node)).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     fn service(&self, node: u64) -> GrpcService {
         let address = &self.node(node).spec().listen;
-        self.env()
-            .network
-            .connect(address, ConnectionClass::Client)
-            .expect("an address of ours is well formed")
+        self.env().network.connect(address, ConnectionClass::Client).expect("the node's address is valid")
     }
 
-    /// The controller's numbers, as one node has them.
+    /// Returns the status of the controller replica on `node`.
+    ///
+    /// # Errors
+    /// Returns the gRPC status if the call fails.
     pub async fn ctrl_status(&self, node: u64) -> Result<GetStatusResponse, Status> {
         self.ctrl_client(node).get_status(GetStatusRequest {}).await.map(tonic::Response::into_inner)
     }
 
-    /// What one controller replica has applied: a configuration (none: the latest) and the directory.
+    /// Returns config `num` (`None`: the latest) and the registry, as applied by the controller replica on
+    /// `node`.
+    ///
+    /// # Errors
+    /// Returns the gRPC status if the call fails.
     pub async fn query_stale(&self, node: u64, num: Option<u64>) -> Result<QueryResponse, Status> {
         let request = QueryRequest { num, registry: true, stale: true };
         self.ctrl_client(node).query(request).await.map(tonic::Response::into_inner)
     }
 
-    /// Sends a request to whoever leads the controller, with a fresh request id.
+    /// Sends a request to the controller leader, with a random request id.
     pub async fn admin_request(&self, request: AdminRequest) -> Response {
         self.admin_request_with_id(rand::rng().random(), request).await
     }
 
-    /// The same with a request id of one's own.
+    /// Sends a request with the given id to each running node in turn until the controller leader responds.
     pub async fn admin_request_with_id(&self, request_id: u64, request: AdminRequest) -> Response {
-        eventually("the controller answers", WAIT_TIMEOUT, async || {
+        eventually("the controller responds", WAIT_TIMEOUT, async || {
             let running = self.nodes().into_iter().filter(|node| self.node(*node).is_running());
-            let mut last_error = "no node runs".to_owned();
+            let mut last_error = "no node is running".to_owned();
             for node in running {
                 match send_admin_request(self.ctrl_client(node), request_id, request.clone()).await {
                     Ok(AdminResponse { response: Some(response), .. }) => return Ok(response),
-                    Ok(AdminResponse { leader, .. }) => last_error = format!("node {node} names {leader:?}"),
+                    Ok(AdminResponse { leader, .. }) => {
+                        last_error = format!("node {node} redirects to {leader:?}")
+                    }
                     Err(status) => last_error = format!("node {node}: {status}"),
                 }
             }
@@ -88,12 +94,12 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Sends one operation to whoever is right for it among these groups, again and again with the same id, until it is
-    /// answered with an outcome or a refusal that asking again does not change.
+    /// Sends `command` to every combination of a running node and a group in `gids`, always with the same
+    /// write id, until one returns a reply that is not retryable.
     pub async fn command(&self, gids: &[u64], command: &CommandRequest) -> Reply {
-        eventually("a group answers", WAIT_TIMEOUT, async || {
+        eventually("a group replies", WAIT_TIMEOUT, async || {
             let running = self.nodes().into_iter().filter(|node| self.node(*node).is_running());
-            let mut last_error = "no node runs".to_owned();
+            let mut last_error = "no node is running".to_owned();
             for (node, gid) in running.flat_map(|node| gids.iter().map(move |gid| (node, *gid))) {
                 let request = CommandRequest { gid, timeout_ms: 2000, ..command.clone() };
                 match self.kv_client(node).command(request).await.map(tonic::Response::into_inner) {

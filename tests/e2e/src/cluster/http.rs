@@ -1,4 +1,4 @@
-//! The operators' HTTP door of a node, asked as plainly as it gets.
+//! A minimal HTTP/1.1 client for a node's HTTP endpoint.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -6,22 +6,24 @@ use tokio::net::TcpStream;
 use super::Cluster;
 
 impl Cluster {
-    /// One request, `GET /metrics` for example, to a node that was started with this door. Gives the status and the body.
+    /// Sends one request, such as `GET /metrics`, with `json` as its body. Returns the status code and the
+    /// response body. The cluster must have been built with
+    /// [`ClusterBuilder::http`](super::ClusterBuilder::http).
     pub async fn http(&self, node: u64, request_line: &str, json: &str) -> (u16, String) {
         let address = self.node(node).spec().http.as_deref().expect("the cluster was built with HTTP");
         let head = format!("{request_line} HTTP/1.1\r\nhost: {address}\r\nconnection: close");
         let body = format!("content-type: application/json\r\ncontent-length: {}\r\n\r\n{json}", json.len());
         let mut stream = TcpStream::connect(address).await.expect("a running node listens");
-        stream.write_all(format!("{head}\r\n{body}").as_bytes()).await.expect("it takes a request");
+        stream.write_all(format!("{head}\r\n{body}").as_bytes()).await.expect("the request is sent");
         let mut response = String::new();
-        stream.read_to_string(&mut response).await.expect("it answers in text");
+        stream.read_to_string(&mut response).await.expect("the response is UTF-8");
         let (head, body) =
             response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{request_line}: {response:?}"));
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
         (status.unwrap_or_else(|| panic!("{request_line}: {head}")), body.to_owned())
     }
 
-    /// One sample of a node's metrics, without the project's prefix and with its labels.
+    /// Returns the value of one metric. `name` includes the labels but not the `flotilla_` prefix.
     pub async fn metric(&self, node: u64, name: &str) -> u64 {
         let (_, page) = self.http(node, "GET /metrics", "").await;
         let value = |line: &str| line.strip_prefix(&format!("flotilla_{name} "))?.parse().ok();

@@ -1,9 +1,9 @@
 //! Limits how many tests run processes at the same time, weighted by the CPU they use.
 //!
-//! Most tests mostly wait, so several can share a small machine. A CPU-starved cluster, however, holds
-//! spurious elections and misses deadlines. Every test therefore holds a [`Permit`] while its processes run.
-//! [`Builder::start`](super::Builder::start) acquires one; a test that needs a greater weight than that, or
-//! that starts processes in another way, calls [`acquire`] first.
+//! Tests spend most of their time waiting, so several can share a small host. A CPU-starved cluster, however,
+//! holds spurious elections and misses deadlines. Every test therefore holds a [`Permit`] while its processes
+//! run. [`ClusterBuilder::start`](super::ClusterBuilder::start) acquires one; a test that needs a greater
+//! weight than that, or that starts processes in another way, calls [`acquire`] first.
 
 use std::cell::RefCell;
 use std::sync::{Arc, LazyLock, Weak};
@@ -16,10 +16,10 @@ const WEIGHT_PER_CPU: usize = 6;
 /// With two CPUs every weight fits. Beyond four, the disk that all nodes fsync to is the limit.
 const CPUS_MIN: usize = 2;
 const CPUS_MAX: usize = 4;
-/// The limit on open files to ask for. Several tests at once hold a thousand connections each.
+/// The limit on open files to request. Several tests at once hold a thousand connections each.
 const OPEN_FILES_LIMIT: u64 = 1 << 16;
 
-/// How much of the machine a test uses.
+/// How much of the host a test uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Weight {
     /// A small cluster that is mostly idle. Six fit on two CPUs.
@@ -30,7 +30,7 @@ pub enum Weight {
     Heavy = 8,
 }
 
-/// A test's share of the machine. It is released when the last clone is dropped.
+/// A test's share of the host. It is released when the last clone is dropped.
 pub type Permit = Arc<SemaphorePermit<'static>>;
 
 static CAPACITY: LazyLock<Semaphore> = LazyLock::new(|| {
@@ -63,7 +63,7 @@ fn raise_open_files_limit() {
     let target = maximum.map_or(OPEN_FILES_LIMIT, |maximum| maximum.min(OPEN_FILES_LIMIT));
     if current.is_some_and(|current| current < target) {
         setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum })
-            .expect("it is within the hard limit");
+            .expect("the new limit is within the hard limit");
     }
 }
 

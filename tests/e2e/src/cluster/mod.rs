@@ -1,21 +1,23 @@
-//! Whole clusters of real processes, for tests.
+//! Test clusters made of real `flotilla node` processes, with real RocksDB, fsync and gRPC on loopback.
 //!
-//! ```text
-//!   Cluster::builder() --start--> processes, each: a directory, a port, a log     (process, ports, builder)
-//!        |                               ^
-//!        |  kill9, stop, pause, wipe ... |  proxies before them, if the network is to be bad (crate::proxy)
-//!        v                               |
-//!   wait_* : look at GetStatus of all nodes until it is so, or say why it is not  (view, eventually, wait)
-//!   client(), join(), leave(), move_shard(): through the client library          (admin)
-//!   finish(): replicas have equal digests, no node panicked, none died unasked   (verify)
-//! ```
+//! A typical test goes through these steps:
 //!
-//! * Real RocksDB, real fsync, real gRPC on loopback. [`limiter`] bounds how many clusters run at a time.
-//! * Dropping a cluster kills its processes, by their ids; a failing test prints the end of each log.
-//!   `KEEP_CLUSTERS=1` leaves the directories where they are.
-//! * A fault is proved to have fired where it is made: a killed process has died, a paused one is stopped.
+//! | step | methods | modules |
+//! |---|---|---|
+//! | start the nodes, each with a directory, a port and a log | [`Cluster::builder`] | `builder`, `process` |
+//! | configure groups and shards | [`Cluster::join`], [`Cluster::leave`] | `admin` |
+//! | inject faults | [`Cluster::kill9`], [`NodeProcess::pause`], [`Cluster::proxy`] | `process` |
+//! | poll `GetStatus` on all nodes until a condition holds | [`Cluster::wait_view`] | `view`, [`wait`] |
+//! | check the invariants | [`Cluster::finish`] | [`verify`] |
 //!
-//! Absent: time travel. These tests wait in real time, so each keeps its waits short and its deadlines generous.
+//! * Helpers panic on failure, which fails the test.
+//! * Process faults are confirmed when they are injected: a killed process has exited, and a paused one is in
+//!   the stopped state.
+//! * Dropping a cluster kills its processes. A failing test prints the end of each node's log, and
+//!   `KEEP_CLUSTERS=1` keeps the cluster's directory.
+//! * [`limiter`] bounds how many clusters run at a time.
+//!
+//! Unlike the simulator, these tests run in real time. Keep sleeps short and deadlines generous.
 
 mod admin;
 pub mod binary;
@@ -48,66 +50,66 @@ pub use view::{ClusterView, NodeReplica};
 use crate::proxy::Proxy;
 use binary::CommandOutput;
 
-/// How long one call of a test's client may take, retries included: longer than any pause that a test makes.
+/// The timeout of one client call, retries included. It is longer than any outage that a test causes.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of real processes. Dropping it kills them.
 pub struct Cluster {
     nodes: BTreeMap<u64, NodeProcess>,
     proxies: BTreeMap<u64, Proxy>,
-    // After the processes: they must be gone before their directory goes.
+    // Declared after `nodes`, so that the processes are killed before their directory is removed.
     dir: TempDir,
     env: Environment,
     _permit: limiter::Permit,
 }
 
 impl Cluster {
-    /// A cluster to be.
+    /// Returns a builder with the default options.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::default()
     }
 
-    /// A node's process.
+    /// Returns the process of `node`.
     pub fn node(&self, node: u64) -> &NodeProcess {
         self.nodes.get(&node).unwrap_or_else(|| panic!("this cluster has no node {node}"))
     }
 
-    /// Every node's id.
+    /// Returns the ids of all nodes, running or not.
     pub fn nodes(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
-    /// A directory for whatever a test wants to write.
+    /// Returns the cluster's temporary directory. Tests may put their own files there.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The world that the tests' own clients live in.
+    /// Returns the environment that the harness uses to connect to the nodes.
     pub fn env(&self) -> &Environment {
         &self.env
     }
 
-    /// The proxy before a node, in a cluster with link faults.
+    /// Returns the proxy in front of `node`. Requires [`ClusterBuilder::link_faults`].
     pub fn proxy(&self, node: u64) -> &Proxy {
-        self.proxies.get(&node).unwrap_or_else(|| panic!("there is no proxy before node {node}"))
+        self.proxies.get(&node).unwrap_or_else(|| panic!("there is no proxy in front of node {node}"))
     }
 
-    /// Where clients reach the nodes.
+    /// Returns the advertised addresses of all nodes.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|process| process.spec().advertise.clone()).collect()
     }
 
-    /// A new client, with a session of its own.
+    /// Connects a new client, which has its own session.
     pub async fn client(&self) -> Client {
         self.client_with_timeout(CLIENT_TIMEOUT).await
     }
 
-    /// A new client whose calls have so much time.
+    /// Connects a new client whose calls time out after `timeout`.
     pub async fn client_with_timeout(&self, timeout: Duration) -> Client {
         let options = ClientOptions::new(self.endpoints()).timeout(timeout);
-        // A world of its own: it shares no connection with other clients.
+        // A separate environment, so that the client shares no connection with other clients.
         let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
-        connected.unwrap_or_else(|error| panic!("no client could connect: {error}"))
+        connected.unwrap_or_else(|error| panic!("the client cannot connect: {error}"))
     }
 
     /// Runs `flotilla` with this cluster's endpoints and a generous timeout.
@@ -129,7 +131,7 @@ impl Cluster {
         binary::run_lab(&[&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat()).await
     }
 
-    /// What every running node says of itself now. Asked directly, also where proxies stand before the nodes.
+    /// Collects the current status of every running node, bypassing any proxies.
     pub async fn view(&self) -> ClusterView {
         let running = self.nodes.iter().filter(|(_, process)| process.is_running());
         let addresses: Vec<_> =
@@ -137,7 +139,7 @@ impl Cluster {
         ClusterView::collect(&self.env, &addresses).await
     }
 
-    /// Kills these nodes at once.
+    /// Kills these nodes with SIGKILL.
     pub fn kill9(&self, nodes: &[u64]) {
         nodes.iter().for_each(|node| self.node(*node).kill9());
     }
@@ -147,7 +149,7 @@ impl Cluster {
         nodes.iter().for_each(|node| self.node(*node).restart());
     }
 
-    /// Stops these nodes politely, one after the other.
+    /// Stops these nodes gracefully, one after the other.
     pub async fn stop(&self, nodes: &[u64]) {
         for node in nodes {
             self.node(*node).stop().await;

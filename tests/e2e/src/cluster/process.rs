@@ -1,4 +1,4 @@
-//! One node: a real process with a directory, which can be killed, stopped, paused, started again and wiped.
+//! A node process and its directory. Tests can kill, stop, pause, restart and wipe it.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,35 +11,35 @@ use tokio::time::{Instant, sleep};
 
 use super::binary;
 
-/// How long a polite stop may take.
+/// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often to look whether a process has ended.
+/// How often to check whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How much of a log is shown when a test fails.
+/// The number of log lines printed when a test fails.
 const TAIL_LINES: usize = 40;
 
-/// What a node is started with.
+/// The arguments, settings and environment of a node process.
 #[derive(Clone, Debug)]
 pub struct NodeSpec {
-    /// Its id.
+    /// The node id.
     pub node: u64,
-    /// 32 hex digits.
+    /// The cluster id, as 32 hex digits.
     pub cluster: String,
-    /// Where it listens.
+    /// The gRPC listen address.
     pub listen: String,
-    /// Where others reach it: itself, or a proxy before it.
+    /// The address that clients and other nodes use: the listen address, or a proxy in front of it.
     pub advertise: String,
-    /// Where it serves HTTP, if it does.
+    /// The HTTP listen address, if HTTP is enabled.
     pub http: Option<String>,
     /// Ids and addresses of the controllers.
     pub controllers: Vec<(u64, String)>,
-    /// How many shards the cluster has.
+    /// The number of shards. Only used for bootstrap.
     pub shards: u32,
-    /// Its failure domain; may be empty.
+    /// The failure domain, or empty for none.
     pub zone: String,
-    /// Settings, as TOML.
+    /// The contents of the TOML settings file.
     pub settings: String,
-    /// Variables in its environment.
+    /// Additional environment variables.
     pub env_vars: Vec<(String, String)>,
 }
 
@@ -51,33 +51,33 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// A node that is not running yet, with a directory of its own below `parent`.
+    /// Creates the node's directory under `parent` and writes its settings file. Does not start the node.
     pub fn new(spec: NodeSpec, parent: &Path) -> Self {
         let dir = parent.join(format!("node-{}", spec.node));
-        fs::create_dir_all(&dir).expect("a temporary directory takes another one");
-        fs::write(dir.join("settings.toml"), &spec.settings).expect("a temporary directory takes a file");
+        fs::create_dir_all(&dir).expect("the node directory can be created");
+        fs::write(dir.join("settings.toml"), &spec.settings).expect("the settings file can be written");
         Self { spec, dir, child: Mutex::new(None) }
     }
 
-    /// What it is started with.
+    /// Returns the spec that the node was created with.
     pub fn spec(&self) -> &NodeSpec {
         &self.spec
     }
 
-    /// Where its data is.
+    /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Where it writes its log.
+    /// Returns the file that receives the node's stdout and stderr, across restarts.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// Starts it; `bootstrap` creates the cluster.
+    /// Starts the process. With `bootstrap`, the node creates the cluster.
     pub fn start(&self, bootstrap: bool) {
-        let mut child = self.child.lock().expect("nobody panics while holding a child");
-        assert!(child.is_none(), "node {} runs already", self.spec.node);
+        let mut child = self.child.lock().expect("the lock is not poisoned");
+        assert!(child.is_none(), "node {} is already running", self.spec.node);
         let log =
             File::options().create(true).append(true).open(self.log_path()).expect("a log can be opened");
         let mut command = binary::command_with_pdeathsig(&binary::flotilla_path());
@@ -86,11 +86,14 @@ impl NodeProcess {
             command.env_remove(name);
         }
         command.envs(self.spec.env_vars.iter().cloned());
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("the log handle can be cloned"))
+            .stderr(log);
         *child = Some(command.spawn().expect("the binary can be started"));
     }
 
-    /// The command line after `flotilla_path`.
+    /// Returns the arguments to `flotilla` that start this node.
     pub fn arguments(&self, bootstrap: bool) -> Vec<String> {
         let spec = &self.spec;
         let controllers: Vec<_> =
@@ -118,37 +121,38 @@ impl NodeProcess {
         arguments
     }
 
-    /// Whether its process is there (paused counts).
+    /// Returns whether the process is alive. A paused process counts as running.
     pub fn is_running(&self) -> bool {
         self.exit_status().is_none() && self.pid().is_some()
     }
 
-    /// How it ended, if it was started and has ended.
+    /// Returns the exit status if the process has exited on its own. A node ended by [`Self::kill9`] or
+    /// [`Self::stop`] has none.
     pub fn exit_status(&self) -> Option<ExitStatus> {
-        let mut child = self.child.lock().expect("nobody panics while holding a child");
-        child.as_mut().and_then(|child| child.try_wait().expect("a child of ours can be waited for"))
+        let mut child = self.child.lock().expect("the lock is not poisoned");
+        child.as_mut().and_then(|child| child.try_wait().expect("the child can be waited for"))
     }
 
-    /// Its process, if it was started.
+    /// Returns the process id, if the node has been started and not killed or stopped since.
     pub fn pid(&self) -> Option<Pid> {
-        self.child.lock().expect("nobody panics while holding a child").as_ref().map(Pid::from_child)
+        self.child.lock().expect("the lock is not poisoned").as_ref().map(Pid::from_child)
     }
 
     fn signal(&self, signal: Signal) {
         let pid = self.pid().unwrap_or_else(|| panic!("node {} was not started", self.spec.node));
-        assert!(self.is_running(), "node {} has ended by itself:\n{}", self.spec.node, self.log_tail());
-        kill_process(pid, signal).expect("a running child of ours takes signals");
+        assert!(self.is_running(), "node {} exited unexpectedly:\n{}", self.spec.node, self.log_tail());
+        kill_process(pid, signal).expect("the signal can be sent");
     }
 
-    /// SIGKILL, and proof that it worked.
+    /// Sends SIGKILL and waits until the process has exited.
     pub fn kill9(&self) {
         self.signal(Signal::KILL);
-        let child = self.child.lock().expect("nobody panics while holding a child").take();
-        let status = child.expect("it was running").wait().expect("a child of ours can be waited for");
-        assert!(!status.success(), "node {} was killed and says that it ended well", self.spec.node);
+        let child = self.child.lock().expect("the lock is not poisoned").take();
+        let status = child.expect("the node was running").wait().expect("the child can be waited for");
+        assert!(!status.success(), "node {} was killed but exited successfully", self.spec.node);
     }
 
-    /// SIGTERM; waits until it has ended well.
+    /// Sends SIGTERM, waits until the process has exited, and asserts that it exited successfully.
     pub async fn stop(&self) {
         self.signal(Signal::TERM);
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -168,7 +172,7 @@ impl NodeProcess {
         self.clear_child();
     }
 
-    /// SIGSTOP, and proof that it worked.
+    /// Sends SIGSTOP and waits until the process is in the stopped state.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
         let state = self.process_state();
@@ -178,45 +182,45 @@ impl NodeProcess {
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        panic!("node {} was paused and is in state {state:?}", self.spec.node);
+        panic!("node {} was sent SIGSTOP but is in state {state:?}", self.spec.node);
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// The kernel's letter for the process: R, S, D, T (stopped), Z.
+    /// Returns the state from `/proc/<pid>/stat`: R, S, D, T (stopped) or Z.
     fn process_state(&self) -> Option<char> {
         let pid = self.pid()?.as_raw_nonzero();
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         stat.rsplit_once(") ")?.1.chars().next()
     }
 
-    /// Forgets an ended process, so that the node can be started again.
+    /// Forgets an exited process, so that the node can be started again.
     fn clear_child(&self) {
-        *self.child.lock().expect("nobody panics while holding a child") = None;
+        *self.child.lock().expect("the lock is not poisoned") = None;
     }
 
-    /// Starts it again after it was stopped or killed.
+    /// Starts the node again after it was stopped or killed.
     pub fn restart(&self) {
-        assert!(!self.is_running(), "node {} runs", self.spec.node);
+        assert!(!self.is_running(), "node {} is still running", self.spec.node);
         self.clear_child();
         self.start(false);
     }
 
-    /// Removes everything it has on disk; it must not be running.
+    /// Removes the data directory. The node must not be running.
     pub fn wipe(&self) {
-        assert!(!self.is_running(), "node {} runs: its disk cannot be wiped", self.spec.node);
+        assert!(!self.is_running(), "cannot wipe node {} while it is running", self.spec.node);
         fs::remove_dir_all(self.data_dir()).expect("a data directory can be removed");
     }
 
-    /// The whole log so far.
+    /// Returns the whole log, including earlier runs of the node.
     pub fn log_text(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
-    /// The end of its log.
+    /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = self.log_text();
         let lines: Vec<_> = text.lines().collect();
@@ -231,7 +235,7 @@ impl Drop for NodeProcess {
         }
         let child = self.child.get_mut().ok().and_then(Option::take);
         if let Some(mut child) = child {
-            // It may have ended by itself; then there is nothing to kill.
+            // Killing fails only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

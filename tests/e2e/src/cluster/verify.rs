@@ -1,4 +1,4 @@
-//! What must hold of every cluster at the end of a test. Each check says what it does not see.
+//! Invariants that every cluster must satisfy at the end of a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,18 +8,20 @@ use flotilla_proto::kv_v1::ShardPhase;
 use super::view::fetch_digest;
 use super::{Cluster, ClusterView, eventually};
 
-/// How long replicas may take to be at the same index at once.
+/// How long the replicas of a group may take to reach the same applied index.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Ends a test: replicas hold the same bytes, nobody serves what another serves, no node panicked or died unasked.
+    /// Ends a test. Asserts that replicas have equal digests, that no two groups serve the same shard, and
+    /// that no node panicked or exited unexpectedly.
     pub async fn finish(self) {
         self.check_digests().await;
         check_single_owner(&self.view().await).unwrap_or_else(|reason| panic!("{reason}"));
         self.check_process_health();
     }
 
-    /// Replicas of a group at the same applied index have equal digests. (Not seen: replicas on nodes that are down.)
+    /// Waits until the replicas of each group are at the same applied index, and asserts that their digests
+    /// are equal. Replicas on nodes that are down are not checked.
     pub async fn check_digests(&self) {
         let view = self.view().await;
         let gids: BTreeSet<u64> = view
@@ -28,7 +30,7 @@ impl Cluster {
             .flat_map(|status| status.replicas.iter().map(|replica| replica.gid))
             .collect();
         for gid in gids {
-            eventually(&format!("the replicas of group {gid} can be compared"), WAIT_TIMEOUT, async || {
+            eventually(&format!("the replicas of group {gid} have converged"), WAIT_TIMEOUT, async || {
                 let view = self.view().await;
                 let nodes: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
                 self.compare_digests(gid, &nodes).await
@@ -44,7 +46,7 @@ impl Cluster {
         }
         let indices: BTreeSet<u64> = found.values().map(|(applied, _)| *applied).collect();
         if indices.len() > 1 {
-            return Err(format!("they are at different indices: {found:?}"));
+            return Err(format!("the applied indexes differ: {found:?}"));
         }
         let digests: BTreeSet<u64> = found.values().map(|(_, digest)| *digest).collect();
         assert!(
@@ -54,7 +56,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// No node panicked, and none died unasked. (Not seen: a panic whose message never reached the log.)
+    /// Asserts that no node panicked or exited unexpectedly. Panics are detected by their message in the log.
     pub fn check_process_health(&self) {
         for (node, process) in &self.nodes {
             let log = process.log_text();
@@ -66,21 +68,26 @@ impl Cluster {
                 process.log_tail()
             );
             if let Some(status) = process.exit_status() {
-                panic!("node {node} ended unasked with {status}:\n{}", process.log_tail());
+                panic!("node {node} exited unexpectedly with {status}:\n{}", process.log_tail());
             }
         }
     }
 }
 
-/// At one moment no two leaders say that they serve a shard at the same configuration. The moment is not quite one: nodes
-/// answer one after the other, so only equal configuration numbers count.
+/// Checks that no two group leaders report serving the same shard.
+///
+/// A view is not atomic, because the nodes respond at slightly different times and a shard can move in
+/// between. Two groups therefore only conflict if they report the same config number for the shard.
+///
+/// # Errors
+/// Names the shard and the two groups that serve it.
 pub fn check_single_owner(view: &ClusterView) -> Result<(), String> {
     let mut owners: BTreeMap<(u32, u64), u64> = BTreeMap::new();
     let gids: BTreeSet<u64> =
         view.nodes.values().flat_map(|status| status.replicas.iter().map(|replica| replica.gid)).collect();
     for gid in gids {
         for shard in view.group(gid).into_iter().flat_map(|group| &group.shards) {
-            // BePulling still serves, but as the owner of the configuration before.
+            // A `BePulling` shard is still served, but as of the previous config.
             if !matches!(shard.phase(), ShardPhase::Serving | ShardPhase::Gcing) {
                 continue;
             }
@@ -118,7 +125,7 @@ mod tests {
     #[test]
     fn two_owners_of_one_shard_are_detected() {
         assert_eq!(check_single_owner(&view(&[(1, 0, 5), (2, 1, 5)])), Ok(()));
-        assert_eq!(check_single_owner(&view(&[(1, 0, 5), (2, 0, 6)])), Ok(()), "asked at different moments");
+        assert_eq!(check_single_owner(&view(&[(1, 0, 5), (2, 0, 6)])), Ok(()), "the configs differ");
         assert!(check_single_owner(&view(&[(1, 0, 5), (2, 0, 5)])).is_err());
     }
 }

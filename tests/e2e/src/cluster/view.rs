@@ -1,4 +1,4 @@
-//! What every node says of itself at one moment, and what the tests want to know from that.
+//! The `GetStatus` responses of all nodes, and queries on them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,29 +14,29 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-/// How long one node may take to say how it is: a paused one must not hold up the others.
+/// The timeout of one `GetStatus` call. It is short so that a paused node does not delay the whole view.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the nodes that answered said, and why the others did not.
+/// The status of every node at roughly the same time.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
-    /// By node.
+    /// The status of each node that responded, by node id.
     pub nodes: BTreeMap<u64, GetStatusResponse>,
-    /// By node.
+    /// The error for each node that did not respond, by node id.
     pub unreachable: BTreeMap<u64, String>,
 }
 
-/// One replica of a group, on its node.
+/// A replica together with the node that hosts it.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeReplica<'a> {
-    /// The node.
+    /// The node id.
     pub node: u64,
-    /// The replica.
+    /// The replica's status.
     pub replica: &'a ReplicaStatus,
 }
 
 impl ClusterView {
-    /// Asks every node.
+    /// Calls `GetStatus` on all nodes concurrently.
     pub async fn collect(env: &Environment, addresses: &[(u64, String)]) -> Self {
         let requests =
             addresses.iter().map(async |(node, address)| (*node, fetch_status(env, address).await));
@@ -50,7 +50,7 @@ impl ClusterView {
         view
     }
 
-    /// Every replica of a group, on the nodes that answered.
+    /// Returns the replicas of a group on the nodes that responded.
     pub fn replicas(&self, gid: u64) -> impl Iterator<Item = NodeReplica<'_>> {
         let all = self.nodes.iter().flat_map(|(node, status)| {
             status.replicas.iter().map(|replica| NodeReplica { node: *node, replica })
@@ -58,42 +58,45 @@ impl ClusterView {
         all.filter(move |entry| entry.replica.gid == gid)
     }
 
-    /// The leader of a group: of several that believe to be, the one of the greatest term.
+    /// Returns the leader of a group. If several replicas claim to lead, returns the one with the highest
+    /// group incarnation and term.
     pub fn leader(&self, gid: u64) -> Option<NodeReplica<'_>> {
         let leaders = self.replicas(gid).filter(|entry| entry.replica.role == "leader");
         leaders.max_by_key(|entry| (entry.replica.incarnation, entry.replica.term))
     }
 
-    /// The nodes with replicas of a group that do not lead it.
+    /// Returns the nodes that host a replica of the group other than its leader.
     pub fn followers(&self, gid: u64) -> Vec<u64> {
         let leader = self.leader(gid).map(|entry| entry.node);
         self.replicas(gid).map(|entry| entry.node).filter(|node| Some(*node) != leader).collect()
     }
 
-    /// A group as its leader knows it.
+    /// Returns the group's status as reported by its leader.
     pub fn group(&self, gid: u64) -> Option<&GroupStatus> {
         self.leader(gid)?.replica.group.as_ref()
     }
 
-    /// One shard as a group's leader knows it; none also where it is simply absent.
+    /// Returns a shard's status as reported by the group's leader, or `None` if the group has no leader or
+    /// the shard is absent.
     pub fn shard(&self, gid: u64, shard: u32) -> Option<&ShardStatus> {
         self.group(gid)?.shards.iter().find(|status| status.shard == shard)
     }
 
-    /// Where a shard stands at a group's leader.
+    /// Returns a shard's phase at the group's leader. The phase is also `Absent` if there is no leader.
     pub fn phase(&self, gid: u64, shard: u32) -> ShardPhase {
         self.shard(gid, shard).map_or(ShardPhase::Absent, ShardStatus::phase)
     }
 
-    /// A line for each replica, for people who wonder why a test fails.
+    /// Formats the view for failure messages, one line per node and per replica.
     pub fn describe(&self) -> String {
         let mut lines = Vec::new();
         for (node, status) in &self.nodes {
             lines.push(format!("node {node}: config {}, revision {}", status.config, status.revision));
             lines.extend(status.replicas.iter().map(describe_replica));
         }
-        lines
-            .extend(self.unreachable.iter().map(|(node, reason)| format!("node {node} is silent: {reason}")));
+        lines.extend(
+            self.unreachable.iter().map(|(node, reason)| format!("node {node} is unreachable: {reason}")),
+        );
         lines.join("\n")
     }
 }
@@ -104,11 +107,11 @@ fn describe_replica(replica: &ReplicaStatus) -> String {
         "  group {gid} member {member}: {role} of term {term}, leader n{leader_node}, applied {applied} of {committed}"
     );
     if !replica.last_error.is_empty() {
-        line += &format!(", problem: {}", replica.last_error);
+        line += &format!(", last error: {}", replica.last_error);
     }
     if let Some(group) = &replica.group {
         line += &format!(
-            ", config {} settled {} debts {}:",
+            ", config {} settled {} pending source GCs {}:",
             group.config, group.settled, group.pending_source_gcs
         );
         for shard in &group.shards {
@@ -130,11 +133,14 @@ async fn fetch_status(env: &Environment, address: &str) -> Result<GetStatusRespo
         Ok(response) => {
             response.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
         }
-        Err(_) => Err(format!("no answer within {STATUS_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {STATUS_TIMEOUT:?}")),
     }
 }
 
-/// The digest of one replica, with the index it is of.
+/// Returns the applied index of one replica and its digest at that index.
+///
+/// # Errors
+/// Fails if the call fails or times out, or if the node hosts no replica of the group.
 pub async fn fetch_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
@@ -144,6 +150,6 @@ pub async fn fetch_digest(env: &Environment, address: &str, gid: u64) -> Result<
         }
         Ok(Ok(_)) => Err(format!("{address} hosts no replica of group {gid}")),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("no answer in time".to_owned()),
+        Err(_) => Err("GetDigest timed out".to_owned()),
     }
 }

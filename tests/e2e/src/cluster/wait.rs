@@ -1,4 +1,4 @@
-//! Waiting until a cluster is somewhere.
+//! Helpers that wait until a cluster reaches a given state.
 
 use std::time::Duration;
 
@@ -9,11 +9,12 @@ use flotilla_proto::kv_v1::ShardPhase;
 use super::eventually::{POLL_INTERVAL, eventually_with_interval};
 use super::{Cluster, ClusterView, eventually};
 
-/// Long enough for a loaded machine; nothing waits that long when all is well.
+/// The deadline of every wait. It allows for a heavily loaded host; passing tests wait far less.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// Waits for what `check` finds in a look at all nodes; fails with its reason and the look.
+    /// Polls the status of all nodes until `check` returns `Ok`. On timeout, fails the test with the last
+    /// error and the last view.
     pub async fn wait_view<T>(
         &self,
         description: &str,
@@ -22,7 +23,8 @@ impl Cluster {
         self.poll_view(POLL_INTERVAL, description, check).await
     }
 
-    /// The same for what lasts a few commits only: looks without a rest.
+    /// Like [`Self::wait_view`], but does not sleep between polls. Use it for states that last only a few
+    /// commits.
     pub async fn spin_wait_view<T>(
         &self,
         description: &str,
@@ -44,50 +46,51 @@ impl Cluster {
         .await
     }
 
-    /// Waits until the controller leads and has recorded every node.
+    /// Waits until the controller has a leader and has registered every node.
     pub(super) async fn wait_bootstrapped(&self) {
         let client = self.client().await;
         let expected = self.nodes();
-        eventually("the cluster is born", WAIT_TIMEOUT, async || {
+        eventually("the cluster is bootstrapped", WAIT_TIMEOUT, async || {
             let registry = client.admin().registry().await.map_err(|error| error.to_string())?;
             let registered: Vec<u64> = registry.nodes.iter().map(|record| record.node).collect();
             if registered == expected {
                 Ok(())
             } else {
-                Err(format!("registered are {registered:?} of {expected:?}"))
+                Err(format!("only nodes {registered:?} of {expected:?} are registered"))
             }
         })
         .await;
     }
 
-    /// Waits for a leader of a group; gives its node.
+    /// Waits until a group has a leader and returns the leader's node.
     pub async fn wait_leader(&self, gid: u64) -> u64 {
         let description = format!("group {gid} has a leader");
         self.wait_view(&description, |view| {
-            let leader = view.leader(gid).ok_or("nobody leads")?;
-            // Freshly elected, it may not yet know that it may read.
+            let leader = view.leader(gid).ok_or("no leader")?;
+            // A newly elected leader may not be able to serve reads yet.
             Ok(leader.node)
         })
         .await
     }
 
-    /// Waits for a leader of a group that is not `node`; gives its node.
+    /// Waits until a group has a leader on a node other than `node`, and returns that leader's node.
     pub async fn wait_leader_other_than(&self, gid: u64, node: u64) -> u64 {
         let description = format!("group {gid} has a leader other than node {node}");
         self.wait_view(&description, |view| {
             let leader = view.leader(gid).filter(|leader| leader.node != node);
-            leader.map(|leader| leader.node).ok_or("nobody else leads".to_owned())
+            leader.map(|leader| leader.node).ok_or("no other leader".to_owned())
         })
         .await
     }
 
-    /// Waits until every live group has settled the latest configuration and serves exactly its shards.
+    /// Waits until every live group has settled the latest config and serves exactly its shards. Returns that
+    /// config.
     pub async fn wait_settled(&self, client: &Client) -> ShardConfig {
         let mut reached = None;
-        eventually("every shard is where it belongs", WAIT_TIMEOUT, async || {
+        eventually("every group has settled the latest config", WAIT_TIMEOUT, async || {
             let admin = client.admin();
             let config = admin.query(None).await.map_err(|error| error.to_string())?;
-            let config = config.config.ok_or("the controller knows no configuration")?;
+            let config = config.config.ok_or("the controller returned no config")?;
             let registry = admin.registry().await.map_err(|error| error.to_string())?;
             let view = self.view().await;
             check_settled(&view, &config, &registry)
@@ -96,7 +99,7 @@ impl Cluster {
             Ok(())
         })
         .await;
-        reached.expect("set when the probe succeeds")
+        reached.expect("set when the check succeeds")
     }
 
     /// Waits until a group that left has been torn down everywhere.
@@ -108,29 +111,33 @@ impl Cluster {
             let remaining: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
             let gone = state.is_none_or(|state| state == GroupState::TornDown) && remaining.is_empty();
             let view_text = view.describe();
-            gone.then_some(()).ok_or(format!("it is {state:?}, with replicas on {remaining:?}\n{view_text}"))
+            gone.then_some(())
+                .ok_or(format!("the state is {state:?}, with replicas on {remaining:?}\n{view_text}"))
         })
         .await;
     }
 
-    /// Waits until a shard is in this phase at a group's leader.
+    /// Waits until a shard is in the `expected` phase at a group's leader.
     pub async fn wait_phase(&self, gid: u64, shard: u32, expected: ShardPhase) {
         self.wait_view(&format!("shard {shard} is {expected:?} at group {gid}"), |view| {
             let phase = view.phase(gid, shard);
-            if phase == expected { Ok(()) } else { Err(format!("it is {phase:?}")) }
+            if phase == expected { Ok(()) } else { Err(format!("the phase is {phase:?}")) }
         })
         .await;
     }
 }
 
-/// Whether every live group has settled `config` and serves exactly its shards.
+/// Checks that every live group has settled `config` and serves exactly its shards.
+///
+/// # Errors
+/// Describes the first group that has no leader, lags behind, or serves other shards.
 pub fn check_settled(view: &ClusterView, config: &ShardConfig, registry: &Registry) -> Result<(), String> {
     let live = registry.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
     for group in live {
         let gid = group.gid;
         let status = view.group(gid).ok_or(format!("group {gid} has no leader"))?;
         if status.settled < config.num {
-            return Err(format!("group {gid} has settled {} of {}", status.settled, config.num));
+            return Err(format!("group {gid} has settled config {}, not {}", status.settled, config.num));
         }
         let serving = status.shards.iter().filter(|shard| shard.phase() == ShardPhase::Serving);
         let mut serving: Vec<u32> = serving.map(|shard| shard.shard).collect();

@@ -1,4 +1,4 @@
-//! HTTP/2 by hand: just enough to be understood, and to be wrong on purpose. (RFC 9113, RFC 7541.)
+//! A minimal HTTP/2 client (RFC 9113, with HPACK from RFC 7541) that can send invalid frames on purpose.
 
 use std::time::Duration;
 
@@ -6,39 +6,39 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// What an HTTP/2 client says first.
+/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Frame types.
+/// Frame type: a part of a request or response body.
 pub const DATA: u8 = 0;
-/// A header block.
+/// Frame type: opens a stream with a header block.
 pub const HEADERS: u8 = 1;
-/// The end of a stream, at once.
+/// Frame type: terminates a stream immediately.
 pub const RST_STREAM: u8 = 3;
-/// Settings of the connection.
+/// Frame type: connection settings.
 pub const SETTINGS: u8 = 4;
-/// Are you there?
+/// Frame type: a liveness check that the peer must acknowledge.
 pub const PING: u8 = 6;
-/// More may be sent.
+/// Frame type: enlarges a flow-control window.
 pub const WINDOW_UPDATE: u8 = 8;
-/// The rest of a header block.
+/// Frame type: continues a header block.
 pub const CONTINUATION: u8 = 9;
 
-/// The flag of the last frame of a stream (on settings and ping: an acknowledgement).
+/// Flag: the last frame of a stream. On `SETTINGS` and `PING` frames, the same bit means `ACK`.
 pub const END_STREAM: u8 = 1;
-/// The flag of the last frame of a header block.
+/// Flag: the last frame of a header block.
 pub const END_HEADERS: u8 = 4;
 
-/// How long a write may take before the other side counts as not reading.
+/// How long a write may block before the server is considered to have stopped reading.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One frame.
+/// Encodes one frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("frames are short").to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A header block: every field literal, never indexed, not compressed.
+/// Encodes a header block in which every field is a literal, without indexing or Huffman coding.
 pub fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in fields {
@@ -51,7 +51,7 @@ pub fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     out
 }
 
-// HPACK's integer with a prefix of seven bits.
+// Encodes an HPACK integer with a 7-bit prefix (RFC 7541, section 5.1).
 fn encode_hpack_integer(out: &mut Vec<u8>, value: usize) {
     if value < 127 {
         return out.push(value as u8);
@@ -65,7 +65,7 @@ fn encode_hpack_integer(out: &mut Vec<u8>, value: usize) {
     out.push(rest as u8);
 }
 
-/// The header block of a gRPC call.
+/// Encodes the header block of a gRPC call. `extra_headers` may override the content type.
 pub fn grpc_headers(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let mut fields = vec![(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
     if !extra_headers.iter().any(|(name, _)| *name == "content-type") {
@@ -76,39 +76,41 @@ pub fn grpc_headers(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     header_block(&fields)
 }
 
-/// A gRPC message as it stands in DATA frames; the length may lie.
+/// Encodes a length-prefixed gRPC message. `length` need not match the length of `body`.
 pub fn grpc_message(compressed: u8, length: u32, body: &[u8]) -> Vec<u8> {
     [&[compressed][..], &length.to_be_bytes(), body].concat()
 }
 
-/// A gRPC message that tells the truth.
+/// Encodes an uncompressed gRPC message with the correct length prefix.
 pub fn valid_grpc_message(body: &[u8]) -> Vec<u8> {
     grpc_message(0, u32::try_from(body.len()).expect("messages are short"), body)
 }
 
-/// A connection. Whatever a write answers is the other side's right: it may hang up at any moment.
+/// A raw TCP connection. Failed writes do not fail the test, because the server may close the connection of a
+/// misbehaving client at any time.
 pub struct RawConnection(TcpStream);
 
 impl RawConnection {
-    /// Connects, saying nothing.
+    /// Connects without sending anything.
     pub async fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).await;
-        Self(stream.unwrap_or_else(|error| panic!("{address} accepts no connection: {error}")))
+        Self(stream.unwrap_or_else(|error| panic!("cannot connect to {address}: {error}")))
     }
 
-    /// Connects and says what every client says.
+    /// Connects, then sends the preface and a `SETTINGS` frame with the given payload.
     pub async fn handshake(address: &str, settings: &[u8]) -> Self {
         let mut raw = Self::connect(address).await;
         raw.write(&[PREFACE, &frame(SETTINGS, 0, 0, settings)].concat()).await;
         raw
     }
 
-    /// Writes; false: the other side hung up, or does not read.
+    /// Writes `bytes`. Returns false if the server has closed the connection or stopped reading.
     pub async fn write(&mut self, bytes: &[u8]) -> bool {
         matches!(timeout(WRITE_TIMEOUT, self.0.write_all(bytes)).await, Ok(Ok(())))
     }
 
-    /// Opens a stream with these headers and this much of a body; the frames are cut to what every server takes.
+    /// Opens a stream and sends `body` in frames of at most 16 KiB, the size that every server must accept.
+    /// With `end_stream`, the last `DATA` frame ends the stream. Returns false if the write fails.
     pub async fn send_request(&mut self, stream: u32, headers: &[u8], body: &[u8], end_stream: bool) -> bool {
         let mut bytes = frame(HEADERS, END_HEADERS, stream, headers);
         let mut chunks = body.chunks(16_384).peekable();
@@ -119,14 +121,15 @@ impl RawConnection {
         self.write(&bytes).await
     }
 
-    /// The same as [`RawConnection::drain`] where something must come: a busy node has ten seconds for its first byte. Gives how many came.
+    /// Like [`RawConnection::drain`], for when a response is expected: first waits up to 10 s for the first
+    /// byte, since the node may be busy. Returns the number of bytes received.
     pub async fn read_response(&mut self, idle_timeout: Duration) -> usize {
         drop(timeout(Duration::from_secs(10), self.0.peek(&mut [0])).await);
         self.drain(idle_timeout).await.0
     }
 
-    /// Reads and forgets until nothing comes for so long, or the other side hangs up. Gives how many bytes came and
-    /// whether it hung up.
+    /// Reads and discards data until nothing arrives for `idle_timeout` or the server closes the connection.
+    /// Returns the number of bytes read and whether the connection was closed.
     pub async fn drain(&mut self, idle_timeout: Duration) -> (usize, bool) {
         let (mut total, mut buffer) = (0, vec![0; 16_384]);
         loop {

@@ -1,8 +1,8 @@
-//! What no client library would send: HTTP/2 by hand, over raw TCP.
+//! Tools for sending a node traffic that no client library would produce.
 //!
-//! * [`h2`]: frames and header blocks, right or wrong as one likes.
-//! * [`samples`]: a valid request for every gRPC method, and mutations of those.
-//! * [`well_behaved`]: a client that goes on as if nothing were, and notes how long it waited.
+//! * [`h2`] writes valid or invalid HTTP/2 frames over raw TCP.
+//! * [`samples`] has a valid request for every gRPC method, and mutates them.
+//! * [`well_behaved`] runs a normal client during an attack and records its latencies.
 
 pub mod h2;
 pub mod samples;

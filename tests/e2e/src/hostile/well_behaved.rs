@@ -1,4 +1,4 @@
-//! A client that goes on as if nothing were: one write and one read after the other, each timed.
+//! A normal client that runs during an attack: it repeats a put and a get and records their latency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use flotilla_client::Client;
 use tokio::task::JoinHandle;
 
-/// Between two operations.
+/// The delay between two put-and-get pairs.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A running client.
+/// A handle to the running client.
 pub struct WellBehavedClient {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Vec<Duration>>,
 }
 
 impl WellBehavedClient {
-    /// Starts to write and read back; every operation must succeed.
+    /// Starts writing keys and reading them back in the background. Every operation must succeed.
     pub fn start(client: Client) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
@@ -43,7 +43,7 @@ impl WellBehavedClient {
         Self { stop, task }
     }
 
-    /// Stops; gives how long each pair of operations took, sorted.
+    /// Stops the client and returns the latency of each put-and-get pair, in ascending order.
     pub async fn stop(self) -> Vec<Duration> {
         self.stop.store(true, Ordering::Relaxed);
         let mut latencies = self.task.await.expect("every operation succeeds");

@@ -1,5 +1,5 @@
-//! `flotilla-lab bench` against a real cluster: what scripts lean on is there, figures fit together, and what was
-//! acknowledged is checked, also while a leader is killed.
+//! `flotilla-lab bench` against a real cluster: the JSON report has the fields that scripts rely on, its
+//! numbers are consistent, and acknowledged writes are verified, also across leader failures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ async fn start_cluster() -> Arc<Cluster> {
     cluster
 }
 
-/// A short run on few keys; its report.
+/// Runs a short benchmark on a few keys and returns its JSON report.
 async fn bench(cluster: &Cluster, extra_args: &[&str]) -> Value {
     let common_args =
         ["--json", "--keys", "200", "--value-size", "64", "--warm-up", "200ms", "--clients", "8"];
@@ -27,7 +27,7 @@ async fn bench(cluster: &Cluster, extra_args: &[&str]) -> Value {
 }
 
 fn number(report: &Value, field: &str) -> f64 {
-    report[field].as_f64().unwrap_or_else(|| panic!("{field} is no number in {report}"))
+    report[field].as_f64().unwrap_or_else(|| panic!("{field} is not a number in {report}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,8 +43,8 @@ async fn bench_measures_and_verifies_every_operation() {
         let latencies = ["p50_us", "p99_us", "max_us"].map(|field| number(&report, field));
         assert!(latencies.is_sorted() && latencies[0] > 0.0, "{report}");
         assert!(number(&report, "checks") > 0.0 && number(&report, "violations") == 0.0, "{report}");
-        assert!(number(&report, "server_cpu_us_per_op") > 0.0, "the nodes are on this machine: {report}");
-        assert!(number(&report["disk"], "fsync_p50_us") > 0.0 && number(&report["machine"], "cores") > 0.0);
+        assert!(number(&report, "server_cpu_us_per_op") > 0.0, "the nodes run on this host: {report}");
+        assert!(number(&report["disk"], "fsync_p50_us") > 0.0 && number(&report["host"], "cores") > 0.0);
     }
 }
 
@@ -56,15 +56,17 @@ async fn open_loop_bench_accounts_for_a_paused_leader() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!run.is_finished());
     let leader = cluster.wait_leader(1).await;
-    // One that is killed is replaced too soon for this.
+    // Pause the leader instead of killing it: a killed leader is replaced too quickly to show up in the
+    // latency.
     cluster.node(leader).pause();
     cluster.wait_leader_other_than(1, leader).await;
     cluster.node(leader).resume();
     let report = run.await.expect("the run ends");
     assert_eq!(number(&report, "violations"), 0.0, "{report}");
-    // Half of the shards had no leader for an election's time.
+    // Half of the shards had no leader for an election timeout.
     assert!(number(&report, "max_us") > 100_000.0, "{report}");
-    // Everybody on the schedule is accounted for: served, refused, or never sent because nobody was free.
+    // Every scheduled operation is counted: it succeeded, failed, or never started because no client was
+    // free.
     let [ops, errors, unstarted] = ["ops", "errors", "unstarted"].map(|field| number(&report, field));
     assert!((1199.0..=1201.0).contains(&(ops + errors + unstarted)) && ops > 100.0, "{report}");
 }
@@ -72,7 +74,8 @@ async fn open_loop_bench_accounts_for_a_paused_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bench_move_reports_pauses_and_throughput() {
     let cluster = start_cluster().await;
-    let arguments = ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--peace", "1s"];
+    let arguments =
+        ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--baseline", "1s"];
     let rates = ["--rate", "100", "--other-rate", "100"];
     let report = cluster.lab(&[&arguments[..], &rates].concat()).await.expect(0, &[]).json();
     assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
@@ -82,7 +85,7 @@ async fn bench_move_reports_pauses_and_throughput() {
     let hiccup_fields = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
     assert!(
         hiccup_fields.iter().all(|field| number(&report, field) > 0.0),
-        "no nap ends on the dot: {report}"
+        "every sleep overshoots a little: {report}"
     );
     assert!(group_fields.iter().all(|field| number(&report, field) > 0.0), "{report}");
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
@@ -92,14 +95,15 @@ async fn bench_move_reports_pauses_and_throughput() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_bench_move_verifies_moved_rows() {
     let cluster = start_cluster().await;
-    let arguments = ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--peace", "10ms"];
+    let arguments =
+        ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--baseline", "10ms"];
     let run = async |extra_args| cluster.lab(&[&arguments[..], &[extra_args]].concat()).await;
     let report = run("--json").await.expect(0, &[]).json();
     assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
     assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
     let lost = "{bench-move}fill-0000000007";
     cluster.flotilla(&["delete", lost]).await.expect(0, &[]);
-    run("--filled").await.expect(1, &[lost, "it is not there"]);
+    run("--prefilled").await.expect(1, &[lost, "the key is missing"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! Scenarios A1 to A7: the controller, over real gRPC, as real processes.
+//! The shard controller over real gRPC: Join, Leave, Move and Query, rebalancing, invalid requests and
+//! restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 const ALL_NODES: &[u64] = &[1, 2, 3];
 
-/// How many shards each group owns.
+/// Returns the number of shards that each group owns.
 fn shard_counts(config: &ShardConfig) -> BTreeMap<u64, usize> {
     let mut counts = BTreeMap::new();
     for gid in &config.shards {
@@ -28,7 +29,7 @@ fn shard_counts(config: &ShardConfig) -> BTreeMap<u64, usize> {
     counts
 }
 
-/// Every shard is on one of these groups, and none has two more than another.
+/// Asserts that only `gids` own shards and that their shard counts differ by at most one.
 #[track_caller]
 fn assert_balanced(config: &ShardConfig, gids: &[u64]) {
     let mut counts = shard_counts(config);
@@ -41,20 +42,20 @@ fn assert_balanced(config: &ShardConfig, gids: &[u64]) {
     assert!(max.zip(min).is_some_and(|(max, min)| max - min <= 1), "{counts:?}");
 }
 
-/// The nodes of a group's replicas, as the directory has them.
+/// Returns the nodes of a group's replicas, according to the registry.
 async fn members(cluster: &Cluster, client: &Client, gid: u64) -> Vec<u64> {
     let registry = cluster.registry(client).await;
     let group = registry.group(gid).unwrap_or_else(|| panic!("no group {gid} in {registry:?}"));
     group.replicas.iter().map(|replica| replica.node).collect()
 }
 
-/// Every configuration from 1 on.
+/// Returns the configs from 1 to `latest`.
 async fn config_history(client: &Client, latest: u64) -> Vec<ShardConfig> {
     let mut history = Vec::new();
     for num in 1..=latest {
         let config =
             client.admin().query(Some(num)).await.unwrap_or_else(|error| panic!("query {num}: {error}"));
-        history.push(config.config.unwrap_or_else(|| panic!("configuration {num} of {latest} is gone")));
+        history.push(config.config.unwrap_or_else(|| panic!("config {num} of {latest} is missing")));
     }
     history
 }
@@ -78,7 +79,7 @@ async fn join_and_leave_rebalance_and_survive_restarts() {
     assert!(matches!(refused, ClientError::Admin { code: Code::Refused, .. }), "{refused}");
 
     let latest = cluster.config(&client).await;
-    assert_eq!(latest.num, 3, "a refusal makes no configuration");
+    assert_eq!(latest.num, 3, "a refused request must not create a config");
     cluster.wait_torn_down(&client, 1).await;
     let before = config_history(&client, latest.num).await;
     for node in ALL_NODES {
@@ -123,14 +124,14 @@ async fn manual_move_creates_config_only_if_owner_changes() {
     }
     assert_eq!(config.shards, (0..10).map(expected_owner).collect::<Vec<_>>());
     let repeated = cluster.move_no_wait(&client, 0, 2).await;
-    assert_eq!(repeated, config.num, "nothing changed, so the number does not either");
+    assert_eq!(repeated, config.num, "a move to the current owner must not create a config");
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_joins_and_leaves_each_create_one_config() {
-    // Ten shards: at times there are more groups than shards.
+    // With only ten shards, there are at times more groups than shards.
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
     cluster.join_no_wait(&client, &[(1000, &[1, 2, 3])]).await;
@@ -148,7 +149,7 @@ async fn concurrent_joins_and_leaves_each_create_one_config() {
     join_all(admins).await;
     let remaining: Vec<u64> = (1..=10).chain([1000]).collect();
     let config = cluster.config(&client).await;
-    assert_eq!(config.num, 1 + 30, "each request made one configuration");
+    assert_eq!(config.num, 1 + 30, "each request creates one config");
     let registry = cluster.registry(&client).await;
     let live = registry.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
     assert_eq!(live.map(|group| group.gid).collect::<Vec<_>>(), remaining);
@@ -162,7 +163,7 @@ async fn concurrent_joins_and_leaves_each_create_one_config() {
     cluster.finish().await;
 }
 
-/// How many shards at least must change owner from `old` so that every live group of `new` has its share.
+/// Returns the fewest shards that must change owner to get from `old` to the shard counts of `new`.
 fn fewest_moves(old: &ShardConfig, new: &ShardConfig) -> usize {
     let shares = shard_counts(new);
     let kept = shard_counts(old)
@@ -187,7 +188,7 @@ async fn rebalance_moves_the_fewest_shards() {
             cluster.leave_no_wait(&client, leaving).await;
         }
         let new = cluster.config(&client).await;
-        assert_eq!(new.num, old.num + 1, "several groups in one request are one configuration");
+        assert_eq!(new.num, old.num + 1, "a request with several groups creates one config");
         let moved: Vec<(u64, u64)> = old
             .shards
             .iter()
@@ -224,23 +225,24 @@ async fn controller_replicas_return_identical_configs() {
     cluster.restart(&[leader]);
     assert_eq!(assert_same_configs(&cluster, settled.num).await, first, "after the leader was stopped");
 
-    // And a rebalance by another leader is one that all agree on, too.
+    // The replicas also agree on a rebalance computed after the leader change.
     let num = cluster.leave(&client, &[5]).await;
     assert_same_configs(&cluster, num).await;
     cluster.finish().await;
 }
 
-/// Every replica's every configuration, by its own word; they must be equal once all have applied `latest`.
+/// Reads configs 1 to `latest` from each replica with stale reads, asserts that all replicas agree, and
+/// returns the configs.
 async fn assert_same_configs(cluster: &Cluster, latest: u64) -> Vec<ShardConfig> {
     let mut per_node = Vec::new();
     for node in ALL_NODES {
         let mut configs = Vec::new();
         for num in 1..=latest {
             let config =
-                eventually(&format!("node {node} answers {num}"), Duration::from_secs(20), async || {
+                eventually(&format!("node {node} has config {num}"), Duration::from_secs(20), async || {
                     let response =
                         cluster.query_stale(*node, Some(num)).await.map_err(|status| status.to_string())?;
-                    response.config.ok_or(format!("it has none; its latest is {}", response.latest))
+                    response.config.ok_or(format!("the node's latest config is {}", response.latest))
                 })
                 .await;
             configs.push(config);
@@ -264,11 +266,11 @@ async fn invalid_admin_requests_are_refused_and_change_nothing() {
         for fragment in expected_text {
             assert!(
                 response.message.contains(fragment),
-                "{name}: {:?} does not say {fragment:?}",
+                "{name}: {:?} does not contain {fragment:?}",
                 response.message
             );
         }
-        assert_eq!(response.config, before.num, "{name}: the configuration changed");
+        assert_eq!(response.config, before.num, "{name}: the config changed");
     }
     assert_eq!(cluster.config(&client).await, before);
     assert_eq!(cluster.registry(&client).await.groups.len(), 2, "the controller and group 1");
@@ -280,7 +282,7 @@ async fn invalid_admin_requests_are_refused_and_change_nothing() {
     }
     assert_eq!(cluster.config(&client).await, before);
 
-    // A retry of one request acts once, and an answer lost is an answer given again.
+    // A retry with the same request id is applied once and gets the same response.
     let join_request = AdminRequest::Join(Join { groups: new_groups(&[(2, &[1, 2, 3])]) });
     let first = cluster.admin_request_with_id(4711, join_request.clone()).await;
     let second = cluster.admin_request_with_id(4711, join_request).await;
@@ -290,7 +292,7 @@ async fn invalid_admin_requests_are_refused_and_change_nothing() {
     cluster.finish().await;
 }
 
-/// What the controller must refuse, how, and which words must be in the refusal.
+/// Returns the invalid requests as (name, request, expected code, expected fragments of the message).
 fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'static str])> {
     let join = |gid: u64, nodes: &[u64]| {
         AdminRequest::Join(Join { groups: vec![NewGroup { gid, nodes: nodes.to_vec() }] })
@@ -307,13 +309,13 @@ fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'stat
         ("join with an unknown node", join(8, &[1, 2, 99]), Code::NotFound, &["node 99"]),
         ("join with too many members", join(8, &[1; 10]), Code::TooMany, &["10", "9"]),
         ("join of a gid twice", twice, Code::Invalid, &["group 8", "twice"]),
-        ("join of which half is good", partly_valid, Code::NotFound, &["node 77"]),
-        ("leave of what is not there", leave(&[42]), Code::NotFound, &["group 42"]),
+        ("join of one valid and one invalid group", partly_valid, Code::NotFound, &["node 77"]),
+        ("leave of an unknown gid", leave(&[42]), Code::NotFound, &["group 42"]),
         ("leave of gid 0", leave(&[0]), Code::Invalid, &["group 0"]),
-        ("leave of nothing", leave(&[]), Code::Invalid, &["gids"]),
-        ("leave of half nothing", leave(&[1, 42]), Code::NotFound, &["group 42"]),
+        ("leave without gids", leave(&[]), Code::Invalid, &["gids"]),
+        ("leave of a known and an unknown gid", leave(&[1, 42]), Code::NotFound, &["group 42"]),
         ("leave of the last group", leave(&[1]), Code::Refused, &["no group would remain"]),
-        ("leave of one twice", leave(&[1, 1]), Code::Invalid, &["twice"]),
+        ("leave of a gid twice", leave(&[1, 1]), Code::Invalid, &["twice"]),
         (
             "move of a shard out of range",
             AdminRequest::Move(Move { shard: 10, gid: 1 }),
@@ -326,7 +328,7 @@ fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'stat
             Code::NotFound,
             &["group 42"],
         ),
-        ("move to nobody", AdminRequest::Move(Move { shard: 0, gid: 0 }), Code::Invalid, &["group 0"]),
+        ("move to gid 0", AdminRequest::Move(Move { shard: 0, gid: 0 }), Code::Invalid, &["group 0"]),
     ]
 }
 
@@ -336,7 +338,7 @@ async fn queries_and_idle_time_append_no_log_entries() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let leader = cluster.wait_leader(0).await;
-    // What the groups still report after settling has been reported.
+    // Groups still send reports for a moment after they have settled.
     let before = wait_log_stable(&cluster, leader).await;
 
     let config = cluster.config(&client).await;
@@ -344,17 +346,17 @@ async fn queries_and_idle_time_append_no_log_entries() {
         client.admin().query(Some(num)).await.unwrap_or_else(|error| panic!("query {num}: {error}"));
     }
     sleep(Duration::from_secs(2)).await;
-    let after = cluster.ctrl_status(leader).await.expect("the leader answers");
-    assert_eq!((after.last_log, after.term), before, "log index and term after 500 queries and 2 s of peace");
+    let after = cluster.ctrl_status(leader).await.expect("the leader responds");
+    assert_eq!((after.last_log, after.term), before, "log index and term after 500 queries and 2 s idle");
     assert_eq!(shards_of(&config, 1).len(), 10);
     cluster.finish().await;
 }
 
-/// Last log index and term of the controller, once they have been the same for a second.
+/// Waits until the controller's last log index and term have not changed for a second, and returns them.
 async fn wait_log_stable(cluster: &Cluster, leader: u64) -> (u64, u64) {
     let mut previous = (0, 0);
     for _ in 0..20 {
-        let status = cluster.ctrl_status(leader).await.expect("the leader answers");
+        let status = cluster.ctrl_status(leader).await.expect("the leader responds");
         let now = (status.last_log, status.term);
         if now == previous && now.0 > 0 {
             return now;
@@ -381,7 +383,7 @@ async fn node_serves_grpc_health_and_reflection() {
         let serving = response.get_ref().status == i32::from(ServingStatus::Serving);
         if serving { Ok(()) } else { Err(format!("{response:?}")) }
     };
-    eventually("the node says that it serves", Duration::from_secs(10), health).await;
+    eventually("the node reports SERVING", Duration::from_secs(10), health).await;
 
     let request = ServerReflectionRequest {
         host: String::new(),
@@ -390,7 +392,7 @@ async fn node_serves_grpc_health_and_reflection() {
     let response = ServerReflectionClient::new(service())
         .server_reflection_info(futures::stream::iter([request]))
         .await
-        .expect("reflection answers")
+        .expect("the reflection call succeeds")
         .into_inner()
         .message()
         .await
@@ -402,12 +404,12 @@ async fn node_serves_grpc_health_and_reflection() {
         assert!(response.contains(name), "{name} is not among {response}");
     }
 
-    // With two of three nodes gone nobody leads, and the node must not call itself fit.
+    // With two of three nodes down there is no quorum, so the remaining node must report itself unhealthy.
     cluster.kill9(&[2, 3]);
     let check_unhealthy =
         || async { if health().await.is_err() { Ok(()) } else { Err("still serving".to_owned()) } };
-    eventually("the lonely node says that it does not serve", Duration::from_secs(20), check_unhealthy).await;
+    eventually("the remaining node is unhealthy", Duration::from_secs(20), check_unhealthy).await;
     cluster.restart(&[2, 3]);
-    eventually("it serves again", Duration::from_secs(20), health).await;
+    eventually("the node reports SERVING again", Duration::from_secs(20), health).await;
     cluster.finish().await;
 }

@@ -1,7 +1,8 @@
-//! Scenario B17: a move that is interrupted finishes, and goes on from where it was. Representative cases of
-//! {source leader, source follower, target leader, target follower, controller leader} x {each step} x {kill, pause}.
+//! An interrupted shard move resumes from where it was and finishes.
 //!
-//! Each test first sees the step, then strikes, and the harness proves that the process died or stopped.
+//! The tests are a sample of all combinations of victim (source or target leader or follower, controller
+//! leader), move phase, and fault (kill or pause). Each test waits until it observes the phase, then injects
+//! the fault.
 
 use flotilla_e2e::cluster::ClusterView;
 use flotilla_e2e::move_fixture::{MoveFixture, SOURCE, SOURCE_NODES, TARGET};
@@ -16,7 +17,7 @@ async fn move_resumes_after_source_leader_killed_mid_copy() {
     fixture.cluster.kill9(&[leader]);
     fixture.assert_resumes_from(bytes_copied).await;
     fixture.assert_little_resent(0).await;
-    // It finishes without the dead one.
+    // The move finishes while the killed node is still down.
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);
     fixture.finish().await;
@@ -122,7 +123,7 @@ async fn stalled_move_reports_unreachable_source() {
     let bytes_copied = fixture.move_to_mid_copy().await;
     fixture.cluster.kill9(SOURCE_NODES);
     let failing = |view: &ClusterView| {
-        let leader = view.leader(TARGET).ok_or("nobody leads")?;
+        let leader = view.leader(TARGET).ok_or("no leader")?;
         leader
             .replica
             .moves
@@ -131,9 +132,12 @@ async fn stalled_move_reports_unreachable_source() {
             .cloned()
             .ok_or_else(|| view.describe())
     };
-    let failing = fixture.cluster.wait_view("its attempts fail", failing).await;
+    let failing = fixture.cluster.wait_view("the move's retries fail", failing).await;
     assert!(failing.last_error.contains("group 1") && failing.eta_ms == 0, "{failing:?}");
-    fixture.cluster.flotilla(&["status"]).await.expect(1, &["retries: group 1"]);
+    let status = fixture.cluster.flotilla(&["status"]).await.expect(1, &[]).stdout;
+    // After a timeout the target backs off, and reports that instead of the connection error.
+    let errors = ["retries: group 1", "retries: a recent request to group 1"];
+    assert!(errors.iter().any(|error| status.contains(error)), "{status}");
     fixture.cluster.restart(SOURCE_NODES);
     fixture.assert_resumes_from(bytes_copied).await;
     fixture.finish().await;
@@ -146,16 +150,16 @@ async fn corrupt_chunk_is_rejected_and_refetched() {
     let for_source_proxies = |fixture: &MoveFixture, apply: fn(&Proxy)| {
         SOURCE_NODES.iter().for_each(|node| apply(fixture.cluster.proxy(*node)));
     };
-    // In the value of one row: nothing but the checksum can tell.
+    // Corrupt the value of one row. The chunk still decodes, so only its checksum can detect this.
     for_source_proxies(&fixture, |proxy| proxy.corrupt_responses_containing(b"first 20 ."));
     fixture.request_move().await;
     let refused = |view: &ClusterView| {
-        let leader = view.leader(TARGET).ok_or("nobody leads")?;
+        let leader = view.leader(TARGET).ok_or("no leader")?;
         let found =
-            leader.replica.moves.iter().any(|progress| progress.last_error.contains("arrived damaged"));
+            leader.replica.moves.iter().any(|progress| progress.last_error.contains("failed its checksum"));
         found.then_some(()).ok_or_else(|| view.describe())
     };
-    fixture.cluster.wait_view("the piece is refused", refused).await;
+    fixture.cluster.wait_view("the chunk is rejected", refused).await;
     for_source_proxies(&fixture, Proxy::heal);
     fixture.finish().await;
 }

@@ -1,4 +1,4 @@
-//! The named lock, over real processes: used alone, held by another, around work that fails, given back late, and raced for.
+//! Named locks on a real cluster: uncontended use, contention, failing work, a late release, and a race.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,44 +17,46 @@ async fn named_lock_is_mutually_exclusive() {
     let options = LockOptions::default();
     let admin = client.admin();
 
-    // Used alone; and again, for it is given back.
+    // Uncontended. The second iteration shows that the lock was released.
     for _ in 0..2 {
         let result = first.with_lock("alone", "one", options, async |grant| Ok::<_, ()>(grant.token)).await;
-        assert!(result.expect("nobody else wants it") > 0);
+        assert!(result.expect("the lock is uncontended") > 0);
     }
 
-    // Held by another: the second gives up after its retries, and has not begun.
-    let held = first.lock("held", "one", TTL, Duration::ZERO).await.expect("nobody has it");
+    // Held by another client: the second client fails after its retries, without running the work.
+    let held = first.lock("held", "one", TTL, Duration::ZERO).await.expect("the lock is free");
     let started = Instant::now();
-    let refused = second.with_lock("held", "two", options, async |_| Err::<(), _>("it has begun")).await;
-    match refused.expect_err("somebody holds it") {
+    let refused = second
+        .with_lock("held", "two", options, async |_| Err::<(), _>("the work ran without the lock"))
+        .await;
+    match refused.expect_err("the lock is held") {
         LockError::NotAcquired(error) => assert_eq!(error.kind(), ErrorKind::Admin(Code::Refused), "{error}"),
         LockError::Work(message) => panic!("{message}"),
     }
-    // Five attempts of a second with four pauses of a second, each a tenth more or less.
+    // Five attempts of 1 s each, and four pauses of 1 s with 10% jitter.
     let elapsed = started.elapsed().as_secs_f64();
-    assert!((8.5..12.0).contains(&elapsed), "it gave up after {elapsed} s");
+    assert!((8.5..12.0).contains(&elapsed), "the client gave up after {elapsed} s");
 
-    // The work's own error is not tried again, and the lock is free afterwards.
+    // An error from the work is not retried, and the lock is released afterwards.
     let attempts = AtomicU64::new(0);
     let failed = first.with_lock("fails", "one", options, async |_| {
         attempts.fetch_add(1, Ordering::Relaxed);
-        Err::<(), _>("the work's own")
+        Err::<(), _>("work failed")
     });
-    assert!(matches!(failed.await, Err(LockError::Work("the work's own"))));
+    assert!(matches!(failed.await, Err(LockError::Work("work failed"))));
     assert_eq!(attempts.load(Ordering::Relaxed), 1);
-    second.lock("fails", "two", TTL, Duration::ZERO).await.expect("it was given back");
+    second.lock("fails", "two", TTL, Duration::ZERO).await.expect("the lock was released");
 
-    // Given back after half a second: the second one gets it, with a greater token.
+    // Released after half a second: the waiting client acquires the lock with a greater fencing token.
     let release = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        admin.unlock("held", held.token).await.expect("its own");
+        admin.unlock("held", held.token).await.expect("the token is current");
     };
     let acquire = second.with_lock("held", "two", options, async |grant| Ok::<_, ()>(grant.token));
     let (token, ()) = tokio::join!(acquire, release);
-    assert!(token.expect("it is free by then") > held.token);
+    assert!(token.expect("the lock was released in time") > held.token);
 
-    // Two first uses race: one wins, and the other hears of it.
+    // Two clients race for a new lock. Exactly one wins, and the other gets an error.
     let no_wait = LockOptions { timeout: Duration::ZERO, retries: 0, ..options };
     let hold = async |_| {
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,4 +1,5 @@
-//! Moves that are taken back, watched, throttled and chased; groups that are made equal by weight.
+//! Shard moves: cancellation, progress reporting, rate limits, write throttling, and rebalancing by size and
+//! load.
 //!
 //! Nodes 1 to 3 run the controller and group 1; nodes 4 to 6 run group 2.
 
@@ -20,7 +21,7 @@ const CONTROLLER_NODES: &[u64] = &[1, 2, 3];
 const OTHER_NODES: &[u64] = &[4, 5, 6];
 const SHARDS: u32 = 4;
 
-/// Two groups apart from each other, and a shard of the first with these many rows of a kilobyte.
+/// Two groups on disjoint nodes, with one shard of group 1 filled with rows of 1 kB.
 struct TwoGroupFixture {
     cluster: Cluster,
     client: Client,
@@ -41,12 +42,13 @@ impl TwoGroupFixture {
         Self { cluster, client, shard, tag, rows }
     }
 
-    /// Orders the move to group 2 and waits until a part of it has arrived.
+    /// Requests the move to group 2 and waits until part of the shard has been copied. Returns the config
+    /// number.
     async fn move_to_mid_copy(&self) -> u64 {
         let config = self.cluster.move_no_wait(&self.client, self.shard, 2).await;
         let shard = self.shard;
         self.cluster
-            .wait_view("the copy is under way", |view| {
+            .wait_view("the base phase is in progress", |view| {
                 let moving =
                     view.shard(2, shard).and_then(|status| status.moving.clone()).unwrap_or_default();
                 if moving.bytes_done > 5000 { Ok(()) } else { Err(format!("{moving:?}")) }
@@ -60,17 +62,18 @@ impl TwoGroupFixture {
         self.cluster.flotilla(&["ctl", "cancel-move", &shard]).await.expect(code, expected_text);
     }
 
-    /// An empty shard goes the other way and arrives, while the first one is still leaving the group that gets it.
+    /// Moves an empty shard from group 2 to group 1 while the fixture's shard is still moving the other way,
+    /// and asserts that this second move cannot be cancelled once it has arrived.
     async fn assert_cancel_refused_after_arrival(&self) {
         let throttle_output = self.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=100"]).await;
         throttle_output.expect(0, &["move-bytes"]);
         let owned = shards_of(&self.cluster.config(&self.client).await, 2);
-        let other = owned.into_iter().find(|shard| *shard != self.shard).expect("its own");
+        let other = owned.into_iter().find(|shard| *shard != self.shard).expect("group 2 owns another shard");
         self.cluster.move_no_wait(&self.client, other, 1).await;
         self.cluster
             .wait_view("the empty shard has arrived", |view| match view.phase(1, other) {
                 ShardPhase::Serving | ShardPhase::Gcing => Ok(()),
-                phase => Err(format!("it is {phase:?}")),
+                phase => Err(format!("the phase is {phase:?}")),
             })
             .await;
         let cancelled = self.cluster.flotilla(&["ctl", "cancel-move", &other.to_string()]).await;
@@ -82,12 +85,12 @@ impl TwoGroupFixture {
         assert_scan(&self.client, &format!("{}row-", self.tag), &self.rows).await;
         let (key, _) = self.rows.first_key_value().expect("there are rows");
         let found = self.client.get(key.clone()).await.expect("a read").expect("a row");
-        assert_eq!(found.gid, gid, "who serves in the end");
+        assert_eq!(found.gid, gid, "the final owner");
         self.cluster.finish().await;
     }
 }
 
-/// What the leader of a group says of moves of a shard into it.
+/// Returns the progress that the leader of `gid` reports for moves of `shard`.
 fn move_progress(view: &ClusterView, gid: u64, shard: u32) -> Vec<MoveProgress> {
     let leader = view.leader(gid).map(|entry| entry.replica.moves.clone()).unwrap_or_default();
     leader.into_iter().filter(|progress| progress.shard == shard).collect()
@@ -103,7 +106,7 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
     fixture.cancel(1, &["not moving"]).await;
     fixture.move_to_mid_copy().await;
     fixture.assert_cancel_refused_after_arrival().await;
-    // At this speed the next piece takes a quarter of an hour: nobody waits for it.
+    // At this rate the next chunk takes a quarter of an hour. Cancellation must not wait for it.
     fixture
         .cluster
         .flotilla(&["ctl", "settings", "move-bytes-per-second=1"])
@@ -111,13 +114,13 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
         .expect(0, &["move-bytes"]);
     fixture.cancel(0, &["committed"]).await;
     fixture.cluster.wait_settled(&fixture.client).await;
-    // Had it gone there and back, all of it would have been copied.
+    // If the shard had moved to the target and back, all 60 kB would have been copied.
     let view = fixture.cluster.view().await;
-    let finished = move_progress(&view, 2, fixture.shard).pop().expect("the move is remembered");
-    assert!(finished.finished && finished.step == "taken back" && finished.bytes < 50_000, "{finished:?}");
+    let finished = move_progress(&view, 2, fixture.shard).pop().expect("the move is still listed");
+    assert!(finished.finished && finished.step == "rolled back" && finished.bytes < 50_000, "{finished:?}");
     assert_eq!(view.phase(2, fixture.shard), ShardPhase::Absent, "{}", view.describe());
     fixture.cancel(1, &["not moving"]).await;
-    // The way is free: ordered again, it arrives, with what was written meanwhile.
+    // When requested again, the move completes and includes the writes made in the meantime.
     fixture
         .cluster
         .flotilla(&["ctl", "settings", "move-bytes-per-second=0"])
@@ -139,13 +142,13 @@ async fn move_to_a_dead_group_can_be_cancelled() {
     let shard = fixture.shard;
     fixture
         .cluster
-        .wait_view("the old owner serves on", |view| match view.phase(1, shard) {
+        .wait_view("the source serves the shard", |view| match view.phase(1, shard) {
             ShardPhase::Serving => Ok(()),
-            phase => Err(format!("it is {phase:?}")),
+            phase => Err(format!("the phase is {phase:?}")),
         })
         .await;
     let key = format!("{}after", fixture.tag);
-    fixture.client.put(key, "x").await.expect("it is served while the other group is dead");
+    fixture.client.put(key, "x").await.expect("the source accepts writes while the target is down");
     fixture.cancel(1, &["not moving"]).await;
     fixture.cluster.restart(OTHER_NODES);
     fixture.finish(1).await;
@@ -159,8 +162,8 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     let shard = fixture.shard;
     let running = fixture
         .cluster
-        .wait_view("its speed is known", |view| {
-            let running = move_progress(view, 2, shard).pop().ok_or("nothing is said of it")?;
+        .wait_view("the move has an ETA", |view| {
+            let running = move_progress(view, 2, shard).pop().ok_or("the move is not listed")?;
             if running.eta_ms > 0 { Ok(running) } else { Err(format!("{running:?}")) }
         })
         .await;
@@ -176,16 +179,17 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     for line in [sample("step") + "1\n", sample("failing") + "0\n"] {
         assert!(metrics.contains(&line), "no {line} in {metrics}");
     }
-    // At its old speed it would take ten seconds and more.
+    // At the old rate, the rest of the move would take more than ten seconds.
     let started = std::time::Instant::now();
     fixture.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &[]);
     fixture.cluster.wait_settled(&fixture.client).await;
     assert!(
         started.elapsed() < Duration::from_secs(6),
-        "the setting takes effect at once: {:?}",
+        "the new rate limit must apply immediately: {:?}",
         started.elapsed()
     );
-    let finished = move_progress(&fixture.cluster.view().await, 2, shard).pop().expect("it is remembered");
+    let finished =
+        move_progress(&fixture.cluster.view().await, 2, shard).pop().expect("the move is still listed");
     assert!(
         finished.finished && finished.step == "arrived" && finished.pause_ms > 0 && finished.elapsed_ms > 0,
         "{finished:?}"
@@ -193,12 +197,12 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     let pause = format!("{}{}\n", sample("pause_milliseconds"), finished.pause_ms);
     let (_, metrics) = fixture.cluster.http(leader, "GET /metrics", "").await;
     assert!(metrics.contains(&pause) && !metrics.contains(&sample("step")), "{pause} in {metrics}");
-    fixture.cluster.flotilla(&["status"]).await.expect(0, &["last moves", "arrived"]);
+    fixture.cluster.flotilla(&["status"]).await.expect(0, &["recent moves", "arrived"]);
     fixture.cluster.flotilla(&["ctl", "settings", "moves-max=0"]).await.expect(2, &["from 1 to 1024"]);
     fixture.finish(2).await;
 }
 
-/// Writers that never rest, on many keys of the shard; each knows what it wrote last.
+/// Writes 20 keys of the shard in a loop without pausing. Returns the last value written to each key.
 async fn write_continuously(client: Client, tag: String, id: usize, stop: Arc<AtomicU64>) -> Rows {
     let mut written = Rows::new();
     for number in 0.. {
@@ -208,7 +212,7 @@ async fn write_continuously(client: Client, tag: String, id: usize, stop: Arc<At
         let key = format!("{tag}hot-{id}-{:04}", number % 20).into_bytes();
         let mut value = format!("{number}:").into_bytes();
         value.resize(2000, b'.');
-        client.put(key.clone(), value.clone()).await.expect("writes are slowed, not refused");
+        client.put(key.clone(), value.clone()).await.expect("writes are throttled, not refused");
         written.insert(key, value);
     }
     written
@@ -216,7 +220,8 @@ async fn write_continuously(client: Client, tag: String, id: usize, stop: Arc<At
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_converges_by_throttling_faster_writers() {
-    // A tenth of what the writers do: without slowing them each round of changes is larger than the one before.
+    // The move's rate limit is about a tenth of the write rate. Unless the writers are throttled, each delta
+    // round is larger than the previous one.
     let _permit = limiter::acquire(Weight::Heavy).await;
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 150_000);
     let fixture = TwoGroupFixture::start(builder, 20).await;
@@ -229,13 +234,13 @@ async fn move_converges_by_throttling_faster_writers() {
     let shard = fixture.shard;
     let slowed = fixture
         .cluster
-        .wait_view("writers are slowed, and it shows", |view| {
+        .wait_view("the source reports write throttling", |view| {
             let slowed_ms =
                 move_progress(view, 1, shard).iter().map(|progress| progress.throttled_ms).max().unwrap_or(0);
             if slowed_ms > 0 { Ok(slowed_ms) } else { Err(format!("{:?}", move_progress(view, 1, shard))) }
         })
         .await;
-    println!("writers were slowed by {slowed} ms, added up, when that was first seen");
+    println!("writes had been throttled for {slowed} ms in total when first observed");
     fixture.cluster.wait_settled(&fixture.client).await;
     stop.store(1, Ordering::Relaxed);
     while let Some(written) = writers.join_next().await {
@@ -250,7 +255,7 @@ async fn manual_and_auto_rebalance_equalize_group_sizes() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let mut data = Rows::new();
-    // Group 1 has everything.
+    // Put all data on group 1.
     for shard in shards_of(&cluster.config(&client).await, 1) {
         data.extend(make_rows(&format!("{}row-", hashtag_for_shard(shard, 8)), 100, 1000));
     }
@@ -281,7 +286,7 @@ async fn manual_and_auto_rebalance_equalize_group_sizes() {
         dry_run_rebalance().await["moves"].as_array().is_some_and(Vec::is_empty),
         "nothing is left to move"
     );
-    // By themselves: everything is put on one group, and comes back.
+    // Automatic rebalancing: move every shard to group 1 and expect some to move back.
     for shard in shards_of(&balanced, 2) {
         cluster.move_no_wait(&client, shard, 1).await;
     }
@@ -291,7 +296,7 @@ async fn manual_and_auto_rebalance_equalize_group_sizes() {
         .await
         .expect(0, &[]);
     flotilla_e2e::cluster::eventually(
-        "shards come back by themselves",
+        "auto-rebalance moves shards back",
         Duration::from_secs(60),
         async || {
             let config = cluster.config(&client).await;
@@ -317,14 +322,18 @@ async fn rebalance_plan_moves_shards_off_a_hot_group() {
     let (hot, cold) = (group_rows(1), group_rows(2));
     put_all(&client, &hot).await;
     put_all(&client, &cold).await;
-    flotilla_e2e::cluster::eventually("reads weigh", Duration::from_secs(60), async || {
-        assert_get_all(&client, &hot).await;
-        let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
-        let plan = if run.exit_code == 0 { run.json() } else { return Err(run.stderr) };
-        let ops = |index: usize| plan["groups"][index]["ops_per_s"].as_f64().unwrap_or(0.0);
-        let is_planned = ops(0) > 4.0 * ops(1) && plan["moves"][0]["from"] == 1;
-        if is_planned { Ok(()) } else { Err(plan.to_string()) }
-    })
+    flotilla_e2e::cluster::eventually(
+        "the plan reflects the read load",
+        Duration::from_secs(60),
+        async || {
+            assert_get_all(&client, &hot).await;
+            let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
+            let plan = if run.exit_code == 0 { run.json() } else { return Err(run.stderr) };
+            let ops = |index: usize| plan["groups"][index]["ops_per_s"].as_f64().unwrap_or(0.0);
+            let is_planned = ops(0) > 4.0 * ops(1) && plan["moves"][0]["from"] == 1;
+            if is_planned { Ok(()) } else { Err(plan.to_string()) }
+        },
+    )
     .await;
     cluster.finish().await;
 }

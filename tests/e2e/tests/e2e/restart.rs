@@ -1,5 +1,8 @@
-//! Scenario F20: nodes are restarted one after the other under load. Nothing acknowledged is lost, nothing is refused, and every leader hands
-//! over before it goes. (How long clients wait is measured by `flotilla-lab bench restart`: on a machine that runs tests it says little.)
+//! Graceful shutdown and restart under load: no acknowledged write is lost, no request fails, and every
+//! leader transfers leadership before it stops.
+//!
+//! The rolling restart does not assert on client latency, which means little on a host that runs other tests.
+//! `flotilla-lab bench restart` measures it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +17,7 @@ use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::task::JoinSet;
 
 const ALL_NODES: &[u64] = &[1, 2, 3];
-/// Writes one key in a loop; gives the longest time between two acknowledgements, and what failed.
+/// Writes one key in a loop. Returns the longest gap between two acknowledgements, and all errors.
 async fn write_loop(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
     let (mut longest, mut failed, mut last) = (Duration::ZERO, Vec::new(), Instant::now());
     while !stop.load(Ordering::Relaxed) {
@@ -50,8 +53,8 @@ async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
         let before = Instant::now();
         cluster.stop(&[*node]).await;
         println!("node {node} led {led}, stopped within {:?}", before.elapsed());
-        let logged_transfers = cluster.node(*node).log_text().matches("leadership handed over").count();
-        assert_eq!(logged_transfers, led, "node {node} led {led} groups, and handed over {logged_transfers}");
+        let logged_transfers = cluster.node(*node).log_text().matches("leadership transferred").count();
+        assert_eq!(logged_transfers, led, "node {node} led {led} groups, but transferred {logged_transfers}");
         appenders.wait_for_acks(10).await;
         cluster.restart(&[*node]);
         cluster
@@ -64,7 +67,7 @@ async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
             .await;
         appenders.wait_for_acks(10).await;
     }
-    assert!(total_transfers > 0, "no node led anything: this proves nothing");
+    assert!(total_transfers > 0, "no node led a group, so the test is vacuous");
     stop.store(true, Ordering::Relaxed);
     while let Some(writer) = writers.join_next().await {
         let (longest, failed) = writer.expect("a writer does not panic");
@@ -76,7 +79,8 @@ async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
     cluster.finish().await;
 }
 
-/// Callers without the library's retries: no write takes effect whose call was merely cut off.
+/// The callers use raw gRPC, without the client library's retries. A write that is applied must have been
+/// acknowledged or reported as timed out; shutdown must not just drop its connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn graceful_shutdown_completes_in_flight_calls() {
     const CALLERS: u64 = 32;
@@ -121,7 +125,7 @@ async fn graceful_shutdown_completes_in_flight_calls() {
             client.get(key.clone()).await.expect("a read").map_or(0, |found| found.value.len() as u64);
         assert!(
             stored == acked || is_unknown && stored == acked + 1,
-            "{key}: {stored} stored, {acked} answered"
+            "{key}: {stored} stored, {acked} acknowledged"
         );
     }
     cluster.restart(&[leader]);
@@ -129,8 +133,8 @@ async fn graceful_shutdown_completes_in_flight_calls() {
     cluster.finish().await;
 }
 
-/// The connections of a killed process end with it: the others need not wait until its lease is over, and then until one of them loses
-/// its patience. That would take seven seconds here.
+/// The kernel closes the connections of a killed process, so the followers can start an election immediately.
+/// Waiting for the leader lease to expire and then for an election timeout would take seven seconds here.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_leader_is_replaced_before_election_timeout() {
     let builder = Cluster::builder().shards(4).setting("election_min_ms", 3000);
@@ -138,19 +142,19 @@ async fn killed_leader_is_replaced_before_election_timeout() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, ALL_NODES)]).await;
     client.put("key", "before").await.expect("a write");
-    let leader = cluster.view().await.leader(1).map(|entry| entry.node).expect("somebody leads");
+    let leader = cluster.view().await.leader(1).map(|entry| entry.node).expect("a leader");
     let killed = Instant::now();
     cluster.kill9(&[leader]);
-    client.put("key", "after").await.expect("a write at the next leader");
+    client.put("key", "after").await.expect("a write on the new leader");
     let waited = killed.elapsed();
-    println!("writes went on after {waited:?}");
-    assert!(waited < Duration::from_secs(3), "writes went on after {waited:?}");
+    println!("writes resumed after {waited:?}");
+    assert!(waited < Duration::from_secs(3), "writes resumed after {waited:?}");
     cluster.restart(&[leader]);
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
-/// How many groups a node leads.
+/// Returns the number of groups that `node` leads.
 async fn count_led_groups(cluster: &Cluster, node: u64) -> usize {
     let view = cluster.view().await;
     [0, 1, 2, 3].iter().filter(|gid| view.leader(**gid).is_some_and(|entry| entry.node == node)).count()

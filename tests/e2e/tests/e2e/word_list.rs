@@ -1,5 +1,7 @@
-//! Real input, end to end through the binary: Debian's word list and a file of awkward rows are imported while groups
-//! come and go, a shard is moved by hand, and leaders are killed; then everything is killed. The export equals the input.
+//! Import and export of real data through the CLI.
+//!
+//! Debian's word list and a file of edge-case rows are imported while groups join and leave, a shard is
+//! moved, and leaders are killed. After all nodes are killed and restarted, the export must equal the input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +14,10 @@ use flotilla_e2e::load::{Appenders, verify_appends};
 
 const NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 16;
-/// What the appenders' keys begin with; no word does.
+/// The prefix of the appenders' keys. No word starts with it.
 const APPENDER_KEY_PREFIX: &[u8] = b"appender-";
 
-/// Kills the leader of a group, waits for another, starts the dead one again.
+/// Kills the leader of a group, waits for a new leader, and restarts the killed node.
 async fn kill_leader(cluster: &Cluster, gid: u64) {
     let leader = cluster.wait_leader(gid).await;
     cluster.kill9(&[leader]);
@@ -23,20 +25,20 @@ async fn kill_leader(cluster: &Cluster, gid: u64) {
     cluster.restart(&[leader]);
 }
 
-/// Writes rows as a file for `import`; gives its path.
+/// Writes `rows` to a file for `flotilla import` and returns its path.
 fn write_import_file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
     let path = cluster.dir().join(name);
-    std::fs::write(&path, to_tsv(rows)).expect("a temporary directory takes a file");
+    std::fs::write(&path, to_tsv(rows)).expect("the file can be written");
     path.display().to_string()
 }
 
-/// Exports everything; gives what the appenders did not write.
+/// Exports the whole cluster and returns all rows except the appenders' keys.
 async fn export(cluster: &Cluster) -> Rows {
     let path = cluster.dir().join("export.tsv");
     cluster.flotilla(&["export", &path.display().to_string()]).await.expect(0, &[]);
-    let rows = parse_tsv(&std::fs::read(path).expect("export wrote it"))
+    let rows = parse_tsv(&std::fs::read(path).expect("the export file exists"))
         .unwrap_or_else(|reason| panic!("export: {reason}"));
-    assert!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "keys are in order, every key once");
+    assert!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "the exported keys must be strictly increasing");
     rows.into_iter().filter(|(key, _)| !key.starts_with(APPENDER_KEY_PREFIX)).collect()
 }
 
@@ -47,7 +49,7 @@ fn assert_equal(found: &Rows, expected: &Rows) {
     let text = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
     assert!(
         different.is_none() && unexpected.is_none(),
-        "{} rows instead of {}; missing or different: {:?}; foreign: {:?}",
+        "{} rows instead of {}; missing or different: {:?}; unexpected: {:?}",
         found.len(),
         expected.len(),
         different.map(|(key, _)| text(key)),
@@ -66,7 +68,7 @@ async fn import_survives_reconfiguration_and_crashes() {
     let (word_list, edge_cases) = (word_rows(), edge_case_rows());
     let (word_file, edge_case_file) = (
         write_import_file(&cluster, "words.tsv", &word_list),
-        write_import_file(&cluster, "awkward.tsv", &edge_cases),
+        write_import_file(&cluster, "edge-cases.tsv", &edge_cases),
     );
 
     let started = Instant::now();
@@ -80,13 +82,13 @@ async fn import_survives_reconfiguration_and_crashes() {
     cluster.flotilla(&["ctl", "join", "4=1,2,3"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "leave", "1"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "move", "7", "3"]).await.expect(0, &[]);
-    assert!(!import.is_finished(), "the import was over before anything happened to it");
+    assert!(!import.is_finished(), "the import finished before any fault was injected");
     kill_leader(&cluster, 2).await;
     kill_leader(&cluster, 0).await;
     println!("import still running after the leaders were killed: {}", !import.is_finished());
     import.await.expect("both files are imported");
     println!(
-        "imported {} words and {} awkward rows in {:?}",
+        "imported {} words and {} edge-case rows in {:?}",
         word_list.len(),
         edge_cases.len(),
         started.elapsed()

@@ -1,5 +1,5 @@
-//! Runs the fuzzed functions without a fuzzer: replays the corpus, and a few seeded mutations of each file.
-//! `make fuzz` searches for new inputs; one that finds a bug is added to `tests/fuzz/corpus`.
+//! Runs the fuzz targets without a fuzzer, on each corpus file and on deterministic mutations of it.
+//! `make fuzz` searches for new inputs. Add any that finds a bug to `tests/fuzz/corpus`.
 //!
 //! The targets that are private to `raft-store` and `objstore` are replayed by the tests of those crates.
 
@@ -12,7 +12,7 @@ use flotilla_test_support::rpc_methods;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The most that all corpora together may take: a repository is no place for gigabytes.
+/// The limit on the total size of the corpus, which is checked into the repository.
 const CORPUS_BYTES_MAX: u64 = 200 * 1024;
 
 fn corpus_dir() -> PathBuf {
@@ -21,12 +21,12 @@ fn corpus_dir() -> PathBuf {
 
 fn list_dir(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    let mut paths: Vec<_> = entries.map(|entry| entry.expect("read a directory entry").path()).collect();
     paths.sort();
     paths
 }
 
-/// A few bytes changed, removed or repeated.
+/// Applies one to three random edits: a byte insertion, a truncation, a repeated suffix or a bit flip.
 fn mutate(input: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut output = input.to_vec();
     for _ in 0..rng.random_range(1..4) {
@@ -45,12 +45,16 @@ fn replay(name: &str, target: fn(&[u8]), mutations: usize) {
     let paths = list_dir(&corpus_dir().join(name));
     assert!(!paths.is_empty(), "the corpus of {name} is empty");
     for path in paths {
-        let input = fs::read(&path).expect("a file of the corpus");
+        let input = fs::read(&path).expect("read a corpus file");
         let mut rng = StdRng::seed_from_u64(input.len() as u64);
         let mutated_inputs = iter::repeat_with(|| mutate(&input, &mut rng)).take(mutations);
         for candidate in iter::once(input.clone()).chain(mutated_inputs) {
             if catch_unwind(|| target(&candidate)).is_err() {
-                panic!("{name} fails near {}: {}", path.display(), candidate.escape_ascii());
+                panic!(
+                    "{name} failed on an input derived from {}: {}",
+                    path.display(),
+                    candidate.escape_ascii()
+                );
             }
         }
     }
@@ -126,25 +130,25 @@ fn import_corpus_replays() {
 }
 
 #[test]
-#[should_panic(expected = "wire fails near")]
+#[should_panic(expected = "wire failed on an input derived from")]
 fn failing_target_is_reported_with_its_input() {
     replay("wire", |_| panic!("an injected failure"), 0);
 }
 
-/// The examples that searches begin with are in the corpus; `UPDATE_CORPUS=1` writes them there.
+/// Checks that the corpus contains the current seeds. Set `UPDATE_CORPUS=1` to rewrite them.
 #[test]
 fn corpus_contains_examples_and_fits_size_limit() {
     for (nth, (target, example)) in fuzz::seeds::all().into_iter().enumerate() {
         let path = corpus_dir().join(target).join(format!("example-{nth:02}"));
         if std::env::var_os("UPDATE_CORPUS").is_some() {
-            fs::create_dir_all(path.parent().expect("a folder")).expect("the corpus can be written");
-            fs::write(&path, &example).expect("the corpus can be written");
+            fs::create_dir_all(path.parent().expect("a parent directory")).expect("create the directory");
+            fs::write(&path, &example).expect("write the seed");
         }
         let stored = fs::read(&path).unwrap_or_default();
-        assert!(stored == example, "{} is not the example: run with UPDATE_CORPUS=1", path.display());
+        assert!(stored == example, "{} is out of date: rerun with UPDATE_CORPUS=1", path.display());
     }
     let inputs = list_dir(&corpus_dir()).into_iter().flat_map(|dir| list_dir(&dir));
-    let bytes: u64 = inputs.map(|path| path.metadata().expect("a file").len()).sum();
+    let bytes: u64 = inputs.map(|path| path.metadata().expect("stat a corpus file").len()).sum();
     assert!(
         bytes <= CORPUS_BYTES_MAX,
         "the corpus has {bytes} bytes, the limit is {CORPUS_BYTES_MAX}: minimise it"

@@ -1,4 +1,4 @@
-//! One shape of load.
+//! `flotilla-lab bench` without a subcommand: runs one workload against one or more targets.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,93 +10,95 @@ use flotilla_bench::{
     Matrix, Op, Processes, Target, compare_targets, measure_disk,
 };
 use flotilla_cli::endpoints::{self, Endpoints};
-use flotilla_cli::{GlobalArgs, duration, exit, output};
+use flotilla_cli::{GlobalArgs, duration, exit, output, units};
 use serde_json::{Value, json};
 
 use super::status_line::StatusLine;
 use super::{show, to_exit_error};
 
-/// How long the disk is measured.
+/// The time spent measuring the disk's fsync latency.
 const DISK_PROBE_DURATION: Duration = Duration::from_millis(300);
 
-/// What `bench` takes without a further command.
+/// The flags of `bench` without a subcommand.
 #[derive(Args, Debug)]
 pub struct LoadArgs {
     #[command(flatten)]
     pub targets: TargetArgs,
     #[command(flatten)]
     pub workload: WorkloadArgs,
-    /// What clients do: put, get, append, mixed or scan
+    /// Workload: put, get, append, mixed or scan
     #[arg(long, default_value = "put")]
     op: Op,
-    /// How many clients work at the same time
+    /// Number of concurrent clients
     #[arg(long, value_name = "N", default_value_t = 16)]
     clients: usize,
-    /// How many connections they share [default: one for each 16 clients]
+    /// Number of connections that the clients share [default: one per 16 clients]
     #[arg(long, value_name = "N")]
     connections: Option<usize>,
-    /// Send so many operations a second, on a schedule, however long answers take [default: each client sends when it has its answer]
+    /// Run an open-loop test at this many operations per second [default: closed loop, in which each client
+    /// waits for its previous response]
     #[arg(long, value_name = "OPS/S", allow_negative_numbers = true)]
     rate: Option<f64>,
 }
 
-/// Whom to measure.
+/// The flags that select the systems under test.
 #[derive(Args, Debug)]
 pub struct TargetArgs {
-    /// Whom to measure, in turn: flotilla, etcd, redis, separated by commas. The cluster is the one that --endpoints names
+    /// Systems to measure, separated by commas: flotilla, etcd, redis. Flotilla is reached at --endpoints
     #[arg(long = "target", value_delimiter = ',', default_value = "flotilla")]
     targets: Vec<Target>,
-    /// Where etcd's members are
+    /// Client addresses of the etcd members, separated by commas
     #[arg(long, value_name = "ENDPOINTS", default_value = "127.0.0.1:2379", value_parser = endpoints::parse)]
     etcd: Endpoints,
-    /// Where the Redis server is
+    /// Address of the Redis server
     #[arg(long, value_name = "ENDPOINT", default_value = "127.0.0.1:6379", value_parser = endpoints::parse)]
     redis: Endpoints,
-    /// The servers' process ids, for their processor time and memory [default: who listens at the endpoints, if on this machine]
+    /// Process ids of the servers, for CPU and memory statistics [default: the local processes that listen on
+    /// the endpoints]
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     server_pids: Vec<u32>,
-    /// The folder whose disk's sync time is measured: the servers' data folder, or one on the same disk
+    /// Directory in which to measure fsync latency; it should be on the same disk as the servers' data
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk: PathBuf,
 }
 
-/// What all shapes have.
+/// The workload flags that `bench` and `bench matrix` share.
 #[derive(Args, Debug)]
 pub struct WorkloadArgs {
-    /// On how many keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     keys: u32,
-    /// How keys are chosen: uniform or zipfian (a few often)
+    /// Key distribution: uniform or zipfian
     #[arg(long, default_value = "uniform")]
     distribution: Distribution,
-    /// Length of values, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    /// Size of each value, from 16B to 1MiB
+    #[arg(long, value_name = "SIZE", default_value = "256B", value_parser = units::parse_size::<usize>)]
     value_size: usize,
-    /// How many of a hundred operations of a mixed load read
+    /// Percentage of reads in the mixed workload
     #[arg(long, value_name = "PERCENT", default_value_t = 50)]
     reads: u32,
-    /// How many rows a scan reads
+    /// Number of rows that each scan reads
     #[arg(long, value_name = "N", default_value_t = 100)]
     scan_rows: usize,
-    /// For how long to measure
+    /// Length of the measurement
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     duration: Duration,
-    /// For how long to work before measuring; 0 for not at all
+    /// Length of the unmeasured warm-up; 0 disables it
     #[arg(long, default_value = "2s", value_parser = parse_warm_up)]
     warm_up: Duration,
-    /// How often to measure each target; of several rounds the middle one counts
+    /// Number of runs per target; the run with the median throughput is reported
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// On how many keys it is checked that what was acknowledged is there; 0: on none
+    /// Number of keys to check for lost writes and stale reads; 0 disables these checks
     #[arg(long, value_name = "N", default_value_t = 500)]
     verify_keys: u32,
-    /// The keys that reads need are there from an earlier run with the same --keys, --prefix and --value-size
+    /// Skip prefilling, because an earlier run with the same --keys, --prefix and --value-size wrote the keys
     #[arg(long)]
     prefilled: bool,
-    /// What keys begin with
+    /// Prefix of all keys
     #[arg(long, default_value = "bench:")]
     prefix: String,
-    /// What keys and operations are drawn from
+    /// Random seed for the choice of keys and operations
     #[arg(long, value_name = "S", default_value_t = 1)]
     seed: u64,
 }
@@ -110,7 +112,8 @@ fn parse_warm_up(text: &str) -> Result<Duration, String> {
 }
 
 impl WorkloadArgs {
-    /// A plan of this shape, for one client that puts.
+    /// Returns a plan with these flags and one client that puts. Callers override the operation and
+    /// concurrency.
     pub fn plan(&self) -> BenchPlan {
         BenchPlan {
             op: Op::Put,
@@ -131,20 +134,20 @@ impl WorkloadArgs {
         }
     }
 
-    /// How often to measure.
+    /// Returns the number of runs per target.
     pub fn rounds(&self) -> usize {
         self.rounds.into()
     }
 }
 
 impl TargetArgs {
-    /// Everybody who is to be measured, once.
-    pub fn contenders(&self, common: &GlobalArgs, plan: &BenchPlan) -> Result<Vec<BenchTarget>> {
-        let mut contenders: Vec<BenchTarget> = Vec::new();
+    /// Validates `plan` and creates the targets that `--target` lists. Does not connect to them.
+    pub fn bench_targets(&self, common: &GlobalArgs, plan: &BenchPlan) -> Result<Vec<BenchTarget>> {
+        let mut bench_targets: Vec<BenchTarget> = Vec::new();
         for &target in &self.targets {
-            if contenders.iter().any(|contender| contender.target() == target) {
+            if bench_targets.iter().any(|bench_target| bench_target.target() == target) {
                 return Err(exit::usage_error(format!(
-                    "--target names {target} twice: once is enough, see --rounds"
+                    "--target lists {target} twice: use --rounds to repeat runs"
                 )));
             }
             plan.validate(target).map_err(to_exit_error)?;
@@ -154,20 +157,20 @@ impl TargetArgs {
                 Target::Redis => &self.redis,
             };
             let pids = Processes::new(self.server_pids.iter().copied());
-            contenders.push(
+            bench_targets.push(
                 BenchTarget::new(target, endpoints.0.clone(), pids, rand::random(), plan)
                     .with_timeout(common.timeout),
             );
         }
-        if contenders.len() > 1 && !self.server_pids.is_empty() {
+        if bench_targets.len() > 1 && !self.server_pids.is_empty() {
             return Err(exit::usage_error(
-                "--server-pids is for one target: leave it out, they are found by their ports",
+                "--server-pids requires a single target: omit it to find the servers by their ports",
             ));
         }
-        Ok(contenders)
+        Ok(bench_targets)
     }
 
-    /// The sync time of the servers' disk.
+    /// Measures the fsync latency in the `--disk` directory.
     pub fn measure_disk(&self) -> Result<FsyncLatency> {
         measure_disk(&self.disk, DISK_PROBE_DURATION).map_err(to_exit_error)
     }
@@ -185,19 +188,20 @@ impl LoadArgs {
     }
 }
 
-/// `flotilla-lab bench` without a further command.
+/// Runs `flotilla-lab bench` without a subcommand.
 pub async fn run(common: &GlobalArgs, args: LoadArgs) -> Result<()> {
     let plan = args.plan();
-    let mut contenders = args.targets.contenders(common, &plan)?;
+    let mut bench_targets = args.targets.bench_targets(common, &plan)?;
     let host = HostInfo::detect();
     let disk = args.targets.measure_disk()?;
     let line = StatusLine::new();
     let label = format!("{}, {} clients", plan.op, plan.clients);
     let on_progress = |live: &_| line.show(&label, live);
-    let measuring = Box::pin(compare_targets(&mut contenders, &plan, args.workload.rounds(), &on_progress));
+    let measuring =
+        Box::pin(compare_targets(&mut bench_targets, &plan, args.workload.rounds(), &on_progress));
     let result = tokio::select! {
         result = measuring => result.map_err(to_exit_error)?,
-        _ = tokio::signal::ctrl_c() => return Err(exit::failure("stopped before the end: there is no figure")),
+        _ = tokio::signal::ctrl_c() => return Err(exit::failure("interrupted: no results")),
     };
     drop(line);
     if common.json {
@@ -209,9 +213,10 @@ pub async fn run(common: &GlobalArgs, args: LoadArgs) -> Result<()> {
     check_runs(&result.runs)
 }
 
-/// One target: its report, with what is around it. Several: a list, and the ratios.
+/// Returns the JSON output: the report of a single run, or else the median results, the ratios and all runs.
+/// Both forms include the disk and the host.
 fn as_json(row: &ComparisonRow, disk: &FsyncLatency, host: &HostInfo) -> Value {
-    let environment = json!({ "disk": disk, "machine": host });
+    let environment = json!({ "disk": disk, "host": host });
     let mut value = match (&row.results[..], row.runs.len()) {
         ([only], 1) => json!(only),
         _ => json!({ "results": row.results, "ratios": row.ratios, "runs": row.runs }),
@@ -222,18 +227,18 @@ fn as_json(row: &ComparisonRow, disk: &FsyncLatency, host: &HostInfo) -> Value {
     value
 }
 
-/// Something that was acknowledged and is not there, and a run without any success, are failures.
+/// Fails if any run had a consistency violation or no successful operation.
 pub fn check_runs(runs: &[BenchReport]) -> Result<()> {
     if let Some(failed_run) = runs.iter().find(|run| run.violations > 0) {
         let first = failed_run.first_violations.join("; ");
         return Err(exit::failure(format!(
-            "{} of {} checks failed for {}: what it acknowledged or answered is wrong, so its figures mean nothing: {first}",
+            "{} of {} consistency checks failed for {}, so its results are invalid: {first}",
             failed_run.violations, failed_run.checks, failed_run.target
         )));
     }
     if let Some(idle) = runs.iter().find(|run| run.ops == 0) {
-        let first = idle.first_error.as_deref().unwrap_or("it did not even fail");
-        return Err(exit::failure(format!("{} acknowledged nothing: {first}", idle.target)));
+        let first = idle.first_error.as_deref().unwrap_or("no error was reported");
+        return Err(exit::failure(format!("{} acknowledged no operations: {first}", idle.target)));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Many shapes of load, a table, a page and a picture.
+//! `flotilla-lab bench matrix`: compares targets across workloads and client counts, and writes the results
+//! as Markdown, SVG and JSON.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,48 +17,49 @@ use super::load::{TargetArgs, WorkloadArgs, check_runs};
 use super::status_line::StatusLine;
 use super::{show, to_exit_error};
 
-/// What `bench matrix` takes.
+/// The flags of `bench matrix`.
 #[derive(Args, Debug)]
 pub struct MatrixArgs {
     #[command(flatten)]
     targets: TargetArgs,
     #[command(flatten)]
     workload: WorkloadArgs,
-    /// What clients do, separated by commas
+    /// Workloads, separated by commas: put, get, append, mixed, scan
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
     ops: Vec<Op>,
-    /// How many clients, separated by commas. The largest number below 100 is measured once more with a connection for each
+    /// Client counts, separated by commas. The largest count below 100 is also measured with one connection
+    /// per client
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
-    /// Write the figures into this page, between its marks
+    /// Markdown file whose generated section is replaced with the results, such as wiki/Performance.md
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
-    /// Write the picture to this file
+    /// Write a plot of the results to this SVG file, which should be in the same directory as --page
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Write every figure to this file, as JSON
+    /// Write the results of all runs to this JSON file
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
-    /// What a target is, in words for the page: flotilla=..., etcd=...
-    #[arg(long = "say", value_name = "TARGET=WORDS", value_parser = parse_description)]
+    /// Description of a target's version and configuration, for --page; repeat the flag for each target
+    #[arg(long = "describe", value_name = "TARGET=TEXT", value_parser = parse_description)]
     descriptions: Vec<(Target, String)>,
 }
 
 fn parse_description(text: &str) -> Result<(Target, String), String> {
     let (target, description) =
-        text.split_once('=').ok_or_else(|| format!("{text:?} is not TARGET=WORDS"))?;
+        text.split_once('=').ok_or_else(|| format!("expected TARGET=TEXT, got {text:?}"))?;
     Ok((target.parse()?, description.to_owned()))
 }
 
-/// `flotilla-lab bench matrix`.
+/// Runs `flotilla-lab bench matrix`.
 pub async fn run(common: &GlobalArgs, args: MatrixArgs) -> Result<()> {
     let plan = args.workload.plan();
     let matrix = Matrix::new(&args.ops, &args.clients);
-    let mut contenders = args.targets.contenders(common, &plan)?;
-    validate(&matrix, &contenders, &plan, &args)?;
+    let mut bench_targets = args.targets.bench_targets(common, &plan)?;
+    validate(&matrix, &bench_targets, &plan, &args)?;
     let (host, before) = (HostInfo::detect(), args.targets.measure_disk()?);
-    let rows = measure(&matrix, &mut contenders, &plan, args.workload.rounds(), common.json).await?;
-    let sheet = ResultsPage {
+    let rows = measure(&matrix, &mut bench_targets, &plan, args.workload.rounds(), common.json).await?;
+    let results = ResultsPage {
         date: today(),
         host,
         disks: [before, args.targets.measure_disk()?],
@@ -65,31 +67,36 @@ pub async fn run(common: &GlobalArgs, args: MatrixArgs) -> Result<()> {
         targets: args.descriptions.clone(),
         rows,
     };
-    write_outputs(&args, &sheet)?;
+    write_outputs(&args, &results)?;
     if common.json {
-        output::json(&results_json(&sheet))?;
+        output::json(&results_json(&results))?;
     } else {
-        show::environment(&sheet.disks[1], &sheet.host)?;
+        show::environment(&results.disks[1], &results.host)?;
     }
-    let all: Vec<_> = sheet.rows.iter().flat_map(|row| row.runs.clone()).collect();
+    let all: Vec<_> = results.rows.iter().flat_map(|row| row.runs.clone()).collect();
     check_runs(&all)
 }
 
-/// Everything that can be wrong is found before hours of measuring.
-fn validate(matrix: &Matrix, contenders: &[BenchTarget], plan: &BenchPlan, args: &MatrixArgs) -> Result<()> {
+/// Validates every cell and the `--page` file up front, because a full matrix can run for hours.
+fn validate(
+    matrix: &Matrix,
+    bench_targets: &[BenchTarget],
+    plan: &BenchPlan,
+    args: &MatrixArgs,
+) -> Result<()> {
     for cell in &matrix.cells {
         let plan =
             BenchPlan { op: cell.op, clients: cell.clients, connections: cell.connections, ..plan.clone() };
-        let supported: Vec<_> = contenders
+        let supported: Vec<_> = bench_targets
             .iter()
-            .filter(|contender| contender.target().unsupported_reason(cell.op).is_none())
+            .filter(|bench_target| bench_target.target().unsupported_reason(cell.op).is_none())
             .collect();
         supported
             .iter()
-            .try_for_each(|contender| plan.validate(contender.target()).map_err(to_exit_error))?;
+            .try_for_each(|bench_target| plan.validate(bench_target.target()).map_err(to_exit_error))?;
         if supported.is_empty() {
             return Err(exit::usage_error(format!(
-                "none of the targets can {}: leave it out of --ops",
+                "none of the targets supports {}: remove it from --ops",
                 cell.op
             )));
         }
@@ -99,7 +106,7 @@ fn validate(matrix: &Matrix, contenders: &[BenchTarget], plan: &BenchPlan, args:
     match replace_results_section(&text, "") {
         Some(_) => Ok(()),
         None => Err(exit::usage_error(format!(
-            "{} has no place for figures: it needs the marks of wiki/Performance.md",
+            "{} has no results section: copy the `measured` markers from wiki/Performance.md",
             page.display()
         ))),
     }
@@ -107,7 +114,7 @@ fn validate(matrix: &Matrix, contenders: &[BenchTarget], plan: &BenchPlan, args:
 
 async fn measure(
     matrix: &Matrix,
-    contenders: &mut [BenchTarget],
+    bench_targets: &mut [BenchTarget],
     plan: &BenchPlan,
     rounds: usize,
     quiet: bool,
@@ -116,19 +123,21 @@ async fn measure(
     let on_progress = |live: &_| line.show("matrix", live);
     let mut on_row = |row: &ComparisonRow| {
         let printed = if quiet { Ok(()) } else { show::row(row) };
-        // If nobody reads any more, the files are still wanted.
+        // Continue if stdout is closed, so that the output files are still written.
         printed.unwrap_or_else(|error| line.println(error));
     };
-    let measuring = Box::pin(matrix.run(contenders, plan, rounds, &on_progress, &mut on_row));
+    let measuring = Box::pin(matrix.run(bench_targets, plan, rounds, &on_progress, &mut on_row));
     tokio::select! {
         rows = measuring => rows.map_err(to_exit_error),
-        _ = tokio::signal::ctrl_c() => Err(exit::failure("stopped before the end: nothing was written")),
+        _ = tokio::signal::ctrl_c() => Err(exit::failure("interrupted: no result files were written")),
     }
 }
 
 fn describe_runs(plan: &BenchPlan, rounds: usize) -> String {
     format!(
-        "Each figure is the middle one of {rounds} runs of {} after {} of warm-up, targets in turn; values of {} bytes, {} keys, {}.",
+        "Each row shows the run with the median throughput out of {rounds}, and the targets take turns. Each \
+         run is measured for {} after a warm-up of {}. Values have {} bytes, and {} keys are drawn from a {} \
+         distribution.",
         duration::format(plan.duration),
         duration::format(plan.warm_up),
         plan.value_bytes,
@@ -137,24 +146,24 @@ fn describe_runs(plan: &BenchPlan, rounds: usize) -> String {
     )
 }
 
-fn results_json(sheet: &ResultsPage) -> serde_json::Value {
-    json!({ "date": sheet.date, "machine": sheet.host, "disks": sheet.disks, "rows": sheet.rows })
+fn results_json(results: &ResultsPage) -> serde_json::Value {
+    json!({ "date": results.date, "host": results.host, "disks": results.disks, "rows": results.rows })
 }
 
-fn write_outputs(args: &MatrixArgs, sheet: &ResultsPage) -> Result<()> {
+fn write_outputs(args: &MatrixArgs, results: &ResultsPage) -> Result<()> {
     if let Some(path) = &args.plot {
-        write_file(path, &plot(&sheet.rows))?;
+        write_file(path, &plot(&results.rows))?;
     }
     if let Some(path) = &args.results {
-        write_file(path, &format!("{}\n", results_json(sheet)))?;
+        write_file(path, &format!("{}\n", results_json(results)))?;
     }
     let Some(path) = &args.page else { return Ok(()) };
-    // The picture is named as it is seen from the page: they stand in one folder.
+    // The page links to the plot by file name, so both must be in the same directory.
     let plot_name =
         args.plot.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned();
     let page = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let page = replace_results_section(&page, &sheet.to_markdown(&plot_name))
-        .context("the page lost its marks while it was measured")?;
+    let page = replace_results_section(&page, &results.to_markdown(&plot_name))
+        .context("the markers were removed from the --page file during the benchmark")?;
     write_file(path, &page)
 }
 

@@ -1,12 +1,12 @@
-//! `flotilla-lab bench`: how much a cluster does and how long its users wait, beside its peers if they are there.
+//! `flotilla-lab bench`: flags and output of the benchmarks. `flotilla-bench` describes the method.
 //!
-//! ```text
-//!   flotilla-lab bench           one shape of load, against one or several targets in turn      (load)
-//!   flotilla-lab bench matrix    many shapes, a table, a page and a picture                     (matrix)
-//!   flotilla-lab bench move      what clients see while shards move                             (moving)
-//!   flotilla-lab bench restart   what clients see while leaders move and nodes are restarted    (restart)
-//!   flotilla-lab bench migration what a cloud migration costs, and the way back                 (migration)
-//! ```
+//! | command | module | measures |
+//! |---|---|---|
+//! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
+//! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
+//! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
+//! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
+//! | `bench migration` | [`migration`] | freezes, cancellations, backups and restores |
 
 mod load;
 mod matrix;
@@ -22,12 +22,13 @@ use flotilla_bench::BenchError;
 use flotilla_cli::{GlobalArgs, exit};
 
 const AFTER_HELP: &str = "\
-Latencies count from when an operation should have been sent: with --rate, from its place in the schedule. Writes to some keys are \
-noted and read back; a run whose acknowledged writes are not there fails.
+Latency is measured from the time an operation was due, so with --rate it includes queueing delay. A sample \
+of the keys is checked for lost writes and stale reads, and any violation fails the run.
 
-Exit codes: 0 measured; 1 something acknowledged is not there, or nothing was; 2 misuse; 3 nobody answered.";
+Exit codes: 0 success; 1 a check failed, no operation succeeded, or another failure; 2 usage error; 3 target \
+unreachable.";
 
-/// What `bench` takes.
+/// The flags of `bench`.
 #[derive(Args, Debug)]
 #[command(after_help = AFTER_HELP, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct BenchArgs {
@@ -37,20 +38,20 @@ pub struct BenchArgs {
     command: Option<BenchCommand>,
 }
 
-/// Benchmarks of several parts.
+/// The subcommands of `bench`.
 #[derive(Subcommand, Debug)]
 enum BenchCommand {
-    /// Measure many shapes of load, targets in turn; write a table, a page and a picture
+    /// Compare targets across workloads and client counts, and write the results as Markdown, SVG and JSON
     Matrix(Box<matrix::MatrixArgs>),
-    /// Measure what clients see while shards move between two groups
+    /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
-    /// Measure what clients see while leaders are moved, and nodes of a cluster that `up` started are restarted and killed
+    /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
     Restart(restart::RestartArgs),
-    /// Measure a cloud migration: freezes, dump, upload beside a plain client, cancellations, the way back
+    /// Measure cloud migrations: freeze, cancellation, dump, upload and restore
     Migration(Box<migration::MigrationBenchArgs>),
 }
 
-/// `flotilla-lab bench`.
+/// Runs `flotilla-lab bench` or one of its subcommands.
 pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<()> {
     match args.command {
         None => Box::pin(load::run(common, args.load)).await,
@@ -61,7 +62,7 @@ pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<()> {
     }
 }
 
-/// An error of the benchmark with its exit code.
+/// Attaches the matching exit code to a benchmark error.
 fn to_exit_error(error: BenchError) -> anyhow::Error {
     match &error {
         BenchError::InvalidPlan(message) => exit::usage_error(message),
@@ -72,7 +73,7 @@ fn to_exit_error(error: BenchError) -> anyhow::Error {
     }
 }
 
-/// The end of a line, if the nodes' memory was measured.
+/// Formats the nodes' memory growth as a line suffix, which is empty if it was not measured.
 fn format_memory(mib: Option<f64>) -> String {
-    mib.map_or(String::new(), |mib| format!("; at most {mib:.0} MiB more memory in any node"))
+    mib.map_or(String::new(), |mib| format!("; peak memory growth {mib:.0} MiB per node"))
 }

@@ -1,4 +1,4 @@
-//! What clients see while leaders change: moved one by one, with a node that is stopped politely, with a node that is killed.
+//! `flotilla-lab bench restart`: measures write gaps during leader transfers, graceful restarts and crashes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -17,38 +17,39 @@ use serde_json::json;
 use super::to_exit_error;
 use crate::node_binary::NodeBinary;
 
-/// How long the cluster may take to be whole again.
+/// The time that the cluster gets to become healthy after a restart.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to look.
+/// The interval at which the cluster's health is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long nothing is done before each fault, and how long its consequences may take to be seen.
+/// The quiet period before each event. A killed node also stays down for this long.
 const BASELINE_DURATION: Duration = Duration::from_millis(1500);
-/// How long a leader that is moved is watched. So is the end of each peace, no longer: the longer one looks, the longer the longest gap.
+/// The time for which gaps are measured after a leader transfer. The baseline uses only this much of each
+/// quiet period, because the longest gap grows with the length of the window.
 const OBSERVATION_WINDOW: Duration = Duration::from_millis(500);
 
-/// What `bench restart` takes.
+/// The flags of `bench restart`.
 #[derive(Args, Debug)]
 pub struct RestartArgs {
-    /// The cluster's directory, as given to `up`
+    /// Directory of the cluster, as passed to `flotilla up`
     #[arg(long, default_value = ".flotilla")]
     dir: PathBuf,
-    /// Writers in a loop, for each group
+    /// Number of closed-loop writers per group
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     writers: u32,
-    /// How many leaders are moved, one after the other
+    /// Number of leader transfers
     #[arg(long, value_name = "N", default_value_t = 10)]
     transfers: u32,
-    /// How many times all nodes are restarted, one after the other
+    /// Number of rolling restarts; each restarts every node gracefully, one at a time
     #[arg(long, value_name = "N", default_value_t = 1)]
     rounds: u32,
-    /// How many nodes are killed (kill -9) and started again, one after the other
+    /// Number of times to kill a leader's node with SIGKILL and start it again
     #[arg(long, value_name = "N", default_value_t = 0)]
     kills: u32,
     #[command(flatten)]
     binary: NodeBinary,
 }
 
-/// The gaps of one kind of event, in milliseconds.
+/// The longest gap of each event of one kind, in milliseconds and in ascending order.
 #[derive(Default)]
 struct GapStats {
     gaps: Vec<f64>,
@@ -78,7 +79,7 @@ impl GapStats {
         }
         let (count, median, max) = (self.gaps.len(), self.median(), self.max());
         output::line(format_args!(
-            "{label:<22} {count:>4} times: longest gap {median:.1} ms (p50), {max:.1} ms (worst)"
+            "{label:<22} {count:>4} samples: longest gap {median:.1} ms (p50), {max:.1} ms (worst)"
         ))
     }
 }
@@ -91,11 +92,11 @@ struct RestartBench<'a> {
     progress: Progress,
 }
 
-/// `flotilla-lab bench restart`.
+/// Runs `flotilla-lab bench restart`.
 pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
     let missing = || {
         exit::usage_error(format!(
-            "there is no cluster in {}: start one with flotilla up",
+            "there is no cluster in {}: start one with `flotilla up`",
             args.dir.display()
         ))
     };
@@ -133,16 +134,17 @@ pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
             "writes": totals.writes, "errors": totals.errors, "violations": violations.len(),
         }))?;
     } else {
-        baseline.print("nothing happens")?;
-        transferred.print("a leader is moved")?;
-        restarted.print("a node is restarted")?;
-        killed.print("a node is killed")?;
+        baseline.print("baseline")?;
+        transferred.print("leader transfer")?;
+        restarted.print("graceful restart")?;
+        killed.print("crash (SIGKILL)")?;
         output::line(format_args!("{} writes acknowledged, {} failed", totals.writes, totals.errors))?;
     }
     match violations.first() {
-        Some(first) => {
-            Err(exit::failure(format!("{} keys are not as acknowledged: {first}", violations.len())))
-        }
+        Some(first) => Err(exit::failure(format!(
+            "{} keys failed verification; first violation: {first}",
+            violations.len()
+        ))),
         None => Ok(()),
     }
 }
@@ -155,7 +157,7 @@ impl RestartBench<'_> {
         self.gaps.stats()
     }
 
-    /// Moves the leader of one group after the other.
+    /// Transfers the leadership of one group to a follower. `number` selects both, round-robin.
     async fn transfer(&self, number: u32) -> Result<WriteGapStats> {
         let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
         let live =
@@ -166,19 +168,23 @@ impl RestartBench<'_> {
         let others: Vec<&Replica> = group.replicas.iter().filter(|replica| replica.node != leader).collect();
         let to = others
             .get(number as usize % others.len().max(1))
-            .context("a group of one replica has one leader")?;
-        self.progress.set_status(format!("group {}: from node {leader} to node {}", group.gid, to.node));
+            .context("cannot transfer leadership in a group with one replica: use --transfers 0")?;
+        self.progress.set_status(format!(
+            "group {}: transferring leadership from node {leader} to node {}",
+            group.gid, to.node
+        ));
         self.gaps.reset_window();
         self.gaps.client().admin().transfer_leader(GroupId(group.gid), to.node).await?;
         tokio::time::sleep(OBSERVATION_WINDOW).await;
         Ok(self.gaps.stats())
     }
 
-    /// Stops a node and starts it again. The gap is that of the stop.
+    /// Stops a node, gracefully or with SIGKILL, and starts it again. Returns the longest gap until the
+    /// cluster is healthy.
     async fn restart(&self, node: u32, kill: bool) -> Result<WriteGapStats> {
         let running =
-            running_node(&self.dir.node_dir(node)).with_context(|| format!("node {node} does not run"))?;
-        self.progress.set_status(format!("node {node} is {}", if kill { "killed" } else { "restarted" }));
+            running_node(&self.dir.node_dir(node)).with_context(|| format!("node {node} is not running"))?;
+        self.progress.set_status(format!("{} node {node}", if kill { "killing" } else { "restarting" }));
         self.gaps.reset_window();
         if kill {
             running.kill()?;
@@ -189,7 +195,7 @@ impl RestartBench<'_> {
         let during = self.gaps.stats();
         start_missing_nodes(&self.dir, &self.binary).await?;
         self.wait_until_healthy().await?;
-        // A gap that had not ended when it was looked at is longer by now.
+        // A gap that was still open when `during` was taken has grown since.
         let after = self.gaps.stats();
         Ok(if after.gap_ms > during.gap_ms { after } else { during })
     }
@@ -198,11 +204,12 @@ impl RestartBench<'_> {
         let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
         let groups = view.registry.groups.iter().filter(|group| group.gid != 0);
         let leader = groups.filter_map(|group| view.leader(group.gid)).map(|(node, _)| node).next();
-        let node = u32::try_from(leader.context("no group has a leader")?).context("a node id of `up`")?;
+        let node = u32::try_from(leader.context("no group has a leader")?)
+            .context("the leader's node was not started by `flotilla up`")?;
         self.restart(node, true).await
     }
 
-    /// Waits until every replica follows a leader again.
+    /// Waits until the cluster's health check reports no problems.
     async fn wait_until_healthy(&self) -> Result<()> {
         let started = Instant::now();
         loop {
@@ -213,7 +220,7 @@ impl RestartBench<'_> {
             }
             if started.elapsed() >= RECOVERY_TIMEOUT {
                 return Err(exit::unreachable(
-                    "the cluster is not whole again after a minute: see flotilla status",
+                    "the cluster did not become healthy within a minute: see `flotilla status`",
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! What clients see while shards move.
+//! `flotilla-lab bench move`: measures the speed of shard moves and their effect on clients.
 
 use std::time::Duration;
 
@@ -6,47 +6,49 @@ use anyhow::Result;
 use clap::Args;
 use flotilla_bench::{BenchError, IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
 use flotilla_cli::table::format_bytes;
-use flotilla_cli::{GlobalArgs, Progress, duration, exit, output};
+use flotilla_cli::{GlobalArgs, Progress, duration, exit, output, units};
 use serde_json::json;
 
 use super::{format_memory, to_exit_error};
 
-/// Writes that are so late without a move are not late because of one.
+/// A baseline p99 latency above this means that the write rate overloads the cluster even without moves.
 const OVERLOAD_P99_MS: f64 = 1000.0;
 
-/// What `bench move` takes.
+/// The flags of `bench move`.
 #[derive(Args, Debug)]
 pub struct MoveArgs {
-    /// How often the shard moves, to and fro between two groups
+    /// Number of times to move the shard back and forth between two groups
     #[arg(long, value_name = "N", default_value_t = 10)]
     moves: u32,
-    /// How much the shard holds
-    #[arg(long, value_name = "BYTES", default_value_t = 100_000_000)]
+    /// Amount of data to prefill the shard with
+    #[arg(long, value_name = "SIZE", default_value = "100MB", value_parser = units::parse_size::<u64>)]
     shard_bytes: u64,
-    /// Writes a second to the moving shard
+    /// Writes per second to the moving shard
     #[arg(long, value_name = "OPS/S", default_value_t = 2000.0)]
     rate: f64,
-    /// On so many of its keys: the more, the more has a move to catch up with [default: as many as fill the shard, at least 1000]
+    /// Number of keys written in the moving shard; more keys make the delta phase longer [default: the number
+    /// of prefilled rows, at least 1000]
     #[arg(long, value_name = "N")]
     keys: Option<u32>,
-    /// Writes a second to all other shards together
+    /// Total writes per second to all other shards
     #[arg(long, value_name = "OPS/S", default_value_t = 2000.0)]
     other_rate: f64,
-    /// Length of these writes, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    /// Size of each written value
+    #[arg(long, value_name = "SIZE", default_value = "256B", value_parser = units::parse_size::<usize>)]
     value_size: usize,
-    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one. Also the rest before the first, and the writers' warm-up
+    /// Time to keep measuring after each move has settled. A baseline without a move follows, as long as the
+    /// move plus this time. Also the wait after prefilling and the writers' warm-up
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     baseline: Duration,
-    /// The shard is filled from an earlier run with the same --shard-bytes
+    /// Skip prefilling, because an earlier run with the same --shard-bytes filled the shard
     #[arg(long)]
     prefilled: bool,
-    /// Nobody writes: how fast the shard moves when it need not give way, with --peace before each move
+    /// Measure only the speed of moves, without client writes; waits for --baseline before each move
     #[arg(long, conflicts_with_all = ["rate", "keys", "other_rate", "value_size"])]
     idle: bool,
 }
 
-/// `flotilla-lab bench move`.
+/// Runs `flotilla-lab bench move`.
 pub async fn run(common: &GlobalArgs, args: MoveArgs) -> Result<()> {
     let plan = MovePlan {
         endpoints: common.endpoints.0.clone(),
@@ -80,7 +82,8 @@ pub async fn run(common: &GlobalArgs, args: MoveArgs) -> Result<()> {
     Ok(())
 }
 
-/// Measures while telling how far it is, unless it is interrupted.
+/// Runs `measure` with a spinner until it finishes or Ctrl-C is pressed. Messages that start with "move" are
+/// per-move results and are printed permanently.
 async fn run_with_progress<R>(
     measure: impl AsyncFnOnce(&dyn Fn(&str)) -> Result<R, BenchError>,
 ) -> Result<R> {
@@ -91,29 +94,29 @@ async fn run_with_progress<R>(
     };
     tokio::select! {
         report = Box::pin(measure(&on_progress)) => report.map_err(to_exit_error),
-        _ = tokio::signal::ctrl_c() => Err(exit::failure("stopped before the end: there is no figure")),
+        _ = tokio::signal::ctrl_c() => Err(exit::failure("interrupted: no results")),
     }
 }
 
 fn show_speed(moves: u32, bytes: u64, mb_per_s: f64, memory_mib: Option<f64>) -> Result<()> {
     let (bytes, memory) = (format_bytes(bytes), format_memory(memory_mib));
-    output::line(format_args!("{moves} moves, {bytes} together, {mb_per_s:.0} MB/s{memory}"))
+    output::line(format_args!("{moves} moves, {bytes} in total, {mb_per_s:.0} MB/s{memory}"))
 }
 
 fn show_idle(report: &IdleMoveReport) -> Result<()> {
     show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
-    output::line(format_args!("nobody wrote; {} checks held", report.checks))
+    output::line(format_args!("no client load; {} checks passed", report.checks))
 }
 
 fn show(report: &MoveReport) -> Result<()> {
     show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
     if let Some(mib) = report.between_memory_mib {
         output::line(format_args!(
-            "between moves: at most {mib:.0} MiB more, with what they left in caches"
+            "between moves: peak memory growth {mib:.0} MiB per node, including caches"
         ))?;
     }
     output::line(format_args!(
-        "moving shard: hand-over {:.1} ms (p50), {:.1} ms (worst); {:.0} writes a second while it moved",
+        "moving shard: cutover {:.1} ms (p50), {:.1} ms (worst); {:.0} writes/s while moving",
         report.cutover_p50_ms, report.cutover_max_ms, report.moving_writes_per_s
     ))?;
     output::line(format_args!(
@@ -122,7 +125,7 @@ fn show(report: &MoveReport) -> Result<()> {
     ))?;
     show_others(report)?;
     output::line(format_args!(
-        "{} writes acknowledged, {} failed; {} checks held",
+        "{} writes acknowledged, {} failed; {} checks passed",
         report.writes,
         report.errors,
         report.checks - report.violations.min(report.checks)
@@ -131,7 +134,8 @@ fn show(report: &MoveReport) -> Result<()> {
 
 fn show_others(report: &MoveReport) -> Result<()> {
     output::line(format_args!(
-        "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms; longer in {} of {} moves",
+        "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms; \
+         above the baseline in {} of {} moves",
         report.other_gap_p50_ms,
         report.other_gap_max_ms,
         report.baseline_gap_p50_ms,
@@ -152,13 +156,13 @@ fn show_others(report: &MoveReport) -> Result<()> {
     ))?;
     if report.hiccups + report.baseline_hiccups > 0 {
         output::line(format_args!(
-            "this machine held up a thread that only naps {} times, for up to {:.1} ms; without moves {} times, {:.1} ms: gaps include that",
+            "host stalls (included in the gaps): {}, longest {:.1} ms; without moves {}, longest {:.1} ms",
             report.hiccups, report.hiccup_max_ms, report.baseline_hiccups, report.baseline_hiccup_max_ms
         ))?;
     }
     if report.baseline_p99_ms > OVERLOAD_P99_MS {
         output::line(
-            "the writers cannot keep their schedule here even without moves: lower --rate and --other-rate",
+            "the cluster cannot sustain the write rate even without moves: lower --rate and --other-rate",
         )?;
     }
     Ok(())

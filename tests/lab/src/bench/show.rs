@@ -1,11 +1,11 @@
-//! Figures for people.
+//! Prints benchmark results as text.
 
 use anyhow::Result;
 use flotilla_bench::{BenchReport, ComparisonRow, FsyncLatency, HostInfo, Ratio};
 use flotilla_cli::output;
 use flotilla_cli::table::{format_bytes, render, table};
 
-/// One shape of load: a line for each target, then what one reached by the other.
+/// Prints a table with one line per target, followed by notes and the ratios between the targets.
 pub fn row(row: &ComparisonRow) -> Result<()> {
     let headings = [
         "target",
@@ -47,30 +47,29 @@ fn cells(report: &BenchReport) -> [String; 11] {
     ]
 }
 
-/// What a reader of the table should know besides.
+/// Prints the errors, overload warning, checks and resource usage of one run.
 fn print_notes(report: &BenchReport) -> Result<()> {
     let target = report.target;
     if let Some(first) = &report.first_error {
-        output::line(format_args!("{target}: {} operations failed, first: {first}", report.errors))?;
+        output::line(format_args!("{target}: {} operations failed; first error: {first}", report.errors))?;
     }
     if let Some(rate) = report.rate.filter(|_| report.unstarted as f64 > 0.01 * report.ops as f64) {
         let unstarted = report.unstarted;
         output::line(format_args!(
-            "{target}: cannot keep {rate} operations a second with {} clients: {unstarted} were never sent; latencies grow with the \
-             length of the run",
+            "{target}: cannot sustain {rate} ops/s with {} clients: {unstarted} operations were never sent, \
+             so latencies grow with the length of the run",
             report.clients
         ))?;
     }
     if report.checks == 0 {
-        output::line(format_args!("{target}: nothing was checked (--watch-keys 0)"))?;
+        output::line(format_args!("{target}: no consistency checks ran (see --verify-keys)"))?;
     }
-    let memory =
-        report.server_resident_bytes.map(|bytes| format!(", servers hold {} of memory", format_bytes(bytes)));
+    let memory = report.server_resident_bytes.map(|bytes| format!(", server memory {}", format_bytes(bytes)));
     let written = report
         .server_written_bytes_per_op
-        .map(|bytes| format!(", wrote {bytes:.0} bytes for each operation"));
+        .map(|bytes| format!(", {bytes:.0} bytes written to disk per operation"));
     output::line(format_args!(
-        "{target}: {} checks held{}{}; the last third of the run was {:.2} times as fast as the first",
+        "{target}: {} checks passed{}{}; the last third of the run was {:.2} times as fast as the first",
         report.checks - report.violations.min(report.checks),
         memory.unwrap_or_default(),
         written.unwrap_or_default(),
@@ -78,19 +77,17 @@ fn print_notes(report: &BenchReport) -> Result<()> {
     ))
 }
 
-/// A ratio in words.
+/// Formats a ratio as one line.
 pub fn format_ratio(ratio: &Ratio) -> String {
     let Ratio { target, peer, ops_per_s, p50, p99 } = ratio;
-    format!(
-        "{target} by {peer}: {ops_per_s:.2} times the operations, {p50:.2} times the p50, {p99:.2} times the p99"
-    )
+    format!("{target} / {peer}: throughput {ops_per_s:.2}x, p50 latency {p50:.2}x, p99 latency {p99:.2}x")
 }
 
-/// What figures were measured on.
+/// Prints the disk's fsync latency and a description of the host.
 pub fn environment(disk: &FsyncLatency, host: &HostInfo) -> Result<()> {
     let FsyncLatency { fsync_p50_us, fsync_p99_us, file_system, .. } = disk;
     output::line(format_args!(
-        "disk: {file_system}, a small append is durable after {fsync_p50_us} us (p50), {fsync_p99_us} us (p99)"
+        "disk: {file_system}, fsync latency {fsync_p50_us} us (p50), {fsync_p99_us} us (p99)"
     ))?;
-    output::line(format_args!("machine: {}", host.describe()))
+    output::line(format_args!("host: {}", host.describe()))
 }

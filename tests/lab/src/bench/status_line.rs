@@ -1,4 +1,4 @@
-//! The live line.
+//! Shows the progress of a run on stderr.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use flotilla_bench::RunProgress;
 use flotilla_cli::Progress;
 
-/// Where nobody looks on, a line is enough now and then.
+/// The minimum time between progress lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Shows on stderr how far a run is: one line that changes on a terminal, a line now and then elsewhere.
+/// A progress line that is updated in place on a terminal, and printed periodically otherwise.
 pub struct StatusLine {
     progress: Progress,
     terminal: bool,
@@ -18,7 +18,7 @@ pub struct StatusLine {
 }
 
 impl StatusLine {
-    /// Nothing yet.
+    /// Creates an empty status line.
     pub fn new() -> Self {
         Self {
             progress: Progress::spinner(),
@@ -27,7 +27,7 @@ impl StatusLine {
         }
     }
 
-    /// Shows this.
+    /// Updates the line with `status`.
     pub fn show(&self, label: &str, status: &RunProgress) {
         if !self.terminal && self.last_printed.get().elapsed() < LINE_INTERVAL {
             return;
@@ -36,7 +36,7 @@ impl StatusLine {
         self.progress.set_status(format!("{label}: {status}"));
     }
 
-    /// A line that stays.
+    /// Prints a permanent line above the status line.
     pub fn println(&self, text: impl std::fmt::Display) {
         self.progress.println(text);
     }

@@ -1,20 +1,21 @@
-//! `flotilla-lab bench` where no cluster is needed: how it refuses, and with which exit code.
+//! Tests the error messages and exit codes of `flotilla-lab bench`. No cluster is needed.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A port on which nobody listens: port 1 needs privileges that nobody uses.
+/// An endpoint that refuses connections: port 1 is privileged and unused.
 const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
 
-/// Runs it, checks the exit code and that stderr holds each of these.
+/// Runs `flotilla-lab bench` and asserts that it exits with `code` and that stderr contains all of
+/// `expected`.
 fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
     let mut command = Command::new(crate::LAB);
     let command = command.arg("bench").args(arguments).env_remove("FLOTILLA_ENDPOINTS").stdin(Stdio::null());
     let output = command.current_dir(std::env::temp_dir()).output().expect("the binary runs");
-    let stderr = String::from_utf8(output.stderr).expect("what flotilla says is UTF-8");
+    let stderr = String::from_utf8(output.stderr).expect("stderr is UTF-8");
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
     for fragment in expected {
-        assert!(stderr.contains(fragment), "{arguments:?} does not say {fragment:?} but: {stderr}");
+        assert!(stderr.contains(fragment), "{arguments:?}: expected {fragment:?} in stderr: {stderr}");
     }
 }
 
@@ -23,7 +24,7 @@ fn usage_errors_name_flag_and_valid_range() {
     let invalid: [(&[&str], &[&str]); 13] = [
         (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed or scan"]),
         (&["--target", "flotila"], &["\"flotila\"", "flotilla, etcd or redis"]),
-        (&["--target", "etcd", "--op", "append"], &["etcd has no append", "--op put"]),
+        (&["--target", "etcd", "--op", "append"], &["etcd does not support append", "--op put"]),
         (&["--target", "etcd,etcd"], &["twice", "--rounds"]),
         (&["--clients", "0"], &["--clients 0", "from 1 to 10000"]),
         (&["--clients", "4", "--connections", "5"], &["--connections 5", "from 1 to 4"]),
@@ -39,15 +40,15 @@ fn usage_errors_name_flag_and_valid_range() {
         assert_fails(arguments, 2, expected);
     }
     assert_fails(&["matrix", "--target", "redis", "--ops", "scan"], 2, &["scan"]);
-    assert_fails(&["--disk", "/no/such/folder"], 1, &["/no/such/folder"]);
+    assert_fails(&["--disk", "/no/such/directory"], 1, &["/no/such/directory"]);
 }
 
 #[test]
 fn page_without_markers_is_rejected_before_measuring() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let page = dir.path().join("Page.md");
-    std::fs::write(&page, "# A page\n").expect("it can be written");
-    let page = page.to_str().expect("a path that is UTF-8");
+    std::fs::write(&page, "# A page\n").expect("the page is writable");
+    let page = page.to_str().expect("the path is UTF-8");
     assert_fails(
         &["matrix", "--page", page, "--endpoints", CLOSED_ENDPOINT],
         2,

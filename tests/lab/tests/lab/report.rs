@@ -1,14 +1,15 @@
-//! `flotilla-lab report` as people run it: one record, several, and files that are none.
+//! Tests of `flotilla-lab report` with one history, several histories and invalid input.
 
 use std::path::Path;
 use std::process::Command;
 
-const RUN: &str = r#"{"line":"run","kind":"sim","seed":7,"again":"flotilla-sim --seed 7","version":"0.1.0"}"#;
+const RUN: &str =
+    r#"{"line":"run","kind":"sim","seed":7,"command":"flotilla-sim --seed 7","version":"0.1.0"}"#;
 const VIOLATION: &str =
-    r#"{"line":"violation","at_ns":5,"by":"single-owner","what":"two groups serve shard 3"}"#;
+    r#"{"line":"violation","at_ns":5,"check":"single-owner","message":"two groups serve shard 3"}"#;
 const END: &str = r#"{"line":"end","at_ns":1000,"counts":{"checked_single-owner":9}}"#;
 const LEDGER: &str =
-    "# Testing\n\n## The bug ledger\n\n| seed | what |\n|---|---|\n| 7 | a shard served twice |\n";
+    "# Bugs found\n\n## The bug ledger\n\n| seed | what |\n|---|---|\n| 7 | a shard served twice |\n";
 
 fn report(arguments: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(crate::LAB).arg("report").args(arguments).output();
@@ -29,27 +30,27 @@ fn renders_page_next_to_history_file() {
     let (code, output) = report(&[&history]);
     assert_eq!(code, Some(0), "{output}");
     let page = std::fs::read_to_string(directory.path().join("seed-7.html")).expect("a page");
-    assert!(page.contains("Broken: I4") && page.contains("flotilla-sim --seed 7"));
+    assert!(page.contains("Failed: single-owner") && page.contains("flotilla-sim --seed 7"));
 }
 
 #[test]
 fn multiple_histories_get_index_with_bug_ledger() {
     let directory = tempfile::tempdir().expect("a directory");
     let broken = write_file(directory.path(), "7.jsonl", &[RUN, VIOLATION, END].join("\n"));
-    let cut = write_file(directory.path(), "8.jsonl", &[RUN, &END[..20]].join("\n"));
-    let bugs = write_file(directory.path(), "Testing.md", LEDGER);
+    let truncated = write_file(directory.path(), "8.jsonl", &[RUN, &END[..20]].join("\n"));
+    let bugs = write_file(directory.path(), "Bugs-found.md", LEDGER);
     let pages = directory.path().join("pages");
     let (code, output) =
-        report(&[&broken, &cut, "--output", &pages.display().to_string(), "--bugs", &bugs, "--night"]);
+        report(&[&broken, &truncated, "--output", &pages.display().to_string(), "--bugs", &bugs, "--soak"]);
     assert_eq!(code, Some(0), "{output}");
-    assert!(output.contains("line 2 is cut off"), "{output}");
+    assert!(output.contains("line 2 is truncated"), "{output}");
     let index = std::fs::read_to_string(pages.join("index.html")).expect("an index");
     for part in [
-        "1 broke, 1 without a verdict",
+        "1 failed, 1 inconclusive",
         "href=\"7.html\"",
         "href=\"8.html\"",
         "a shard served twice",
-        "class=\"red\" data-mark=\"dedup_hits\"",
+        "class=\"red\" data-probe=\"dedup_hits\"",
     ] {
         assert!(index.contains(part), "{part} is missing");
     }
@@ -61,21 +62,21 @@ fn invalid_input_is_a_usage_error() {
     let directory = tempfile::tempdir().expect("a directory");
     let history = write_file(directory.path(), "a.jsonl", &format!("{RUN}\n{{\"line\":\"opp\"}}\n{END}\n"));
     let missing = directory.path().join("none.jsonl").display().to_string();
-    let no_table = write_file(directory.path(), "words.md", "# Words\n");
+    let no_table = write_file(directory.path(), "no-table.md", "# No table\n");
     let pages = directory.path().display().to_string();
     let good = write_file(directory.path(), "b.jsonl", END);
     for (arguments, expected) in [
-        (&[&history[..]][..], "line 2 is no line of a record"),
+        (&[&history[..]][..], "line 2 is not a valid history line"),
         (&[&missing], "cannot read"),
         (&[&good, &good], "--output"),
         (&[&good, &good, "-o", &pages], "rename one"),
-        (&[&good, "--bugs", &no_table], "--output a directory"),
-        (&[&good, "-o", &pages, "--bugs", &no_table], "holds no table"),
+        (&[&good, "--bugs", &no_table], "--output to a directory"),
+        (&[&good, "-o", &pages, "--bugs", &no_table], "contains no Markdown table"),
     ] {
         let (code, output) = report(arguments);
         assert!(
             code == Some(2) && output.contains(expected),
-            "{arguments:?} does not say {expected:?} but: {output}"
+            "{arguments:?}: expected {expected:?} in the output, got: {output}"
         );
     }
 }

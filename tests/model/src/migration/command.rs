@@ -1,5 +1,7 @@
-//! The commands to the record, and how they are judged: by the real machine, or by what is left of it when a guard is taken
-//! out.
+//! The job's commands in a compact form, and their application to the real job state machine.
+//!
+//! The real code has no switches for mutations. A guard is disabled by altering the state machine's input so
+//! that the guard passes, or by altering its output afterwards.
 
 use flotilla_cloud_migration::command::{
     Assign, Command, CompensationDone, Create, Empty, FileDone, FileDumped, FilePlan, FilesPlanned,
@@ -13,60 +15,60 @@ use super::MigrationModel;
 use super::job_store::{MemJobStore, gid};
 use super::mutation::MigrationMutation;
 
-/// A command to a record.
+/// A command for the job state machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct JobCommand {
-    /// The migration.
+    /// The job's id, or 0 for `Create`.
     pub job_id: u64,
-    /// The owner's epoch, or the number of a node's assignment; 0: neither.
+    /// The fencing token: the owner's epoch, a worker's assignment number, or 0 if the command needs none.
     pub epoch: u64,
-    /// What it says.
+    /// The operation.
     pub kind: JobCommandKind,
 }
 
-/// What a command says.
+/// The operation of a [`JobCommand`]. A `usize` field is a group index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum JobCommandKind {
-    /// A new migration.
+    /// Creates a job.
     Create,
-    /// Call it off.
+    /// Cancels the job.
     Cancel,
-    /// A node becomes its owner.
+    /// Makes a node the job's owner, with the next epoch.
     Claim,
-    /// The lease of this epoch is over.
+    /// Ends the owner's lease for this epoch.
     Release,
-    /// On to this state.
+    /// Advances the job to this state.
     Advance(JobState),
-    /// The configuration is pinned.
+    /// Pins the shard config and allocates the freeze id.
     PinConfig,
-    /// A group is read-only, at this write counter.
+    /// Reports that a group is frozen at this write counter.
     Frozen(usize, u8),
-    /// A group is still read-only, at the same counter.
+    /// Reports that a group is still frozen at the counter that it acknowledged.
     FreezeVerified(usize),
-    /// It cannot go on.
+    /// Fails the job.
     Fail,
-    /// A node dumps a group, after this assignment.
+    /// Assigns a group to a worker node: (group, node, previous assignment number).
     Assign(usize, u64, u32),
-    /// A group's file is cut.
+    /// Reports a group's complete file plan, which is a single file.
     Planned(usize),
-    /// Of a group whose plan takes a while.
+    /// Reports that a group has been checkpointed, before its file plan is ready.
     Checkpointed(usize),
-    /// A file is made, and holds this write counter.
+    /// Reports that a file has been dumped: (file index, write counter of its contents).
     Dumped(u32, u8),
-    /// A file is in the store.
+    /// Reports that the file with this index has been uploaded.
     Uploaded(u32),
-    /// A node has not pinned a group, and cannot any more.
+    /// Reports that a worker has no checkpoint of a group and cannot take one, because the freeze has ended.
     FreezeBroken(usize),
-    /// A group is thawed.
+    /// Reports that a group has been thawed.
     Thawed(usize),
-    /// The store is tidied up.
+    /// Reports that the job's objects have been deleted from the object store.
     CleanedUp,
-    /// A node has removed what it held.
+    /// Reports that this node has deleted its local checkpoints and files.
     Discarded(u64),
 }
 
 impl JobCommandKind {
-    /// Whether it is an owner's, with the epoch of its claim.
+    /// Returns whether the command is fenced by the owner's epoch.
     pub fn is_from_owner(self) -> bool {
         use JobCommandKind::{Advance, Assign, Fail, FreezeVerified, Frozen, PinConfig, Release};
         matches!(self, Release | Advance(_) | PinConfig | Frozen(..) | FreezeVerified(_) | Fail | Assign(..))
@@ -138,7 +140,7 @@ fn compensation_done(undo: CompensationKind, subject: u64) -> Kind {
 }
 
 impl MigrationModel {
-    /// What a command changes; none: nothing, or it is refused.
+    /// Applies `command` and returns the new store, or `None` if the command is refused or changes nothing.
     pub(super) fn apply_command(&self, last: &MemJobStore, command: JobCommand) -> Option<MemJobStore> {
         let (mut next, mut command) = (last.clone(), command);
         if !self.mutate_input(&mut next, &mut command) {
@@ -148,7 +150,7 @@ impl MigrationModel {
         if flotilla_cloud_migration::apply(&mut next, &proto, 1).is_err() {
             assert!(
                 !self.mutations.is_empty() || next == *last,
-                "what is refused changes nothing: {command:?}"
+                "a refused command changed the store: {command:?}"
             );
             return None;
         }
@@ -157,7 +159,8 @@ impl MigrationModel {
         (next != *last).then_some(next)
     }
 
-    /// Shows the machine something that the guard taken out lets pass. False: it is not even asked.
+    /// Alters the store or the command so that the guard disabled by a mutation passes. Returns false if the
+    /// command must be dropped instead.
     fn mutate_input(&self, job_store: &mut MemJobStore, command: &mut JobCommand) -> bool {
         if command.kind == JobCommandKind::Create && self.has_mutation(MigrationMutation::ConcurrentJobs) {
             job_store.jobs.clear();
@@ -199,7 +202,8 @@ impl MigrationModel {
         true
     }
 
-    /// Takes away what a mistaken machine would not have written, or puts back what it would not have touched.
+    /// Alters the resulting store to match the output of the mutated state machine, and undoes temporary
+    /// changes made by `mutate_input`.
     fn mutate_output(&self, last: &MemJobStore, next: &mut MemJobStore, command: JobCommand) {
         if command.kind == JobCommandKind::Create && self.has_mutation(MigrationMutation::ConcurrentJobs) {
             next.jobs.extend(last.jobs.clone());
@@ -222,8 +226,8 @@ impl MigrationModel {
     }
 }
 
-/// Whether a command may have an effect now or later. (What can have none is refused for ever, and forgetting it changes
-/// nothing.)
+/// Returns whether `command` may have an effect now or later. Other commands can be dropped from the network
+/// without losing any behaviour, which keeps the state space small.
 pub(super) fn can_still_apply(job: &Job, job_store: &MemJobStore, command: JobCommand) -> bool {
     let group = |group: usize| job.group(gid(group)).cloned().unwrap_or_default();
     let is_assigned = |group_index: usize| u64::from(group(group_index).assignment) <= command.epoch;

@@ -9,45 +9,45 @@ use flotilla_types::EngineError;
 
 use super::GROUPS;
 
-/// The controller's rows of migrations.
+/// The controller's migration state, held in memory.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemJobStore {
-    /// Every migration, by id.
+    /// The jobs, by id.
     pub jobs: BTreeMap<u64, Job>,
-    /// Their files.
+    /// The dump files, by job id and file index.
     pub files: BTreeMap<(u64, u32), DumpFile>,
-    /// The latest id.
+    /// The last allocated job id.
     pub last_job_id: u64,
-    /// The latest freeze.
+    /// The last allocated freeze id.
     pub last_freeze_id: u64,
-    /// Nodes with a replica of the first group; the other one has one.
+    /// The number of replicas of the first group. The second group always has one.
     pub first_group_replicas: u64,
 }
 
-/// The gid of a group.
+/// Returns the gid of the group with this index.
 pub fn gid(group: usize) -> u64 {
     group as u64 + 1
 }
 
-/// The group of a gid.
+/// Returns the index of the group with this gid.
 pub fn group_index_of(gid: u64) -> usize {
     usize::try_from(gid).unwrap_or(0) - 1
 }
 
 impl MemJobStore {
-    /// The file of a group; none: it is not planned.
+    /// Returns a group's dump file, or `None` if it has not been planned yet.
     pub fn file_of(&self, job_id: u64, group: usize) -> Option<&DumpFile> {
         let mut files = self.files.range((job_id, 0)..(job_id + 1, 0)).map(|(_, file)| file);
         files.find(|file| file.gid == gid(group))
     }
 
-    /// The write counter that a group's file holds; none: it is not made.
+    /// Returns the write counter captured in a group's file, or `None` if the file has not been dumped yet.
     pub fn dumped_counter(&self, job_id: u64, group: usize) -> Option<u8> {
         let dumped = self.file_of(job_id, group)?.meta.as_ref()?;
         u8::try_from(dumped.rows).ok()
     }
 
-    /// Forgets what is for people only, and what counts changes: nothing is judged by it.
+    /// Clears the timeline, detail text and revision of each job. No decision depends on them.
     pub(super) fn clear_informational_fields(&mut self) {
         for job in self.jobs.values_mut() {
             job.timeline.clear();
@@ -79,7 +79,7 @@ impl JobStore for MemJobStore {
         self.files.insert((id, file.index), file);
     }
 
-    // Files go in one piece here.
+    // Multipart uploads are not modelled.
     fn part(&self, _: u64, _: u32, _: u32) -> Result<Option<UploadedPart>, EngineError> {
         Ok(None)
     }
@@ -101,7 +101,7 @@ impl JobStore for MemJobStore {
     }
 
     fn cluster(&self) -> ClusterInfo {
-        // One group with several nodes is enough, and two are many more worlds.
+        // Only the first group can have several replicas. A second such group would only multiply the states.
         let nodes = |group| if group == 0 { (1..=self.first_group_replicas).collect() } else { vec![1] };
         let group = |group| ClusterGroup { gid: gid(group), incarnation: 1, nodes: nodes(group) };
         ClusterInfo {

@@ -1,38 +1,41 @@
-//! The record of a cloud migration as a model to be explored exhaustively (`wiki/Model.md`).
+//! A model of the cloud migration job, built around the real job state machine (see
+//! `wiki/Model-checking.md`).
 //!
-//! A migration is one replicated record, moved on by an owner that may crash, be replaced, or be heard of long after it
-//! was replaced; groups that it freezes; nodes that dump what they have pinned; and a store that must never hold a manifest of
-//! anything but one cut:
+//! A job is replicated in the controller. Its owner freezes every group and assigns each to a worker node,
+//! which checkpoints, dumps and uploads it. The owner may crash or be replaced at any step, and its messages
+//! may arrive long afterwards. The manifest must still describe a consistent cut, that is, the state of all
+//! groups at one instant, and no group may be left frozen.
 //!
 //! ```text
-//!   record (controller)            owner, epoch e                 group g                 node
-//!     init                           Claim
-//!     setup                          Freeze  -------------------> read-only
-//!       acks[g]                 <--- Frozen{e, g, counter}
-//!     dump (needs every ack)         Assign ------------------------------------------->  pins g while it is frozen
-//!       files                   <------------------------------------- Planned, Dumped{assignment, counter}
-//!       proven[g]               <--- Proven{e, g}, if g is still frozen, at the same counter
-//!     upload (needs every file)      Thaw -----------------------> writes again; a mark refuses the freeze
-//!       sent                    <------------------------------------- Sent{assignment}
-//!     done (needs every object)      the manifest, create-only
+//! job (controller)             owner, epoch e             group g         worker node
+//!   init                       Claim
+//!   setup                      Freeze ------------------> read-only
+//!     ack[g]              <--- Frozen{e, g, counter}
+//!   dump (all acked)           Assign ----------------------------------> checkpoints g while frozen
+//!     files               <---------------------------------------------- Planned, Dumped{counter}
+//!     freeze_verified[g]  <--- FreezeVerified{e, g}, if g is still frozen at the same counter
+//!   upload (all dumped)        Thaw --------------------> writable; refuses this freeze from now on
+//!     files               <---------------------------------------------- Uploaded
+//!   done (all uploaded)        writes the manifest, create-only
 //! ```
 //!
-//! The record is no model: every command goes through `flotilla_cloud_migration::apply`, and what an owner does next is what
-//! `flotilla_cloud_migration::work` says. Modelled are the groups, the nodes' pins, the network and the store.
+//! Every command goes through `flotilla_cloud_migration::apply`, and the owner's next steps come from
+//! `flotilla_cloud_migration::tasks`. Only the groups, the workers' checkpoints, the network and the object
+//! store are modelled.
 //!
-//! * [`job_store`]: the in-memory store that the real machine writes to.
-//! * [`command`]: the commands, and how they are judged, whole or with a guard taken out.
-//! * [`group`]: a group's writes, freezes and thaws.
-//! * [`senders`]: what the owner and the nodes send in a given world.
-//! * [`state`]: everything at one moment; [`network`]: which steps are possible; all that was ever sent may arrive late,
-//!   twice, or never.
-//! * [`properties`], [`mutation`]: what must hold, and the guards that can be taken out.
+//! - [`job_store`]: the in-memory store that the real state machine writes to.
+//! - [`command`]: the job's commands, applied with or without mutations.
+//! - [`group`]: a group's writes, freezes and thaws.
+//! - [`senders`]: the messages that the owner and the workers send in each state.
+//! - [`state`], [`network`]: the model's state and the enabled steps. Any message may be delayed, duplicated
+//!   or lost.
+//! - [`properties`], [`mutation`]: the properties, and the deliberate bugs that must violate them.
 //!
-//! Invariant of the model itself: every step raises [`ModelState::progress`], so no run goes on for ever.
+//! Every step increases [`ModelState::progress`], so every execution is finite. A replaced owner needs no
+//! state of its own, because every message that it could send is already in the network.
 //!
-//! An owner that was replaced is what it has sent: whatever it could still do is under way already. Its memory plays no part.
-//!
-//! Absent: restores, files smaller than a group, parts and ETags, paused moves, records that are forgotten, seconds.
+//! Not modelled: restores, several files per group, multipart uploads and ETags, paused moves, forgetting
+//! jobs, and timeouts.
 
 pub mod command;
 pub mod group;
@@ -49,29 +52,30 @@ pub use state::ModelState;
 
 use flotilla_cloud_migration::FreezeUntil;
 
-/// Groups of the cluster that is carried.
+/// The number of shard groups in the modelled cluster.
 pub const GROUPS: usize = 2;
 
-/// One bounded world to explore, whole or with guards taken out.
+/// The bounds and mutations of one exploration.
 #[derive(Clone, Debug)]
 pub struct MigrationModel {
-    /// How many migrations are asked for; who asks, asks at any moment.
+    /// The number of jobs. Each may be requested at any time.
     pub jobs: u64,
-    /// How often each may be claimed. Until the last claim owners crash, and leases expire, at any moment.
+    /// The maximum number of claims per job. Every owner but the last may crash or lose its lease at any
+    /// time.
     pub epochs: u64,
-    /// Writes of clients to each group.
+    /// The number of client writes per group.
     pub writes: u8,
-    /// Whether somebody may cancel, at any moment.
+    /// Whether a job may be cancelled at any time.
     pub allow_cancel: bool,
-    /// Whether an owner may give up, at any moment.
+    /// Whether an owner may fail its job at any time.
     pub allow_failure: bool,
-    /// Whether a group's freeze may lapse by itself, at any moment.
+    /// Whether the lease of a group's freeze may expire at any time.
     pub allow_lease_expiry: bool,
-    /// Nodes with a replica of the first group. With more than one, what one has pinned of it may be lost, once.
+    /// The number of replicas of the first group. If there are several, each may lose its checkpoint once.
     pub first_group_replicas: u64,
-    /// When the freeze ends.
+    /// The point in the job at which the groups are thawed.
     pub freeze_until: FreezeUntil,
-    /// The guards taken out.
+    /// The enabled mutations. Empty for the correct protocol.
     pub mutations: Vec<MigrationMutation>,
 }
 

@@ -1,39 +1,39 @@
-//! The guards of a migration that can be taken out, one or two at a time, to see that the model notices. Those of the record
-//! are taken out around the real machine: it is shown a record, or a command, that its guard lets pass.
+//! Mutations of the cloud migration. Each removes one guard, and a test checks that a property then fails.
+//! Where guards overlap, a test combines several mutations.
 
-/// A mistake that an implementation could make.
+/// A deliberate bug in the cloud migration.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MigrationMutation {
-    /// An error, a cancellation or a step overwrites a terminal state.
+    /// A failure, a cancellation or a transition to `done` overwrites a terminal state.
     TerminalOverwritten,
-    /// A write is checked against the freeze where it enters, not where it is applied.
+    /// The freeze is checked when a write is admitted instead of when it is applied.
     FreezeCheckedAtAdmission,
-    /// A step of the record does not compare the state it starts from.
+    /// A state transition does not check the job's current state.
     StateNotCompared,
-    /// A thaw leaves no mark, so that a late Freeze of the same job sticks.
+    /// A group does not remember thaws, so a delayed `Freeze` freezes it again.
     ThawNotRecorded,
-    /// A thaw ends whatever freeze there is.
+    /// A thaw also ends the freezes of other jobs.
     ThawEndsAll,
-    /// The epoch of an owner's command is not compared.
+    /// The epoch of an owner's command is not checked.
     EpochNotCompared,
-    /// A node pins a group as it is, whether or not its freeze still stands.
+    /// A worker checkpoints a group without checking that the freeze is intact.
     CheckpointUnchecked,
-    /// A group's file is made from the group as it is then, not as it was pinned.
+    /// A worker dumps the group's current state instead of the checkpoint.
     DumpReadsLiveState,
     /// The dump begins before every group has acknowledged its freeze.
     BarrierNotAwaited,
-    /// The upload begins, and the migration is done, before the freeze was proven.
+    /// The job uploads and finishes without verifying the freeze.
     FreezeNotVerified,
-    /// A job that fails leaves no thaws behind.
+    /// A failed job schedules no thaws.
     ErrorForgetsThaw,
-    /// A cancelled job leaves no thaws behind.
+    /// A cancelled job schedules no thaws.
     CancelForgetsThaw,
-    /// A thaw is ticked off when it is sent, not when the group has answered.
+    /// A thaw is marked complete when it is sent instead of when the group acknowledges it.
     ThawCompletedWithoutAck,
-    /// A manifest stays when the objects that it names are deleted.
+    /// Cleanup deletes the dump's objects but not its manifest.
     ManifestNotDeleted,
-    /// Only a living job can be claimed, so nobody goes on with a dead owner's compensations.
+    /// A job in a terminal state cannot be claimed, so a crashed owner's compensations never run.
     TerminalJobNotClaimed,
-    /// A migration begins while another one is not over.
+    /// A job can be created while another is active.
     ConcurrentJobs,
 }

@@ -1,4 +1,4 @@
-//! Which steps are possible, and the model's face to stateright.
+//! The stateright [`Model`] implementation: the enabled steps and their effects.
 
 use flotilla_cloud_migration::Job;
 use stateright::{Model, Property};
@@ -10,28 +10,28 @@ use super::properties;
 use super::state::{Checkpoint, Message, ModelState};
 use super::{GROUPS, MigrationModel};
 
-/// One step.
+/// A transition of the model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MigrationStep {
-    /// Somebody asks for a migration.
+    /// A user creates a job.
     Start,
-    /// Somebody cancels one.
+    /// A user cancels this job.
     Cancel(u64),
-    /// A node claims one.
+    /// A node claims this job.
     Claim(u64),
-    /// Its owner crashes.
+    /// The owner of this job crashes.
     Crash(u64),
-    /// A client's write enters at a group.
+    /// This group admits a client write.
     AdmitWrite(usize),
-    /// A write is applied, or refused, by a group.
+    /// This group applies or refuses an admitted write.
     ApplyWrite(usize),
-    /// A group's freeze lapses by itself.
+    /// The lease of a freeze expires: (group, freeze id).
     ExpireFreeze(usize, u64),
-    /// A node pins a group for a migration.
+    /// A node checkpoints a group: (job id, group, node).
     TakeCheckpoint(u64, usize, u64),
-    /// A node loses what it had pinned.
+    /// A node loses its checkpoint: (job id, group, node).
     LoseCheckpoint(u64, usize, u64),
-    /// A message arrives.
+    /// The network delivers a message.
     Deliver(Message),
 }
 
@@ -85,7 +85,10 @@ impl Model for MigrationModel {
                 Message::CleanUp(job_id) => !cleaned_up.contains(&job_id),
             };
             next.in_flight = next.in_flight.iter().filter(|message| has_effect(message)).copied().collect();
-            assert!(next.progress() > last.progress(), "a cycle: {step:?}\n{last:#?}\n{next:#?}");
+            assert!(
+                next.progress() > last.progress(),
+                "step made no progress: {step:?}\n{last:#?}\n{next:#?}"
+            );
         }
         Some(next)
     }
@@ -118,7 +121,7 @@ impl MigrationModel {
         }
     }
 
-    /// The step's effect on what it touches; none if it has none.
+    /// Returns the state after `step`, or `None` if the step has no effect.
     fn apply_step(&self, last: &ModelState, step: &MigrationStep) -> Option<ModelState> {
         if let MigrationStep::Deliver(message) = *step {
             return self.deliver(last, message);
@@ -141,7 +144,7 @@ impl MigrationModel {
                 next.crashed.remove(&job_id);
             }
             MigrationStep::Crash(job_id) => {
-                // The last owner of the bounds lives on, so that somebody finishes.
+                // The last owner within the bounds never crashes, so that the job can finish.
                 let epoch = last.job_store.jobs.get(&job_id)?.epoch();
                 ((1..self.epochs).contains(&epoch) && next.crashed.insert(job_id)).then_some(())?;
             }
@@ -204,8 +207,8 @@ impl MigrationModel {
         Some(next)
     }
 
-    /// Whether the step is taken, in the end, by somebody who goes on trying: a message that a living owner or a node would
-    /// send again, a pin, a claim of what nobody owns, the end of a dead owner's lease.
+    /// Returns whether `step` is retried until it succeeds. That holds for claims, checkpoints, the release
+    /// of a crashed owner's lease, and the messages that a live owner or worker is still sending.
     fn is_retried(&self, state: &ModelState, step: &MigrationStep, outgoing: &[Message]) -> bool {
         match *step {
             MigrationStep::Claim(_) | MigrationStep::TakeCheckpoint(..) => true,
@@ -219,7 +222,7 @@ impl MigrationModel {
         }
     }
 
-    /// Whether something goes on.
+    /// Returns whether a retried step would change the state.
     pub(super) fn can_make_progress(&self, state: &ModelState) -> bool {
         let outgoing = self.outgoing_messages(state);
         let mut steps = Vec::new();

@@ -1,4 +1,5 @@
-//! What must hold, by name. A name is what a test of a mutation expects to see broken.
+//! The properties of the cloud migration model. Mutation tests use the constants to name the property that
+//! must fail.
 
 use flotilla_cloud_migration::{Job, JobState};
 use stateright::Property;
@@ -7,39 +8,41 @@ use super::MigrationModel;
 use super::group::id_bit;
 use super::state::ModelState;
 
-/// Nothing follows a terminal state, not even another one.
-pub const TERMINAL_STATE_IS_FINAL: &str = "a terminal state stays";
-/// States go forward, one at a time, and progress never falls.
-pub const MONOTONIC_STATE: &str = "states only go forward";
-/// When a job is over and nothing is owed, its freeze is in force nowhere, whatever still arrives.
-pub const NO_GROUP_LEFT_FROZEN: &str = "nobody is left frozen";
-/// What was thawed in a group is never in force there again.
-pub const NO_FREEZE_AFTER_THAW: &str = "a late freeze never outlives its thaw";
-/// A thaw ends its own freeze.
-pub const THAW_ENDS_ONLY_OWN_FREEZE: &str = "a thaw ends its own freeze only";
-/// The manifest names write counters that were all the cluster's at one moment.
-pub const CONSISTENT_CUT: &str = "a manifest is one cut";
-/// A job is done only if every group was as it had acknowledged when it was pinned.
-pub const FROZEN_UNTIL_CHECKPOINT: &str = "done only if frozen until pinned";
-/// No manifest names objects that were deleted.
-pub const MANIFEST_OBJECTS_EXIST: &str = "a manifest stands over its objects";
-/// Only the latest claim changes the record.
-pub const SINGLE_OWNER: &str = "one owner's writes count";
-/// At most one migration is not over.
-pub const SINGLE_ACTIVE_JOB: &str = "one migration at a time";
+/// A job never leaves a terminal state, not even for another terminal state.
+pub const TERMINAL_STATE_IS_FINAL: &str = "terminal state is final";
+/// A job's state and progress never go backward.
+pub const MONOTONIC_STATE: &str = "monotonic state";
+/// Once a job has ended and its compensations are done, its freeze is not active in any group, even if
+/// delayed messages arrive.
+pub const NO_GROUP_LEFT_FROZEN: &str = "no group left frozen";
+/// A freeze that a group has thawed never becomes active there again.
+pub const NO_FREEZE_AFTER_THAW: &str = "no freeze after thaw";
+/// A thaw does not end another job's freeze.
+pub const THAW_ENDS_ONLY_OWN_FREEZE: &str = "thaw ends only own freeze";
+/// The groups had the write counters in the manifest at the same instant.
+pub const CONSISTENT_CUT: &str = "consistent cut";
+/// A job reaches `done` only if every checkpoint was taken while its group was frozen at the acknowledged
+/// write counter.
+pub const FROZEN_UNTIL_CHECKPOINT: &str = "frozen until checkpoint";
+/// No manifest refers to deleted objects.
+pub const MANIFEST_OBJECTS_EXIST: &str = "manifest objects exist";
+/// An owner's command changes the job only if it has the current epoch.
+pub const SINGLE_OWNER: &str = "single owner";
+/// At most one job is in a non-terminal state.
+pub const SINGLE_ACTIVE_JOB: &str = "single active job";
 /// A frozen group applies no write.
 pub const FROZEN_IS_READ_ONLY: &str = "frozen is read-only";
-/// The job comes to its end, and so do its compensations. Checked as: until then some step is possible that somebody
-/// retries; and the state graph has no cycle (asserted at every step).
-pub const JOB_TERMINATES: &str = "every job ends";
-/// The bounds do reach a finished job.
-pub const JOB_DONE: &str = "a job is done";
-/// The bounds do reach a job that another node finishes.
-pub const JOB_TAKEN_OVER: &str = "a job is taken over and done";
-/// The bounds do reach a group that two jobs have frozen.
-pub const FROZEN_TWICE: &str = "a group is frozen by two jobs";
+/// Every job eventually ends and completes its compensations. The check is that a retried step is enabled
+/// while work is pending. That suffices because the state graph is acyclic, which every step asserts.
+pub const JOB_TERMINATES: &str = "job terminates";
+/// Coverage: some execution completes a job.
+pub const JOB_DONE: &str = "job done";
+/// Coverage: some execution completes a job after a change of owner.
+pub const JOB_TAKEN_OVER: &str = "job taken over and done";
+/// Coverage: in some state two jobs have frozen the same group.
+pub const FROZEN_TWICE: &str = "group frozen by two jobs";
 
-/// The properties of the model.
+/// Returns the properties that apply within the bounds of `model`.
 pub fn all(model: &MigrationModel) -> Vec<Property<MigrationModel>> {
     let mut all = job_properties();
     all.extend(group_properties());

@@ -1,8 +1,10 @@
-//! What the owner and the nodes send in a given world. They keep nothing in memory that the next one could not find in
-//! the record, the groups and the store; a node's pins apart, which are in the world.
+//! The messages that owners and workers send in each state.
+//!
+//! Apart from the workers' checkpoints, senders have no state of their own. Their messages are derived from
+//! the job, the groups and the object store.
 
 use flotilla_cloud_migration::tasks::{self, OwnerTask};
-use flotilla_cloud_migration::{CompensationKind, FreezeUntil, Job, JobGroup as Carried, JobState};
+use flotilla_cloud_migration::{CompensationKind, FreezeUntil, Job, JobGroup, JobState};
 
 use super::MigrationModel;
 use super::command::{JobCommand, JobCommandKind};
@@ -12,8 +14,8 @@ use super::mutation::MigrationMutation;
 use super::state::{Message, ModelState};
 
 impl MigrationModel {
-    /// Everything that is sent now, by the living owners and the nodes. (What may be sent is sent: a message that must not
-    /// arrive yet is one that is late.)
+    /// Returns every message that a live owner or a worker could send in `state`. All are sent at once:
+    /// sending one later is equivalent to the network delaying it.
     pub(super) fn outgoing_messages(&self, state: &ModelState) -> Vec<Message> {
         let mut messages = Vec::new();
         for job in state.job_store.jobs.values() {
@@ -38,7 +40,8 @@ impl MigrationModel {
                     messages.extend(
                         frozen_counter.map(|counter| command(JobCommandKind::Frozen(group_index, counter))),
                     );
-                    // It lapsed, or was thawed: it will never be, and the owner's patience ends.
+                    // The freeze expired or was thawed, so the group refuses it from now on and the owner
+                    // times out.
                     let can_never_freeze =
                         frozen_counter.is_none() && state.groups[group_index].thawed_up_to >= freeze;
                     messages.extend(can_never_freeze.then(|| command(JobCommandKind::Fail)));
@@ -75,13 +78,14 @@ impl MigrationModel {
         if self.allow_failure && !job.state().is_terminal() {
             messages.push(command(JobCommandKind::Fail));
         }
-        // Anybody who has seen the lease stand still ends it. The last owner of the bounds holds on, so that somebody finishes.
+        // Any node may release a lease that it has not seen renewed. The last owner within the bounds keeps
+        // its lease, so that the job can finish.
         if job.epoch() < self.epochs {
             messages.push(command(JobCommandKind::Release));
         }
     }
 
-    /// What the record calls for; a mistaken owner goes further.
+    /// Returns the owner's tasks from the real code, adjusted for the mutations that skip a step.
     fn tasks(&self, job: &Job) -> Vec<OwnerTask> {
         let mut tasks = tasks::owner_tasks(job);
         let totals = job.totals();
@@ -146,12 +150,12 @@ impl MigrationModel {
         }
     }
 
-    /// What the node that is assigned to a group says of it.
+    /// Adds the reports of the worker that is assigned to `group`.
     fn push_worker_messages(
         &self,
         state: &ModelState,
         job: &Job,
-        group: &Carried,
+        group: &JobGroup,
         messages: &mut Vec<Message>,
     ) {
         let group_index = group_index_of(group.gid);
@@ -160,7 +164,7 @@ impl MigrationModel {
         let checkpoint_counter =
             state.checkpoint(job.id, group_index, group.node).and_then(|checkpoint| checkpoint.counter);
         let Some(checkpoint_counter) = checkpoint_counter else {
-            // It pins as soon as it can; once it cannot any more, it says so.
+            // Taking the checkpoint is a separate step. The worker reports a failure once that is impossible.
             let is_broken = !is_freeze_intact(job, &state.groups[group_index], group_index);
             messages.extend(is_broken.then(|| command(JobCommandKind::FreezeBroken(group_index))));
             return;
@@ -182,7 +186,8 @@ impl MigrationModel {
         }
     }
 
-    /// Whether this node may pin a group for a migration now: it is assigned to it, or every replica is to pin.
+    /// Returns whether `node` may checkpoint a group now. The assigned worker may, and with
+    /// `FreezeUntil::Pinned` so may every replica of the group.
     pub(super) fn can_checkpoint(
         &self,
         state: &ModelState,
@@ -199,12 +204,12 @@ impl MigrationModel {
     }
 }
 
-/// The freeze of a migration; 0: none yet.
+/// Returns the job's freeze id, or 0 if none has been allocated yet.
 pub(super) fn freeze_id(job: &Job) -> u64 {
     job.freeze.unwrap_or_default().id
 }
 
-/// Whether a group is in the freeze that it has acknowledged, at the same counter.
+/// Returns whether the group is still frozen for `job` at the write counter that it acknowledged.
 pub(super) fn is_freeze_intact(job: &Job, group: &GroupState, group_index: usize) -> bool {
     let ack = job.group(gid(group_index)).and_then(|group| group.ack);
     let counter = ack.and_then(|ack| u8::try_from(ack.write_counter_sum).ok());

@@ -1,4 +1,4 @@
-//! Everything at one moment.
+//! The state of the cloud migration model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,80 +11,80 @@ use super::job_store::{MemJobStore, gid};
 use super::senders::{freeze_id, is_freeze_intact};
 use super::{GROUPS, MigrationModel};
 
-/// Something sent. It may arrive at any later time, any number of times, or never.
+/// A message in the network. It may be delivered at any later time, any number of times, or never.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Message {
-    /// A command to the record.
+    /// A command for the job state machine.
     Command(JobCommand),
-    /// Freeze, to a group.
+    /// A freeze request: (group, freeze id).
     Freeze(usize, u64),
-    /// Thaw, to a group.
+    /// A thaw request: (group, freeze id).
     Thaw(usize, u64),
-    /// The manifest of a migration, with each group's write counter, to the store. It arrives while the migration is not over:
-    /// a request to the store ends with whoever sent it.
+    /// A manifest upload: (job id, each group's write counter). It takes effect only while the job is active,
+    /// because the model assumes that an object store request does not outlive its sender.
     Manifest(u64, [u8; GROUPS]),
-    /// What a migration left in the store is deleted.
+    /// A request to delete this job's objects from the object store.
     CleanUp(u64),
 }
 
-/// What a node holds of a group for a migration.
+/// A node's checkpoint of one group for one job.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Checkpoint {
-    /// The write counter that was pinned; none: it is lost.
+    /// The group's write counter in the checkpoint, or `None` if the checkpoint is currently lost.
     pub counter: Option<u8>,
-    /// Whether one was lost.
+    /// Whether the node has ever lost this checkpoint. That happens at most once.
     pub lost: bool,
 }
 
-/// What was seen and must not be forgotten: it takes no part in any step.
+/// Facts about the execution so far (history variables). Only the properties read them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Oracle {
-    /// Every pair of write counters that was ever the cluster's at one moment, as bits.
+    /// A bit set of every pair of write counters that the groups have had at the same instant.
     pub cuts: u16,
-    /// The first terminal state of each migration.
+    /// The first terminal state of each job.
     pub terminal: BTreeMap<u64, JobState>,
-    /// A record went backward, in its state or its progress.
+    /// Whether a job's state or progress went backward.
     pub state_regressed: bool,
-    /// A command of an epoch that was over changed a record.
+    /// Whether an owner's command with a stale epoch changed a job.
     pub stale_write: bool,
-    /// A write was applied in a frozen group.
+    /// Whether a frozen group applied a write.
     pub frozen_write: bool,
-    /// The freezes that were thawed in each group, as bits.
+    /// For each group, a bit set of the thawed freeze ids.
     pub thawed: [u8; GROUPS],
-    /// A thaw ended another freeze than its own.
+    /// Whether a thaw ended another job's freeze.
     pub foreign_thaw: bool,
-    /// Migrations for which a group was pinned that was not as it had acknowledged, as bits.
+    /// A bit set of the jobs for which a group was checkpointed while its freeze was not intact.
     pub unverified_checkpoints: u8,
 }
 
-/// The whole model's state.
+/// A state of the whole model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ModelState {
-    /// The records and their files.
+    /// The controller's jobs and dump files.
     pub job_store: Arc<MemJobStore>,
-    /// The groups.
+    /// The shard groups, by index.
     pub groups: [GroupState; GROUPS],
-    /// Pins, by migration, group and node.
+    /// The checkpoints, by job id, group and node.
     pub checkpoints: BTreeMap<(u64, usize, u64), Checkpoint>,
-    /// Migrations whose latest owner is dead.
+    /// The jobs whose current owner has crashed.
     pub crashed: BTreeSet<u64>,
-    /// Everything sent that can still have an effect.
+    /// The sent messages that can still have an effect.
     pub in_flight: BTreeSet<Message>,
-    /// The manifests in the store, each written once.
+    /// The manifests in the object store, by job id. Each holds the groups' write counters.
     pub manifests: BTreeMap<u64, [u8; GROUPS]>,
-    /// Migrations whose objects were deleted.
+    /// The jobs whose objects were deleted.
     pub cleaned_up: BTreeSet<u64>,
-    /// The oracle.
+    /// The history variables for the properties.
     pub oracle: Oracle,
 }
 
-/// The bit of a pair of write counters.
+/// Returns the bit that represents `counters` in `Oracle::cuts`.
 fn cut_bit(counters: [u8; GROUPS]) -> u16 {
     1 << (counters[0] * 4 + counters[1])
 }
 
 impl ModelState {
-    /// Nothing was asked for yet.
+    /// Returns the initial state, which has no jobs.
     pub fn initial(model: &MigrationModel) -> Self {
         let oracle = Oracle { cuts: cut_bit([0; GROUPS]), ..Oracle::default() };
         Self {
@@ -102,12 +102,12 @@ impl ModelState {
         }
     }
 
-    /// What a node holds of a group.
+    /// Returns the checkpoint of `group` that `node` took for a job, if any.
     pub fn checkpoint(&self, job_id: u64, group: usize, node: u64) -> Option<Checkpoint> {
         self.checkpoints.get(&(job_id, group, node)).copied()
     }
 
-    /// Pins a group at a node, as it is now.
+    /// Checkpoints the current state of `group` on `node`.
     pub(super) fn take_checkpoint(&mut self, job: &Job, group: usize, node: u64) {
         let lost = self.checkpoint(job.id, group, node).is_some_and(|checkpoint| checkpoint.lost);
         let counter = Some(self.groups[group].counter);
@@ -117,18 +117,18 @@ impl ModelState {
         self.checkpoints.insert((job.id, group, node), Checkpoint { counter, lost });
     }
 
-    /// Whether these counters were ever the cluster's at one moment.
+    /// Returns whether the groups ever had these write counters at the same instant.
     pub fn is_consistent_cut(&self, counters: [u8; GROUPS]) -> bool {
         self.oracle.cuts & cut_bit(counters) != 0
     }
 
-    /// Whether the migration's freeze is in force anywhere.
+    /// Returns whether the job's freeze is active in any group.
     pub fn is_frozen_for(&self, job: &Job) -> bool {
         let freeze = freeze_id(job);
         freeze > 0 && self.groups.iter().any(|group| group.has_freeze(freeze))
     }
 
-    /// Notes what a step showed.
+    /// Updates the oracle after the step from `last`.
     pub(super) fn update_oracle(&mut self, last: &ModelState) {
         self.oracle.cuts |= cut_bit(self.groups.map(|group| group.counter));
         for (new, old) in self.groups.iter().zip(&last.groups) {
@@ -144,7 +144,7 @@ impl ModelState {
         }
     }
 
-    /// What every step raises: the state graph has no cycle.
+    /// Returns a measure that every step increases, which proves that the state graph is acyclic.
     pub fn progress(&self) -> u64 {
         let jobs: u64 = self.job_store.jobs.values().map(|job| job_progress(job, &self.job_store)).sum();
         let checkpoints: u64 = self
@@ -164,7 +164,8 @@ impl ModelState {
     }
 }
 
-// Steps that bring something back (a lease, compensations) raise something that weighs more.
+// Some steps decrease a term, for example by taking a new lease or adding compensations. The weights ensure
+// that such a step increases another term by more.
 fn job_progress(job: &Job, job_store: &MemJobStore) -> u64 {
     let as_int = |set: bool| u64::from(set);
     let group = |group_index: usize| {

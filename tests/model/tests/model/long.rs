@@ -1,7 +1,9 @@
-//! Schedules of [`super::schedules`] with more writes, and longer chains of owners. Each takes up to a few minutes
-//! and half a gigabyte:
+//! Larger versions of [`super::schedules`], with more writes or more moves. Each takes up to a few minutes
+//! and about 500 MB of memory.
 //!
-//!     cargo test -p flotilla-model long -- --ignored --nocapture --test-threads 1
+//! ```text
+//! cargo test --workspace --test model long -- --ignored --nocapture --test-threads 1
+//! ```
 
 use flotilla_model::Schedule;
 use flotilla_model::schedule::{S, T, U, append, delete, put_with_ttl};

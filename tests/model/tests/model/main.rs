@@ -1,8 +1,8 @@
-//! The models, explored exhaustively (layer L0; wiki/Model.md): one test per schedule, which must hold, and one per
-//! mutation, which must be caught by the property named.
+//! The model checking tests (see `wiki/Model-checking.md`). Each schedule must satisfy all properties, and
+//! each mutation must violate the property that its test names.
 //!
-//! * [`schedules`], [`long`], [`redundant_guards`], [`mutations`]: the move protocol.
-//! * [`migration`]: the record of a cloud migration.
+//! - [`schedules`], [`long`], [`redundant_guards`], [`mutations`]: the shard move protocol.
+//! - [`migration`]: the cloud migration job.
 
 mod long;
 mod migration;
@@ -16,21 +16,21 @@ use flotilla_model::schedule::{append, delete};
 use flotilla_model::{MoveModel, MoveMutation, Schedule};
 use stateright::{Checker, HasDiscoveries, Model};
 
-/// Explores everything within the schedule's bounds: no property is broken, and the fewest states expected
-/// were seen (a schedule that shrinks by accident proves nothing).
+/// Explores the whole state space and asserts that all properties hold. `states_min` guards against a change
+/// that accidentally shrinks the state space and makes the test vacuous.
 fn assert_holds(schedule: Schedule, states_min: usize) {
     assert_holds_with(None, schedule, states_min);
 }
 
-/// The same, perhaps with a redundant guard removed.
+/// Like [`assert_holds`], but optionally removes a redundant guard.
 fn assert_holds_with(mutation: Option<MoveMutation>, schedule: Schedule, states_min: usize) {
     let checker = MoveModel { schedule, mutation }.checker().threads(2).spawn_bfs().join();
-    println!("{} states, at most {} deep", checker.unique_state_count(), checker.max_depth());
+    println!("{} states, maximum depth {}", checker.unique_state_count(), checker.max_depth());
     checker.assert_properties();
     assert!(checker.unique_state_count() >= states_min, "only {} states", checker.unique_state_count());
 }
 
-/// Explores with one guard taken out until the property named is seen broken.
+/// Asserts that `mutation` violates `property`, and prints the counterexample.
 fn assert_violates(mutation: MoveMutation, property: &'static str, schedule: Schedule) {
     let finish_condition = HasDiscoveries::AnyOf(BTreeSet::from([property]));
     let checker = MoveModel { schedule, mutation: Some(mutation) }
@@ -39,22 +39,22 @@ fn assert_violates(mutation: MoveMutation, property: &'static str, schedule: Sch
         .spawn_bfs()
         .join();
     let path =
-        checker.discovery(property).unwrap_or_else(|| panic!("{mutation:?} did not break \"{property}\""));
-    println!("{mutation:?} breaks \"{property}\" ({} states)", checker.unique_state_count());
+        checker.discovery(property).unwrap_or_else(|| panic!("{mutation:?} did not violate \"{property}\""));
+    println!("{mutation:?} violates \"{property}\" ({} states)", checker.unique_state_count());
     path.into_actions().iter().for_each(|step| println!("  {step:?}"));
 }
 
-/// One write of each of two clients. Long chains of owners use it, to keep their explorations short.
+/// Adds two clients with one write each, which keeps the state space of long owner sequences small.
 fn with_two_writes(schedule: Schedule) -> Schedule {
     schedule.with_client(&[append(0)]).with_client(&[delete(1)])
 }
 
-/// Two writes of one client and one of another, to both keys.
+/// Adds a client with two writes and a client with one, covering both keys.
 fn with_three_writes(schedule: Schedule) -> Schedule {
     schedule.with_client(&[append(0), delete(1)]).with_client(&[append(0)])
 }
 
-/// Two writes of each client.
+/// Adds two clients with two writes each.
 fn with_four_writes(schedule: Schedule) -> Schedule {
     schedule.with_client(&[append(0), delete(1)]).with_client(&[append(0), append(1)])
 }

@@ -1,4 +1,4 @@
-//! The record of a cloud migration: worlds that must hold, and mutations that must be caught by the property named.
+//! The cloud migration model: bounds within which all properties hold, and mutations that must violate one.
 
 use std::collections::BTreeSet;
 
@@ -6,27 +6,28 @@ use flotilla_cloud_migration::FreezeUntil;
 use flotilla_model::migration::{MigrationModel, MigrationMutation};
 use stateright::{Checker, HasDiscoveries, Model};
 
-/// Explores everything within the bounds: no property is broken, and the fewest states expected were seen.
+/// Explores the whole state space and asserts that all properties hold and that it has at least `states_min`
+/// states.
 fn assert_holds(model: MigrationModel, states_min: usize) {
     let checker = model.checker().threads(2).spawn_bfs().join();
-    println!("{} states, at most {} deep", checker.unique_state_count(), checker.max_depth());
+    println!("{} states, maximum depth {}", checker.unique_state_count(), checker.max_depth());
     checker.assert_properties();
     assert!(checker.unique_state_count() >= states_min, "only {} states", checker.unique_state_count());
 }
 
-/// Explores with guards taken out until the property named is seen broken.
+/// Asserts that `mutations` together violate `property`, and prints the counterexample.
 fn assert_violates(mutations: &[MigrationMutation], property: &'static str, model: MigrationModel) {
     let finish_condition = HasDiscoveries::AnyOf(BTreeSet::from([property]));
     let model = MigrationModel { mutations: mutations.to_vec(), ..model };
-    // Depth first: some breaches need a migration that goes all the way.
+    // Search depth first, because some violations need a job that runs to completion.
     let checker = model.checker().finish_when(finish_condition).spawn_dfs().join();
     let path =
-        checker.discovery(property).unwrap_or_else(|| panic!("{mutations:?} did not break \"{property}\""));
-    println!("{mutations:?} breaks \"{property}\" ({} states)", checker.unique_state_count());
+        checker.discovery(property).unwrap_or_else(|| panic!("{mutations:?} did not violate \"{property}\""));
+    println!("{mutations:?} violates \"{property}\" ({} states)", checker.unique_state_count());
     path.into_actions().iter().for_each(|step| println!("  {step:?}"));
 }
 
-/// Explores with a guard taken out behind which there is another one: nothing breaks.
+/// Asserts that all properties still hold with `mutation`, because another guard covers the removed one.
 fn assert_guard_redundant(mutation: MigrationMutation, model: MigrationModel) {
     let checker =
         MigrationModel { mutations: vec![mutation], ..model }.checker().threads(2).spawn_bfs().join();
@@ -34,7 +35,7 @@ fn assert_guard_redundant(mutation: MigrationMutation, model: MigrationModel) {
     checker.assert_properties();
 }
 
-/// One job, one owner, nobody cancels, freezes last.
+/// Returns the smallest bounds: one job, one owner, no writes and no faults.
 fn baseline() -> MigrationModel {
     MigrationModel {
         jobs: 1,
@@ -86,7 +87,7 @@ mod scenarios {
     }
 }
 
-/// Larger bounds of the same worlds.
+/// The same scenarios with larger bounds.
 mod long {
     use super::*;
 
@@ -258,7 +259,8 @@ mod mutations {
     }
 }
 
-/// Guards behind which there is another one: without either alone nothing breaks, without both something does (above).
+/// Guards that are safe to remove on their own, because a worker checks the freeze again when it takes a
+/// checkpoint. The `mutations` tests show that a property fails once that check is removed too.
 mod redundant_guards {
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Guards taken out, one at a time: each must be caught by the property named.
+//! Mutation tests of the move protocol. Each removes one guard and expects a specific property to fail.
 
 use flotilla_model::properties::*;
 use flotilla_model::schedule::{S, T, U, append, append_if_absent, delete, put_with_ttl};

@@ -1,4 +1,4 @@
-//! Schedules that must hold.
+//! Schedules under which the move protocol must satisfy all properties.
 
 use flotilla_model::Schedule;
 use flotilla_model::schedule::{S, T, U, UNASSIGNED, append, append_if_absent, delete, put_with_ttl};

@@ -1,31 +1,31 @@
-//! Damage at rest: while the node is down, a bit turns over or the end of a file is gone.
+//! Corruption at rest: a bit flip or a truncation of one file while the node is down.
 
 use std::path::Path;
 
 use super::image::{DiskImage, Inode};
 use flotilla_env::Rng;
 
-/// What is damaged.
+/// A class of files that a fault can target.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FileKind {
     /// A file of the log database.
     Log,
     /// A file of a replica's live database.
     Data,
-    /// A file of a kept snapshot.
+    /// A file of a retained Raft snapshot.
     Snapshot,
-    /// The log's mark.
+    /// The Raft log's sync marker.
     SyncMarker,
-    /// Who the directory belongs to.
+    /// The identity file, which names the cluster, node and disk.
     Identity,
-    /// What the node remembers of the cluster.
+    /// The node's cached topology.
     Topology,
     /// Any file.
     Any,
 }
 
 impl FileKind {
-    /// Whether a file is of this kind.
+    /// Returns whether the file at `path` is of this kind.
     pub fn matches(self, path: &Path) -> bool {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let has_ancestor = |start: &str| {
@@ -55,7 +55,8 @@ fn choose_file(image: &DiskImage, kind: FileKind, rng: &Rng) -> Option<(String, 
     Some((path.display().to_string(), *inode, *bytes))
 }
 
-/// Turns one bit over; says where.
+/// Flips one bit in a random non-empty file of `kind`. Returns a description, or `None` if there is no such
+/// file.
 pub fn flip_random_bit(image: &mut DiskImage, kind: FileKind, rng: &Rng) -> Option<String> {
     let (path, inode, bytes) = choose_file(image, kind, rng)?;
     let bit = rng.below(8 * bytes);
@@ -63,10 +64,10 @@ pub fn flip_random_bit(image: &mut DiskImage, kind: FileKind, rng: &Rng) -> Opti
     Some(format!("bit {bit} of {path}"))
 }
 
-/// Cuts a file; says where.
+/// Truncates a random non-empty file of `kind`. Returns a description, or `None` if there is no such file.
 pub fn truncate(image: &mut DiskImage, kind: FileKind, rng: &Rng) -> Option<String> {
     let (path, inode, bytes) = choose_file(image, kind, rng)?;
     let length = rng.below(bytes);
     image.truncate(inode, length);
-    Some(format!("{path} cut from {bytes} to {length} bytes"))
+    Some(format!("{path} truncated from {bytes} to {length} bytes"))
 }

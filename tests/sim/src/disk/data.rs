@@ -1,4 +1,4 @@
-//! A data database: rows in memory over tables.
+//! The simulated data engine: a memtable over SSTs, without a WAL.
 
 use std::io;
 use std::path::Path;
@@ -12,28 +12,28 @@ use parking_lot::Mutex;
 use super::database::{ReadSnapshot, SimDatabase};
 use super::handle::DiskHandle;
 
-/// One in so many writes of rows is followed by a flush that nobody asked for.
+/// On average one in this many write batches triggers a background flush.
 const BACKGROUND_FLUSH_ONE_IN: u64 = 48;
 
-/// A data database.
+/// A replica's data database, or a read-only view of a checkpoint.
 pub struct DataDatabase {
     db: Mutex<SimDatabase>,
     read_only: bool,
 }
 
-/// An error of the files, as one of the engine.
+/// Returns a function that wraps an I/O error of `operation` in an `EngineError`.
 pub fn engine_error(operation: &str) -> impl Fn(io::Error) -> EngineError + '_ {
     move |error| EngineError::new(operation, error)
 }
 
 impl DataDatabase {
-    /// Opens or makes it.
+    /// Opens the database in `dir`, creating it if necessary.
     pub fn open(handle: &DiskHandle, dir: &Path) -> Result<Self, EngineError> {
         let db = SimDatabase::open(handle, dir, true).map_err(engine_error("open a data database"))?;
         Ok(Self { db: Mutex::new(db), read_only: false })
     }
 
-    /// Opens it without changing a byte.
+    /// Opens an existing database without modifying any file.
     pub fn open_read_only(handle: &DiskHandle, dir: &Path) -> Result<Self, EngineError> {
         let db = SimDatabase::open(handle, dir, false).map_err(engine_error("open a snapshot"))?;
         Ok(Self { db: Mutex::new(db), read_only: true })
@@ -47,7 +47,7 @@ impl DataDatabase {
         if self.read_only {
             return Err(EngineError::new(
                 operation,
-                io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "open to read"),
+                io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "the database is read-only"),
             ));
         }
         self.db.lock().with_sticky_error(work).map_err(engine_error(operation))
@@ -60,16 +60,16 @@ impl Engine for DataDatabase {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        self.with_writable("write rows", |db| {
+        self.with_writable("write a batch", |db| {
             db.apply(batch);
             Ok(())
         })?;
         let mut db = self.db.lock();
         if db.handle.one_in(BACKGROUND_FLUSH_ONE_IN) {
-            // In the background: only the next write hears of its failure.
+            // A background flush reports its failure only through the next write.
             let flushed = db.with_sticky_error(|db| db.flush(false));
             if let Err(error) = flushed {
-                tracing::debug!(%error, "a flush in the background failed");
+                tracing::debug!(%error, "background flush failed; later writes will fail");
             }
         }
         Ok(())
@@ -78,12 +78,12 @@ impl Engine for DataDatabase {
 
 impl DataEngine for DataDatabase {
     fn flush(&self) -> Result<(), EngineError> {
-        self.with_writable("flush rows", |db| db.flush(false))
+        self.with_writable("flush the memtable", |db| db.flush(false))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
         self.flush()?;
-        // Its failure harms nothing but itself.
+        // A failed checkpoint leaves the database usable, so its error is not sticky.
         self.db.lock().create_checkpoint(dir).map_err(engine_error("write a checkpoint"))
     }
 
@@ -98,7 +98,7 @@ struct DataReader(ReadSnapshot);
 
 impl Reader for DataReader {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.0.get(key).map_err(engine_error("read a row"))
+        self.0.get(key).map_err(engine_error("read a key"))
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
@@ -107,7 +107,7 @@ impl Reader for DataReader {
         }
         match self.0.range(start, end) {
             Ok(pairs) => Box::new(pairs.map(|(key, value)| Ok((key.clone(), value.clone())))),
-            Err(error) => Box::new(std::iter::once(Err(engine_error("scan rows")(error)))),
+            Err(error) => Box::new(std::iter::once(Err(engine_error("scan a key range")(error)))),
         }
     }
 }
@@ -125,7 +125,7 @@ mod tests {
         (disk, handle, db)
     }
 
-    /// Writes the only row, and flushes nothing by chance.
+    /// Overwrites the only key, bypassing the random background flush.
     fn put(db: &DataDatabase, value: &'static str) {
         let mut batch = WriteBatch::default();
         batch.put("key", value);
@@ -141,15 +141,15 @@ mod tests {
     #[test]
     fn checkpoint_is_unaffected_by_later_writes() {
         let (_disk, handle, db) = database();
-        let read = |dir: &str| get(&handle, dir).expect("a sound disk").expect("the row");
+        let read = |dir: &str| get(&handle, dir).expect("no disk faults").expect("the key exists");
         put(&db, "old");
-        db.checkpoint("/snapshot-1".as_ref()).expect("a sound disk");
+        db.checkpoint("/snapshot-1".as_ref()).expect("no disk faults");
         assert_eq!(read("/snapshot-1"), "old");
         put(&db, "new");
         assert_eq!(read("/snapshot-1"), "old");
-        db.flush().expect("a sound disk");
+        db.flush().expect("no disk faults");
         put(&db, "newer");
-        db.db.lock().create_checkpoint("/snapshot-2".as_ref()).expect("a sound disk");
+        db.db.lock().create_checkpoint("/snapshot-2".as_ref()).expect("no disk faults");
         assert_eq!(read("/snapshot-2"), "new");
         assert_eq!(read("/snapshot-1"), "old");
     }
@@ -158,15 +158,15 @@ mod tests {
     fn ssts_hold_latest_values_and_size_counts_live_pairs() {
         let (_disk, handle, db) = database();
         let stored =
-            || DataDatabase::open_read_only(&handle, "/db-1".as_ref()).expect("a sound disk").size_bytes();
+            || DataDatabase::open_read_only(&handle, "/db-1".as_ref()).expect("no disk faults").size_bytes();
         put(&db, "old");
         put(&db, "newer");
-        db.flush().expect("a sound disk");
+        db.flush().expect("no disk faults");
         assert_eq!((db.size_bytes(), stored()), (8, 8));
         let mut batch = WriteBatch::default();
         batch.delete_range("a", "z");
         db.db.lock().apply(batch);
-        db.flush().expect("a sound disk");
+        db.flush().expect("no disk faults");
         assert_eq!((db.size_bytes(), stored()), (0, 0));
     }
 
@@ -177,8 +177,8 @@ mod tests {
         for corrupt in corruptions {
             let (disk, handle, db) = database();
             put(&db, "old");
-            db.checkpoint("/snapshot-1".as_ref()).expect("a sound disk");
-            let description = corrupt(&disk, FileKind::Snapshot).expect("there is such a file");
+            db.checkpoint("/snapshot-1".as_ref()).expect("no disk faults");
+            let description = corrupt(&disk, FileKind::Snapshot).expect("a snapshot file exists");
             assert!(get(&handle, "/snapshot-1").is_err(), "{description}");
         }
     }

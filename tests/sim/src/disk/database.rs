@@ -1,16 +1,19 @@
-//! The databases: rows in memory, tables in files, and for the log a WAL, as in RocksDB, only small.
+//! A miniature LSM tree with RocksDB's durability and failure behaviour, shared by the log and data engines.
 //!
 //! ```text
-//!   MANIFEST       which tables there are, oldest first, and which WAL: replaced as a whole
-//!   000007.sst     a table
-//!   000009.wal     batches, each with its length and checksum: read up to the first bad one
+//!   MANIFEST       the live SSTs, oldest first, and the current WAL; replaced atomically
+//!   000007.sst     an SST
+//!   000009.wal     write batches, each with a length and a checksum (log engine only)
 //! ```
 //!
-//! * A log write is one WAL record and one sync. After recovery, and when the WAL is long, the rows go to a table.
-//! * A data write is in memory until a flush, a checkpoint, or a flush that comes by itself, at any batch.
-//! * After a failed write of a table or of the WAL nothing is written any more.
-//! * A damaged block makes every read that touches its keys fail; a damaged index or manifest, the opening. A damaged
-//!   WAL ends there. No manifest at all is a new database, and what lies beside it is removed.
+//! * A log write appends one WAL record and fsyncs it. The memtable is flushed after recovery and when the
+//!   WAL grows large.
+//! * A data write stays in the memtable until an explicit flush, a checkpoint, or a background flush, which
+//!   may follow any batch.
+//! * Write errors are sticky: after a failed SST or WAL write, every later write fails.
+//! * A corrupt block fails every read that overlaps its key range. A corrupt index or manifest fails the
+//!   open. WAL recovery stops at the first corrupt record.
+//! * A directory without a manifest is treated as a new database, and its other files are removed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,11 +30,12 @@ use super::sst::{self, CorruptRange, SstEntry};
 const MANIFEST: &str = "MANIFEST";
 const SSTS_MAX: usize = 6;
 
+// The simulated operator looks for "corrupt" in error messages; see `World::supervise`.
 fn corruption_error(path: &Path, operation: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("corruption: {}: {operation}", path.display()))
 }
 
-/// What the manifest says.
+/// The contents of the `MANIFEST` file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Manifest {
     pub ssts: Vec<u64>,
@@ -60,11 +64,11 @@ impl Manifest {
     }
 }
 
-/// The rows of one moment, and what cannot be read of them.
+/// A point-in-time view of all key-value pairs, with the key ranges that are unreadable.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadSnapshot {
     pub pairs: Arc<BTreeMap<Bytes, Bytes>>,
-    /// How many the rows have, with their keys.
+    /// The total size of the keys and values.
     bytes: u64,
     pub corrupt_ranges: Arc<Vec<CorruptRange>>,
 }
@@ -109,8 +113,9 @@ impl ReadSnapshot {
     }
 }
 
-/// A checkpoint that was made just now, with what its tables hold: whoever makes one reads it at once. The rows are only
-/// lent, so that the database need not copy them when it writes again.
+/// The cached contents of the checkpoint that was just created. A checkpoint is usually opened immediately,
+/// and the cache saves decoding its SSTs. The reference is weak so that the database's next write does not
+/// have to copy the pairs.
 pub struct Checkpoint {
     dir: PathBuf,
     pairs: Weak<BTreeMap<Bytes, Bytes>>,
@@ -134,19 +139,19 @@ impl Checkpoint {
     }
 }
 
-/// What both kinds of databases are made of.
+/// The state common to the log and data engines.
 pub(super) struct SimDatabase {
     pub handle: DiskHandle,
     pub dir: PathBuf,
     pub manifest: Manifest,
     pub snapshot: ReadSnapshot,
-    /// The keys of what no table holds yet, as often as they were written.
+    /// The keys written since the last flush, with duplicates.
     pub unflushed_keys: Vec<Bytes>,
     pub sticky_error: Option<(io::ErrorKind, String)>,
 }
 
 impl SimDatabase {
-    /// Opens what is there; makes it if it is not and `create` is set.
+    /// Opens the database in `dir`. If `create` is set, creates a missing database and removes orphan files.
     pub fn open(handle: &DiskHandle, dir: &Path, create: bool) -> io::Result<Self> {
         let path = dir.join(MANIFEST);
         let found = match handle.read(&path) {
@@ -174,7 +179,7 @@ impl SimDatabase {
         Ok(db)
     }
 
-    /// Removes what a crash has left: files that the manifest does not name.
+    /// Removes SSTs and WALs that the manifest does not list, which a crash can leave behind.
     fn remove_orphan_files(&self) -> io::Result<()> {
         let live_files = self.manifest.ssts.iter().map(|sst| self.sst_path(*sst));
         let live_files: Vec<_> = live_files.chain([self.wal_path(self.manifest.wal)]).collect();
@@ -219,7 +224,7 @@ impl SimDatabase {
         for number in self.manifest.ssts.clone() {
             let path = self.sst_path(number);
             let bytes = self.handle.read(&path).map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => corruption_error(&path, "a table is missing"),
+                io::ErrorKind::NotFound => corruption_error(&path, "missing SST"),
                 _ => error,
             })?;
             let (pairs, bad) =
@@ -249,7 +254,7 @@ impl SimDatabase {
         }
     }
 
-    /// Runs what must not be tried again once it has failed.
+    /// Runs `work` unless an earlier call failed. Its error is then returned by every later call.
     pub fn with_sticky_error<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
         self.check_sticky_error()?;
         let result = work(self);
@@ -278,14 +283,14 @@ impl SimDatabase {
         self.snapshot.apply(pair);
     }
 
-    /// Writes a table of what is only in memory, and starts another WAL if there is one.
+    /// Flushes the memtable to a new SST. If `wal` is set, also switches to a new WAL.
     pub fn flush(&mut self, wal: bool) -> io::Result<()> {
         let mut manifest = self.manifest.clone();
         let old = manifest.clone();
         if !self.unflushed_keys.is_empty() {
             let sst = match manifest.ssts.len() >= SSTS_MAX {
                 true => {
-                    // All tables become one, for which every block is read.
+                    // Full compaction into one SST. It reads every block, so it fails if any is corrupt.
                     self.snapshot.check_range(&[], &[])?;
                     manifest.ssts.clear();
                     sst::encode(self.snapshot.pairs.iter().map(|(key, value)| (key, Some(value))))
@@ -325,7 +330,7 @@ impl SimDatabase {
         Ok(())
     }
 
-    /// Makes `dir` a database of the same tables.
+    /// Creates a checkpoint in `dir` by hard-linking the current SSTs.
     pub fn create_checkpoint(&self, dir: &Path) -> io::Result<()> {
         let tmp_dir = dir.with_extension("tmp");
         self.handle.create_dir(&tmp_dir)?;
@@ -336,7 +341,7 @@ impl SimDatabase {
         self.handle.write_new(&tmp_dir.join(MANIFEST), &self.manifest.encode())?;
         self.handle.rename(&tmp_dir, dir)?;
         self.handle.sync_dir(dir)?;
-        // Rows that were written since the flush are in no table.
+        // The read snapshot equals the checkpoint only if everything has been flushed.
         if self.unflushed_keys.is_empty()
             && let Ok(mut state) = self.handle.lock_for_read()
         {

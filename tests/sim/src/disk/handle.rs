@@ -1,4 +1,5 @@
-//! An incarnation's way to the image: every call checks the fence and the faults, and leaves its mark on the hash.
+//! The file system as one node incarnation sees it. Every call fails once the incarnation is fenced. Calls
+//! that modify the disk are also subject to injected faults and update the disk's running hash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,25 +17,26 @@ use super::{DiskFaults, DiskStats};
 use flotilla_env::Rng;
 use flotilla_env::rng::mix;
 
-/// How often a stalled write looks whether the stall is over.
+/// How often a stalled write checks whether the stall has ended.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How many removals of directories there are between two clean-ups of what nobody can name any more, ...
+/// Unreachable inodes are freed after this many directory removals.
 const GC_AFTER_REMOVALS: u64 = 64;
-/// ... and how much removed files may take until there is one. A log with large entries writes a table of them all again and again.
+/// Unreachable inodes are also freed once removed files add up to this size. A log with large entries
+/// rewrites all of them in every compaction, which would otherwise exhaust memory.
 const GC_AFTER_REMOVED_BYTES: usize = 16 * 1024 * 1024;
 
 /// A disk's state, shared by all its incarnations.
 pub struct DiskState {
     pub image: DiskImage,
-    /// On RocksDB the files are there, and the image is empty.
+    /// The directory that holds the files when running on RocksDB. `image` is then empty.
     pub rocks_dir: Option<Arc<IncarnationDir>>,
     pub rng: Rng,
     pub faults: DiskFaults,
     pub incarnation: u64,
     pub operations_left: Option<u64>,
     pub counts: DiskStats,
-    /// The last change, if it was the end of a checkpoint.
+    /// Set if the most recent modification completed a checkpoint.
     pub checkpoint: Option<Checkpoint>,
     removals: u64,
     removed_bytes: usize,
@@ -58,20 +60,21 @@ impl DiskState {
         }
     }
 
-    /// Shuts out the present incarnation.
+    /// Fences the current incarnation, so that all its later calls fail.
     pub fn fence(&mut self) {
         self.incarnation += 1;
         self.operations_left = None;
         self.checkpoint = None;
         self.locks.clear();
-        // Closing, RocksDB writes down what only the process held: the next life must not find it.
+        // RocksDB flushes its memtables when it closes. The next incarnation must not see that data, so it
+        // continues on a copy of the directory.
         if let Some(rocks_dir) = self.rocks_dir.as_mut().filter(|rocks_dir| Arc::strong_count(rocks_dir) > 1)
         {
             *rocks_dir = rocks_dir.successor();
         }
     }
 
-    /// Everything is gone.
+    /// Fences the current incarnation and erases all files.
     pub fn wipe(&mut self) {
         self.fence();
         self.image = DiskImage::default();
@@ -112,7 +115,7 @@ impl DiskState {
     }
 }
 
-/// An incarnation's handle.
+/// A node incarnation's handle to its disk.
 #[derive(Clone)]
 pub struct DiskHandle {
     pub(super) state: Arc<Mutex<DiskState>>,
@@ -120,11 +123,11 @@ pub struct DiskHandle {
 }
 
 fn fenced_error() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the disk is gone: this node has crashed")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the disk is fenced because this node incarnation has crashed")
 }
 
 impl DiskHandle {
-    /// The state, for one call of this incarnation.
+    /// Locks the disk state, or fails if this incarnation is fenced.
     pub(super) fn lock_for_read(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = self.state.lock();
         if state.incarnation == self.incarnation && state.operations_left != Some(0) {
@@ -133,7 +136,8 @@ impl DiskHandle {
         Err(fenced_error())
     }
 
-    /// The same for a call that changes something: a point where a crash may fall.
+    /// Locks the disk state for a modification. Each call is a possible crash point (see
+    /// `SimDisk::fence_after`), and mixes `operation` and `number` into the running hash.
     pub(super) fn lock_for_write(
         &self,
         operation: &str,
@@ -146,7 +150,7 @@ impl DiskHandle {
         Ok(state)
     }
 
-    /// Waits as long as a log write must.
+    /// Waits for the simulated latency of a log write, and for any stall to end.
     pub async fn ready(self) {
         loop {
             let (wait, stalled) = self.next_delay();
@@ -160,7 +164,7 @@ impl DiskHandle {
         }
     }
 
-    /// How long a log write waits, and whether it must look again after that.
+    /// Returns the latency of the next log write, and whether the disk is stalled.
     fn next_delay(&self) -> (Duration, bool) {
         match self.lock_for_read() {
             Ok(mut state) => {
@@ -168,17 +172,17 @@ impl DiskHandle {
                 let (low, high) = state.faults.sync_ms;
                 (state.rng.millis(low, high.max(low)), state.faults.stalled)
             }
-            // Whoever is fenced learns it from the write.
+            // A fenced incarnation gets its error from the write itself.
             Err(_) => (Duration::ZERO, false),
         }
     }
 
-    /// Whether something happens that has one chance in `odds`.
+    /// Returns `true` with probability `1 / odds`.
     pub fn one_in(&self, odds: u64) -> bool {
         self.state.lock().rng.below(odds) == 0
     }
 
-    /// Creates a file that must not be there, with these bytes, synced. Its name is not.
+    /// Creates a new file containing `bytes` and fsyncs it. Does not fsync the directory.
     pub fn write_new(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let file = self.open(path, OpenMode::CreateNew)?;
         file.write_all_at(bytes, 0)?;
@@ -320,7 +324,7 @@ struct FileHandle {
 impl FileHandle {
     fn lock_for_write(&self, operation: &str, number: u64) -> io::Result<MutexGuard<'_, DiskState>> {
         if !self.writable {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is open for reading"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is open read-only"));
         }
         let mut state = self.disk.lock_for_write(operation, number)?;
         state.maybe_fail_write("write", &self.path)?;
@@ -333,7 +337,7 @@ impl File for FileHandle {
         let state = self.disk.lock_for_read()?;
         let bytes = state.image.bytes(self.inode);
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
-        let short = || io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before");
+        let short = || io::Error::new(io::ErrorKind::UnexpectedEof, "read past the end of the file");
         buffer.copy_from_slice(bytes[start..].get(..buffer.len()).ok_or_else(short)?);
         Ok(())
     }

@@ -1,6 +1,8 @@
-//! What is on a disk: for every file and every directory what is durable, what a running program sees, and the changes
-//! in between, in order. A crash keeps what is durable and any prefix of those changes, each file and each directory
-//! for itself; of the first file change that is not kept, perhaps a torn part.
+//! An in-memory file system that models the page cache.
+//!
+//! Each file and directory has a durable state, a visible state, and the ordered list of unsynced changes
+//! between the two. A power cut keeps the durable state plus a random prefix of those changes, chosen
+//! independently for each inode. The first lost write of a file may survive partially, as a torn write.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,10 +12,10 @@ use std::sync::Arc;
 use super::unsynced::{DirChange, DirContent, FileChange, FileContent, random_prefix_len};
 use flotilla_env::Rng;
 
-/// The number of a file or directory: what its names stand for.
+/// The inode number of a file or directory.
 pub type Inode = u64;
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Entry {
     /// A file.
@@ -39,22 +41,25 @@ impl Default for DiskImage {
 }
 
 fn not_found(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{} is not there", path.display()))
+    io::Error::new(io::ErrorKind::NotFound, format!("{} does not exist", path.display()))
 }
 
 fn already_exists(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::AlreadyExists, format!("{} is there", path.display()))
+    io::Error::new(io::ErrorKind::AlreadyExists, format!("{} already exists", path.display()))
 }
 
 fn file_name(path: &Path) -> io::Result<String> {
     let name = path
         .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a path without a name"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
     Ok(name.to_string_lossy().into_owned())
 }
 
 impl DiskImage {
-    /// What a path stands for.
+    /// Resolves `path`.
+    ///
+    /// # Errors
+    /// Fails if the path does not exist.
     pub fn find(&self, path: &Path) -> io::Result<Entry> {
         let mut found = Entry::Dir(ROOT);
         for component in path.components() {
@@ -66,7 +71,10 @@ impl DiskImage {
         Ok(found)
     }
 
-    /// The directory at a path.
+    /// Resolves `path` to a directory.
+    ///
+    /// # Errors
+    /// Fails if the path does not exist or is a file.
     pub fn find_dir(&self, path: &Path) -> io::Result<Inode> {
         match self.find(path)? {
             Entry::Dir(dir) => Ok(dir),
@@ -74,7 +82,10 @@ impl DiskImage {
         }
     }
 
-    /// The file at a path.
+    /// Resolves `path` to a file.
+    ///
+    /// # Errors
+    /// Fails if the path does not exist or is a directory.
     pub fn find_file(&self, path: &Path) -> io::Result<Inode> {
         match self.find(path)? {
             Entry::File(file) => Ok(file),
@@ -109,7 +120,10 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Makes an empty file with a new name.
+    /// Creates an empty file.
+    ///
+    /// # Errors
+    /// Fails if the path exists or its parent does not.
     pub fn create_file(&mut self, path: &Path) -> io::Result<Inode> {
         let file = self.next_inode;
         self.put(path, Entry::File(file))?;
@@ -118,7 +132,10 @@ impl DiskImage {
         Ok(file)
     }
 
-    /// Makes an empty directory with a new name.
+    /// Creates an empty directory.
+    ///
+    /// # Errors
+    /// Fails if the path exists or its parent does not.
     pub fn create_dir(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.next_inode;
         self.put(path, Entry::Dir(dir))?;
@@ -127,7 +144,10 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Makes a directory and those above it, as far as they are not there.
+    /// Creates a directory and any missing parents.
+    ///
+    /// # Errors
+    /// Fails if a component of the path is a file.
     pub fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let ancestors: Vec<&Path> = path.ancestors().collect();
         for path in ancestors.into_iter().rev() {
@@ -138,13 +158,19 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Gives a file another name.
+    /// Creates `to` as a hard link to `from`.
+    ///
+    /// # Errors
+    /// Fails if `from` is not a file, `to` exists, or the parent of `to` does not.
     pub fn link(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let file = self.find_file(from)?;
         self.put(to, Entry::File(file))
     }
 
-    /// Moves a name; a file that has the new one loses it, a directory keeps it.
+    /// Renames `from` to `to`, replacing a file at `to`.
+    ///
+    /// # Errors
+    /// Fails if `from` or the parent of `to` does not exist, or if `to` is a directory.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let entry = self.find(from)?;
         let (source, target) = (self.parent(from)?, self.parent(to)?);
@@ -161,7 +187,10 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Removes a file's name.
+    /// Unlinks a file.
+    ///
+    /// # Errors
+    /// Fails if the path is not a file.
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
         self.find_file(path)?;
         let parent = self.parent(path)?;
@@ -169,7 +198,10 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Removes a directory and what is in it, name by name.
+    /// Removes a directory recursively. Each entry is a separate change, so a power cut may keep some.
+    ///
+    /// # Errors
+    /// Fails if the path is not a directory.
     pub fn remove_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.find_dir(path)?;
         let names: Vec<_> = self.dirs[&dir].visible.clone().into_iter().collect();
@@ -185,29 +217,35 @@ impl DiskImage {
         Ok(())
     }
 
-    /// The names in a directory.
+    /// Returns the visible entries of a directory.
     pub fn names(&self, dir: Inode) -> Vec<(String, Entry)> {
         self.dirs[&dir].visible.iter().map(|(name, entry)| (name.clone(), *entry)).collect()
     }
 
-    /// A file's bytes, as a running program sees them.
+    /// Returns the visible contents of a file.
     pub fn bytes(&self, file: Inode) -> &[u8] {
         self.files.get(&file).map_or(&[], |content| content.visible.as_slice())
     }
 
-    /// Writes at an offset.
+    /// Writes `bytes` at `offset`, without syncing.
+    ///
+    /// # Errors
+    /// Fails if the inode has been freed.
     pub fn write(&mut self, file: Inode, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         self.change_file(file, FileChange::Write { offset, bytes: Arc::new(bytes.to_vec()) })
     }
 
-    /// Cuts or fills up.
+    /// Truncates the file or extends it with zeros.
+    ///
+    /// # Errors
+    /// Fails if the inode has been freed.
     pub fn set_len(&mut self, file: Inode, bytes: u64) -> io::Result<()> {
         let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
         self.change_file(file, FileChange::SetLen(bytes))
     }
 
-    /// Makes a file's bytes durable.
+    /// Makes the contents of a file durable, like `fsync`.
     pub fn sync_file(&mut self, file: Inode) {
         if let Some(content) = self.files.get_mut(&file) {
             for change in content.unsynced.drain(..) {
@@ -216,14 +254,15 @@ impl DiskImage {
         }
     }
 
-    /// A sync that failed: what was not synced is still seen, and nothing will ever write it down.
+    /// Models a failed `fsync` on Linux: the unsynced writes stay visible, but no later sync makes them
+    /// durable.
     pub fn drop_unsynced(&mut self, file: Inode) {
         if let Some(content) = self.files.get_mut(&file) {
             content.unsynced.clear();
         }
     }
 
-    /// Makes a directory's names durable.
+    /// Makes the entries of a directory durable.
     pub fn sync_dir(&mut self, dir: Inode) {
         if let Some(names) = self.dirs.get_mut(&dir) {
             for change in names.unsynced.drain(..) {
@@ -232,8 +271,8 @@ impl DiskImage {
         }
     }
 
-    /// The power goes: what is durable stays, and so much of the rest as the rng say. Answers how
-    /// many changes were left in part.
+    /// Simulates a power cut, which keeps a random prefix of each inode's unsynced changes. Returns the
+    /// number of torn writes.
     pub fn power_cut(&mut self, rng: &Rng) -> u64 {
         let mut torn_count = 0;
         for names in self.dirs.values_mut() {
@@ -254,7 +293,8 @@ impl DiskImage {
         torn_count
     }
 
-    /// Forgets what has no name any more. Whoever still has such a file open finds it empty.
+    /// Frees inodes that no visible, durable or unsynced entry refers to. A handle that is still open on such
+    /// a file sees it as empty.
     pub fn collect_garbage(&mut self) {
         let mut reachable = std::collections::BTreeSet::from([ROOT]);
         let mut stack = vec![ROOT];
@@ -275,13 +315,13 @@ impl DiskImage {
         self.dirs.retain(|inode, _| reachable.contains(inode));
     }
 
-    /// How many bytes are remembered, also those of files that nobody can name any more.
+    /// Returns the size of all files in memory, including unlinked ones that have not been freed.
     #[cfg(test)]
     pub fn retained_bytes(&self) -> usize {
         self.files.values().map(|content| content.visible.len()).sum()
     }
 
-    /// Every file with its path, in order.
+    /// Returns every visible file, sorted by path.
     pub fn all_files(&self) -> Vec<(std::path::PathBuf, Inode)> {
         let mut found = Vec::new();
         let mut stack = vec![(std::path::PathBuf::from("/"), ROOT)];
@@ -297,7 +337,7 @@ impl DiskImage {
         found
     }
 
-    /// Rot: one bit of a file turns over, wherever it is kept.
+    /// Flips one bit in both the durable and the visible contents of a file.
     pub fn flip_bit(&mut self, file: Inode, bit: u64) {
         self.corrupt(file, |bytes| {
             let byte = usize::try_from(bit / 8).unwrap_or(usize::MAX);
@@ -307,14 +347,14 @@ impl DiskImage {
         });
     }
 
-    /// Rot: the end of a file is gone.
+    /// Truncates both the durable and the visible contents of a file.
     pub fn truncate(&mut self, file: Inode, length: u64) {
         self.corrupt(file, |bytes| bytes.truncate(usize::try_from(length).unwrap_or(usize::MAX)));
     }
 
     fn corrupt(&mut self, file: Inode, corruption: impl Fn(&mut Vec<u8>)) {
         if let Some(content) = self.files.get_mut(&file) {
-            // At rest nothing is on its way any more.
+            // The node is down, so its writes are assumed to have reached the disk by now.
             content.unsynced.clear();
             corruption(Arc::make_mut(&mut content.visible));
             content.durable = content.visible.clone();

@@ -1,4 +1,4 @@
-//! Where the files of a disk on RocksDB really are: a temporary directory for each life of its node.
+//! Temporary directories that back a simulated disk on RocksDB, one per node incarnation.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,42 +8,43 @@ use std::{fs, io};
 
 use flotilla_raft_store::{FileSystem as _, OsFileSystem};
 
-/// The root of a node's files for one life. It goes with its last user.
+/// The root directory of one node incarnation. It is removed on drop.
 pub struct IncarnationDir(PathBuf);
 
-/// What is below a directory: files with their sizes, and directories.
+/// A recursive listing: `Some(size)` for a file and `None` for a directory.
 type Tree = BTreeMap<PathBuf, Option<u64>>;
 
-/// How the directories' names begin. The number of the process follows, and one of its own.
+/// Directories are named `<DIR_PREFIX><pid>-<number>`.
 const DIR_PREFIX: &str = "flotilla-sim-";
 
 static NEXT_DIR_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 impl Drop for IncarnationDir {
     fn drop(&mut self) {
-        // What stays is removed by a later process.
+        // If this fails, `remove_stale_dirs` in a later process cleans up.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 impl IncarnationDir {
-    /// A life on an empty disk.
+    /// Creates an empty directory.
     pub fn empty() -> Arc<Self> {
-        Arc::new(Self::create().expect("temporary directories can be made"))
+        Arc::new(Self::create().expect("failed to create a temporary directory"))
     }
 
-    /// The life after this one, if the process dies now: it has what the system was given.
+    /// Returns a copy for the next incarnation, with the files as they would be if the process were killed
+    /// now.
     pub fn successor(&self) -> Arc<Self> {
-        Arc::new(self.copy().expect("there is space for another temporary directory"))
+        Arc::new(self.copy().expect("failed to copy the node's temporary directory"))
     }
 
-    /// Where a path of the node really is.
+    /// Maps a path as the node sees it to the real path.
     pub fn resolve(&self, path: &Path) -> PathBuf {
         self.0.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The paths of its files. Of a database only what is always there: how many tables, logs and options it has at a moment
-    /// depends on RocksDB's threads, and says nothing of a leak.
+    /// Returns the paths of all files except RocksDB's SSTs, WALs, manifests and options files. Their number
+    /// depends on the timing of RocksDB's threads and does not indicate a leak.
     pub fn paths(&self) -> Vec<String> {
         let tree = list_tree(&self.0).unwrap_or_default().into_iter();
         let files = tree.filter(|(path, bytes)| bytes.is_some() && !is_transient_file(path));
@@ -56,7 +57,7 @@ impl IncarnationDir {
             remove_stale_dirs(&parent);
         }
         let path = parent.join(format!("{DIR_PREFIX}{}-{number}", std::process::id()));
-        // A process of the same number may have died here.
+        // An earlier process with the same pid may have left this directory behind.
         if path.exists() {
             fs::remove_dir_all(&path)?;
         }
@@ -68,7 +69,8 @@ impl IncarnationDir {
         loop {
             let (before, copy) = (list_tree(&self.0)?, Self::create()?);
             match copy.copy_from(&self.0, &before) {
-                // A copy takes time and a death takes none: RocksDB's threads must not have changed anything meanwhile.
+                // A kill is instantaneous but a copy is not. Retry if RocksDB's threads changed any file in
+                // the meantime.
                 Ok(()) if list_tree(&self.0)? == before => return Ok(copy),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -77,7 +79,8 @@ impl IncarnationDir {
     }
 
     fn copy_from(&self, from: &Path, tree: &Tree) -> io::Result<()> {
-        // In order: a directory comes before what is in it. No links, for the dead may still write.
+        // The tree is sorted, so a directory precedes its contents. Hard links would not work, because the
+        // fenced incarnation may still write to its files.
         for (path, bytes) in tree {
             let (from, to) = (from.join(path), self.0.join(path));
             match bytes {
@@ -93,7 +96,7 @@ fn list_tree(root: &Path) -> io::Result<Tree> {
     let (mut tree, mut stack) = (Tree::new(), vec![PathBuf::new()]);
     while let Some(dir) = stack.pop() {
         let entries = OsFileSystem.list(&root.join(&dir))?.into_iter();
-        // What RocksDB writes for people (LOG, LOG.old.*) is no part of a database.
+        // Skip RocksDB's info logs (LOG, LOG.old.*), which are not part of the database.
         for entry in entries.filter(|entry| !entry.name.starts_with("LOG")) {
             let path = dir.join(&entry.name);
             if entry.is_dir {
@@ -111,10 +114,11 @@ fn is_transient_file(path: &Path) -> bool {
     has_prefix || [".sst", ".log", ".dbtmp"].iter().any(|end| name.ends_with(end))
 }
 
-/// What the disks of one seed may need. Containers have 64 MB of memory for files, unless told otherwise.
+/// The free space that the disks of one seed may need. Containers have only 64 MB of `/dev/shm` by default.
 const SHM_FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// In memory, where there is such a place with room: RocksDB syncs often, and no power cut comes here. `TMPDIR` goes before.
+/// Returns `TMPDIR` if it is set, and otherwise prefers `/dev/shm`: RocksDB fsyncs often, and these files
+/// need not be durable.
 fn temp_root() -> PathBuf {
     let shm = Path::new("/dev/shm");
     let free_bytes = rustix::fs::statvfs(shm).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
@@ -124,15 +128,15 @@ fn temp_root() -> PathBuf {
     }
 }
 
-/// Removes what dead processes have left: one that is stuck ends without tidying up.
+/// Removes the directories of processes that have exited. The watchdog ends a stuck run without cleaning up.
 fn remove_stale_dirs(parent: &Path) {
-    // Where there is no /proc, nobody knows who is dead.
+    // Without /proc, assume that every process is alive.
     let is_dead =
         |process: &str| Path::new("/proc/self").exists() && !Path::new("/proc").join(process).exists();
     for entry in OsFileSystem.list(parent).unwrap_or_default() {
         let owner = entry.name.strip_prefix(DIR_PREFIX).and_then(|rest| rest.split_once('-'));
         if owner.is_some_and(|(process, _)| is_dead(process)) {
-            // Another process may be at it too.
+            // Another process may be removing the same directory.
             let _ = fs::remove_dir_all(parent.join(&entry.name));
         }
     }

@@ -1,4 +1,4 @@
-//! The log database: a WAL, one record and one sync for each write, over tables.
+//! The simulated Raft log engine: a WAL over SSTs, with one record and one fsync per write batch.
 
 use std::io;
 use std::path::Path;
@@ -13,12 +13,12 @@ use super::handle::DiskHandle;
 use super::sst;
 
 const WAL_BYTES_MAX: u64 = 64 * 1024;
-/// Before a record's body stand its length and its checksum.
+/// A record's header holds the length and the checksum of its body.
 const HEADER_BYTES: usize = 8;
-/// What most records need.
+/// The initial capacity of a record's buffer.
 const TYPICAL_RECORD_BYTES: usize = 1024;
 
-/// A log database.
+/// A node's Raft log database.
 pub struct LogDatabase(Mutex<LogState>);
 
 struct LogState {
@@ -28,11 +28,11 @@ struct LogState {
 }
 
 impl LogDatabase {
-    /// Opens or makes it: reads the WAL up to its first bad record.
+    /// Opens or creates the database, replaying the WAL up to its first corrupt record.
     pub fn open(handle: &DiskHandle, dir: &Path) -> io::Result<Self> {
         let mut db = SimDatabase::open(handle, dir, true)?;
         let wal = db.wal_path(db.manifest.wal);
-        // A WAL that is missing is an empty one: RocksDB does not miss it either.
+        // Like RocksDB, treat a missing WAL as empty.
         for batch in decode_records(handle.read(&wal).unwrap_or_default().into()) {
             db.apply(batch);
         }
@@ -81,7 +81,7 @@ impl LogEngine for LogDatabase {
     }
 }
 
-/// A batch in the WAL. A range stands there as itself: what it covers is known when the WAL is read.
+/// Encodes a batch as a WAL record. A range deletion is stored as its bounds and expanded on replay.
 pub fn encode_record(batch: &WriteBatch) -> Vec<u8> {
     let mut record: Vec<u8> = Vec::with_capacity(TYPICAL_RECORD_BYTES);
     record.resize(HEADER_BYTES, 0);
@@ -102,7 +102,7 @@ pub fn encode_record(batch: &WriteBatch) -> Vec<u8> {
     record
 }
 
-/// The batches of a WAL up to the first bad record.
+/// Decodes the batches of a WAL up to the first corrupt record.
 fn decode_records(mut wal: Bytes) -> Vec<WriteBatch> {
     let mut batches = Vec::new();
     while let Some(batch) = next_record(&mut wal) {

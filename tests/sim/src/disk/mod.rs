@@ -1,23 +1,23 @@
-//! A node's disk, in memory or on RocksDB, which crashes honestly.
+//! A simulated disk that loses unsynced data in a crash, like a real one.
 //!
 //! ```text
-//!   SimDisk                 outlives its node; the nemesis holds it
-//!      | open()             one incarnation: what a started node gets (raft-store's `Disk`)
-//!      |    |-- files       identity, mark, CURRENT, snapshots: writes are unsynced until they are synced
-//!      |    |-- log         a WAL and tables, each write synced            \  made of files of the same image,
-//!      |    '-- data        rows in memory until a flush or a checkpoint   /  so that copies and rot are real
-//!      | fence()            the incarnation's every call fails from now on
-//!      | kill()             fence; what the system was given stays, what only the process held is gone
-//!      | power_cut()        fence; what was not synced is kept in part: a prefix for each file and directory
-//!      '-- rot, wipe, older images, and faults while it runs
+//!   SimDisk                 outlives its node; the nemesis injects faults through it
+//!      | open()             returns raft-store's `Disk` for one node incarnation
+//!      |    |-- files       identity, sync marker, CURRENT, snapshots; volatile until fsynced
+//!      |    |-- log         a WAL and SSTs; every write is fsynced     \  stored as files in the same image,
+//!      |    '-- data        a memtable until a flush or a checkpoint   /  so copies and corruption apply
+//!      | fence()            every later call of the incarnation fails
+//!      | kill()             fence; the page cache survives, the process's memory does not
+//!      | power_cut()        fence; each file and directory keeps a prefix of its unsynced changes
+//!      '-- corruption, wipes, older images, and I/O faults while the node runs
 //! ```
 //!
-//! * [`image`]: durable and volatile bytes and names. `handle`: an incarnation's files, and the faults.
-//! * `sst`, `database`, `log` and `data`: the databases. [`corruption`]: damage at rest.
-//! * `rocks` and `life`: the same around RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
+//! * [`image`] is the file system with its page cache. `handle` adds fencing and I/O faults.
+//! * `sst`, `database`, `log` and `data` are the storage engines. [`corruption`] damages files at rest.
+//! * `rocks` and `incarnation` wrap real RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
 //!
-//! What it does not model: reordering of writes within one file, reads that fail, a disk that is slow to read, and
-//! anything that RocksDB does on its own but for the time of a flush.
+//! Not modelled: reordering of writes within a file, read errors, read latency, and RocksDB's background work
+//! other than the timing of flushes.
 
 use std::io;
 use std::path::Path;
@@ -57,26 +57,28 @@ use flotilla_env::Rng;
 
 pub use corruption::FileKind;
 
-/// What goes wrong while the disk is in use.
+/// The faults that a disk exhibits while its node is running.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DiskFaults {
-    /// So many writes in a thousand fail with an I/O error.
+    /// The rate of writes that fail with an I/O error.
     pub write_errors_permille: u64,
-    /// So many syncs in a thousand fail, and what they should have written is lost at the next power cut.
+    /// The rate of fsyncs that fail. The affected data is lost at the next power cut.
     pub sync_errors_permille: u64,
-    /// Only such files are concerned by failing writes and syncs; all, if there is nothing here.
+    /// Restricts write and fsync errors to this kind of file. `None` means all files.
     pub only_kind: Option<FileKind>,
-    /// There is no space: nothing can be written or made.
+    /// Whether every write and file creation fails with "no space left".
     pub full: bool,
-    /// The shortest and the longest wait before a log write, and again before its acknowledgement, in milliseconds.
+    /// The minimum and maximum delay in milliseconds before a log write, and again before its
+    /// acknowledgement.
     pub sync_ms: (u64, u64),
-    /// Log writes wait until this is over.
+    /// Whether log writes block until this flag is cleared.
     pub stalled: bool,
-    /// Syncs say that they succeeded and do nothing. The harness must find out.
+    /// Whether fsync reports success without doing anything. Used to test that the harness detects lost
+    /// writes.
     pub fake_fsync: bool,
 }
 
-/// A node's disk. Cheap to clone; all clones are the same disk.
+/// A node's disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
@@ -89,19 +91,20 @@ impl std::fmt::Debug for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk whose accidents follow from `rng`.
+    /// Creates an empty in-memory disk whose faults are drawn from `rng`.
     pub fn new(rng: Rng) -> Self {
         Self { state: Arc::new(Mutex::new(DiskState::new(rng))) }
     }
 
-    /// The same with production's databases, in a temporary directory. A power cut is a kill there, and nothing rots.
+    /// Creates an empty disk backed by RocksDB in a temporary directory. A power cut then acts like a kill,
+    /// and corruption is not supported.
     pub fn on_rocksdb(rng: Rng) -> Self {
         let disk = Self::new(rng);
         disk.state.lock().rocks_dir = Some(IncarnationDir::empty());
         disk
     }
 
-    /// What a node is started with. Every earlier incarnation is fenced.
+    /// Returns the disk for a new node incarnation and fences all earlier ones.
     pub fn open(&self) -> Arc<dyn Disk> {
         let mut state = self.state.lock();
         state.fence();
@@ -112,25 +115,25 @@ impl SimDisk {
         }
     }
 
-    /// From now on every call of the running incarnation fails, as if the device had been pulled out.
+    /// Makes every later call of the current incarnation fail, as if the device had been unplugged.
     pub fn fence(&self) {
         self.state.lock().fence();
     }
 
-    /// The same after `operations` more calls: a crash in the middle of whatever they belong to. Follow it up with
-    /// [`SimDisk::kill`] or [`SimDisk::power_cut`].
+    /// Fences the current incarnation after `operations` more modifications, to crash it in the middle of a
+    /// multi-step update. Call [`SimDisk::kill`] or [`SimDisk::power_cut`] afterwards.
     pub fn fence_after(&self, operations: u64) {
         self.state.lock().operations_left = Some(operations);
     }
 
-    /// The process dies: what it had written is in the system's hands and stays.
+    /// Simulates a killed process. Unsynced writes survive in the page cache.
     pub fn kill(&self) {
         let mut state = self.state.lock();
         state.fence();
         state.image.collect_garbage();
     }
 
-    /// The power goes: what was not synced may be lost.
+    /// Simulates a power cut. Unsynced writes may be lost or torn.
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
         state.fence();
@@ -138,24 +141,24 @@ impl SimDisk {
         counts.torn_writes += image.power_cut(rng);
     }
 
-    /// What goes wrong from now on.
+    /// Replaces the active faults.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.state.lock().faults = faults;
     }
 
-    /// What goes wrong at the moment.
+    /// Returns the active faults.
     #[cfg(test)]
     pub fn faults(&self) -> DiskFaults {
         self.state.lock().faults.clone()
     }
 
-    /// Everything on the disk at this moment. Take it while the node is down.
+    /// Returns a copy of the disk's contents. Call it while the node is down.
     #[cfg(test)]
     pub fn image(&self) -> DiskImage {
         self.state.lock().image.clone()
     }
 
-    /// Puts another image in the place of everything: an older one of this node, one of another node, an empty one.
+    /// Replaces the disk's contents, for example with an older image or an empty one.
     #[cfg(test)]
     pub fn set_image(&self, image: DiskImage) {
         let mut state = self.state.lock();
@@ -163,12 +166,13 @@ impl SimDisk {
         state.image = image;
     }
 
-    /// Everything on the disk is gone.
+    /// Erases all files.
     pub fn wipe(&self) {
         self.state.lock().wipe();
     }
 
-    /// Damages something of a kind while the node is down; says what, or nothing if there is no such thing.
+    /// Flips a bit in a file of `kind` while the node is down. Returns a description, or `None` if there is
+    /// no such file.
     pub fn flip_bit(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
         let DiskState { image, rng, checkpoint, .. } = &mut *state;
@@ -176,7 +180,8 @@ impl SimDisk {
         corruption::flip_random_bit(image, kind, rng)
     }
 
-    /// Cuts a file of a kind short while the node is down; says which.
+    /// Truncates a file of `kind` while the node is down. Returns a description, or `None` if there is no
+    /// such file.
     pub fn truncate(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
         let DiskState { image, rng, checkpoint, .. } = &mut *state;
@@ -184,12 +189,13 @@ impl SimDisk {
         corruption::truncate(image, kind, rng)
     }
 
-    /// How many syncs there were, how many faults were made, and a running hash over every change: part of a trace.
+    /// Returns the disk's counters and running hash, which become part of the trace.
     pub fn stats(&self) -> DiskStats {
         self.state.lock().counts
     }
 
-    /// How many bytes its files of a kind have, one with two names twice. None on RocksDB: its threads decide that.
+    /// Returns the total size of the files of `kind`, counting each hard link. Returns `None` on RocksDB,
+    /// where sizes depend on background threads.
     pub fn bytes(&self, kind: FileKind) -> Option<u64> {
         let state = self.state.lock();
         if state.rocks_dir.is_some() {
@@ -199,7 +205,7 @@ impl SimDisk {
         Some(files.map(|(_, file)| state.image.bytes(file).len() as u64).sum())
     }
 
-    /// The paths of all files that have a name.
+    /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<String> {
         let state = self.state.lock();
         match &state.rocks_dir {
@@ -209,22 +215,22 @@ impl SimDisk {
     }
 }
 
-/// What a disk has done.
+/// The counters of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskStats {
-    /// Syncs of files and directories that succeeded.
+    /// Successful fsyncs of files and directories.
     pub syncs: u64,
-    /// Calls that failed by an injected fault.
+    /// Calls that failed because of an injected fault.
     pub errors: u64,
-    /// How often somebody who waited for the end of a stall looked in vain.
+    /// The number of times a log write found the disk stalled.
     pub stalls: u64,
-    /// Changes that a power cut left in part.
+    /// Writes that a power cut left incomplete.
     pub torn_writes: u64,
-    /// A hash over every change so far.
+    /// A running hash over every modification.
     pub hash: u64,
 }
 
-/// One start of a node on a disk.
+/// One node incarnation's view of an in-memory disk.
 struct MemIncarnation {
     handle: DiskHandle,
 }

@@ -1,4 +1,4 @@
-//! A whole node on this disk: it can be crashed at any moment, and then nothing of it is left.
+//! Tests of a whole node on the simulated disk. A node can crash at any time without leaving tasks behind.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tower::util::BoxCloneSyncService;
 use super::{DiskFaults, FileKind, SimDisk};
 use flotilla_env::Rng;
 
-/// Nobody else is there.
+/// A network on which every call fails.
 struct IsolatedNetwork;
 
 struct NoopListener(SocketAddr);
@@ -39,7 +39,7 @@ impl Listener for NoopListener {
 #[async_trait]
 impl Network for IsolatedNetwork {
     fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
-        let refuse = |_| async { Err(CallError("nobody is there".into())) };
+        let refuse = |_| async { Err(CallError("the network is isolated".into())) };
         Ok(BoxCloneSyncService::new(tower::service_fn(refuse)))
     }
 
@@ -87,7 +87,7 @@ async fn crash_and_restart(seed: u64) {
         let (spawner, uptime) = (env.spawner.clone(), rng.millis(0, 3000));
         disk.set_faults(DiskFaults { stalled: rng.permille(300), ..disk.faults() });
         let starting = Node::start_on(options(), env, disk.open(), LogWriterMode::Task);
-        // The crash may fall into the start, or the disk may stall for ever.
+        // The crash may interrupt the startup, which never finishes if the disk is stalled.
         let started = tokio::time::timeout(uptime, starting).await;
         if let Ok(Ok(node)) = started {
             tokio::time::sleep(uptime).await;
@@ -95,7 +95,7 @@ async fn crash_and_restart(seed: u64) {
             assert_eq!((report.node, report.storage_bytes), (1, 0));
             disk.fence();
             let crash = tokio::time::timeout(Duration::from_secs(60), node.crash()).await;
-            crash.unwrap_or_else(|_| panic!("seed {seed}: a crash waits for something"));
+            crash.unwrap_or_else(|_| panic!("seed {seed}: Node::crash did not return"));
         } else {
             disk.fence();
             spawner.stop().await;
@@ -105,20 +105,21 @@ async fn crash_and_restart(seed: u64) {
             false => disk.kill(),
         }
         disk.set_faults(DiskFaults { stalled: false, ..disk.faults() });
-        // openraft's tasks end on their own, once nobody holds their handles.
+        // openraft's tasks exit asynchronously after their handles are dropped.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(alive_tasks(), 0, "seed {seed}: tasks of a crashed node live on");
+        assert_eq!(alive_tasks(), 0, "seed {seed}: a crashed node leaked tasks");
     }
     let env = environment(seed);
     let faults = env.faults.clone();
-    let node = Node::start_on(options(), env, disk.open(), LogWriterMode::Task).await.expect("it starts");
+    let node =
+        Node::start_on(options(), env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
     assert!(faults.probes().contains_key(probe::ELECTION_WON), "{:?}", faults.probes());
     node.stop().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(alive_tasks(), 0, "seed {seed}: tasks of a stopped node live on");
+    assert_eq!(alive_tasks(), 0, "seed {seed}: a stopped node leaked tasks");
 }
 
 /// Runs a test in simulated time.
@@ -132,7 +133,7 @@ fn crashed_node_leaks_no_tasks_and_restarts() {
     (0..20).for_each(|seed| simulate(crash_and_restart(seed)));
 }
 
-/// What the controller's replica is, and its problem.
+/// Returns the role and the last error of the node's controller replica.
 fn controller_status(node: &Node) -> (String, String) {
     let replica = node.status().replicas.into_iter().find(|replica| replica.gid == 0);
     replica.map_or_else(Default::default, |replica| (replica.role, replica.last_error))
@@ -144,7 +145,8 @@ fn replica_recovers_after_transient_data_write_errors() {
         let disk = SimDisk::new(Rng::new(3));
         let env = environment(3);
         let (failing, once) = (disk.clone(), std::sync::Once::new());
-        // As soon as it leads: its first snapshot fails. The log is sound all the while.
+        // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
+        // unaffected.
         env.faults.on_probe(move |name| {
             if name == probe::ELECTION_WON {
                 once.call_once(|| {
@@ -159,7 +161,8 @@ fn replica_recovers_after_transient_data_write_errors() {
         });
         let settings = NodeSettings { snapshot_log_entries: 1, ..NodeSettings::default() };
         let options = NodeOptions { settings, ..options() };
-        let node = Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("it starts");
+        let node =
+            Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
         tokio::time::sleep(Duration::from_secs(30)).await;
         let (role, problem) = controller_status(&node);
         assert!(role == "stopped" && problem.contains("injected"), "{role}: {problem}");

@@ -1,11 +1,11 @@
-//! The same disk with production's RocksDB in it, and the system's files: its faults, crashes and waits lie around them.
+//! A simulated disk backed by real RocksDB and real files, wrapped with fencing, faults and latency.
 //!
-//! Different from the disk in memory:
-//! * RocksDB's threads and the time of day are real. Nothing is decided by them, but its files differ from run to run, and
-//!   with them the trace from the first snapshot on that is sent.
-//! * A power cut takes no more than a kill: what the system was given stays. Nothing rots, and no sync lies.
-//! * Calls fail as a whole. What RocksDB does by itself does not fail.
-//! * Nobody asks it to give back the space of deleted ranges: it would answer from another thread.
+//! It differs from the in-memory disk in these ways:
+//! * RocksDB uses real threads and the real clock. They do not influence the simulation's decisions, but
+//!   RocksDB's files differ between runs, so traces differ from the first snapshot transfer onwards.
+//! * A power cut loses no more than a kill. Corruption and fake fsyncs are not supported.
+//! * An injected fault fails a whole call. RocksDB's background work never fails.
+//! * Space reclamation for deleted ranges is disabled, because it would complete on another thread.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,17 +26,17 @@ use super::handle::DiskHandle;
 use super::incarnation::IncarnationDir;
 use super::log::encode_record;
 
-/// So small that blocks leave the cache.
+/// A block cache small enough to cause evictions.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// One start of a node on RocksDB.
+/// One node incarnation's view of a disk on RocksDB.
 pub struct RocksIncarnation {
     files: FaultyFiles,
     rocks: RocksDisk,
 }
 
 impl RocksIncarnation {
-    /// The start that `handle` belongs to, in its directory.
+    /// Creates the view for the incarnation of `handle`, with its files under `root`.
     pub fn new(handle: DiskHandle, root: Arc<IncarnationDir>) -> Self {
         let options =
             RocksOptions { cache_bytes: CACHE_BYTES, unsafe_no_fsync: true, ..RocksOptions::default() };
@@ -73,7 +73,7 @@ impl Disk for RocksIncarnation {
     }
 }
 
-/// A life's way to its directory: every call checks the fence and the faults, and says where a path really is.
+/// The file system of one incarnation. Every call checks fencing and faults, then maps the path into `root`.
 #[derive(Clone)]
 struct FaultyFiles {
     handle: DiskHandle,
@@ -91,13 +91,14 @@ impl FaultyFiles {
         Ok(self.root.resolve(path))
     }
 
-    /// A change that takes space. `number` goes into the hash: never one that RocksDB's files have a part in.
+    /// Checks a modification that needs disk space. `number` is mixed into the running hash, so it must not
+    /// depend on the contents of RocksDB's files.
     fn check_write(&self, operation: &str, path: &Path, number: u64) -> io::Result<PathBuf> {
         self.handle.lock_for_write(operation, number)?.maybe_fail_write(operation, path)?;
         Ok(self.root.resolve(path))
     }
 
-    /// A sync may fail, and else does nothing: no power cut comes.
+    /// Simulates an fsync, which may fail. No real fsync is needed, because power cuts lose nothing here.
     fn sync(&self, path: &Path) -> io::Result<()> {
         let mut state = self.handle.lock_for_write("sync", 0)?;
         state.maybe_fail_sync("sync", path)?;
@@ -106,13 +107,13 @@ impl FaultyFiles {
     }
 }
 
-/// A database of one life.
+/// A RocksDB engine wrapped with fencing and faults.
 struct FaultyDatabase<E: ?Sized> {
-    // Closes before its directory goes.
+    // Declared first so that the engine closes before its directory is removed.
     engine: Arc<E>,
     files: FaultyFiles,
     dir: PathBuf,
-    /// How many bytes were written: what it takes on disk depends on RocksDB's threads.
+    /// The bytes written, reported as the database's size. The real size depends on RocksDB's threads.
     written: AtomicU64,
 }
 
@@ -149,7 +150,7 @@ impl LogEngine for FaultyDatabase<dyn LogEngine> {
 }
 
 impl FaultyDatabase<dyn DataEngine> {
-    /// Whether rows may go to tables now.
+    /// Applies fencing, write faults and fsync faults to an operation that writes SSTs.
     fn check_flush(&self, operation: &str) -> Result<(), EngineError> {
         let result = self.files.check_write(operation, &self.dir, 0).and_then(|_| self.files.sync(&self.dir));
         result.map_err(engine_error(operation))
@@ -162,8 +163,8 @@ impl Engine for FaultyDatabase<dyn DataEngine> {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        // In memory, so that nothing fails but what the dead do.
-        self.files.check_read(&self.dir).map_err(engine_error("write rows"))?;
+        // The write only reaches the memtable, so it fails only if the incarnation is fenced.
+        self.files.check_read(&self.dir).map_err(engine_error("write a batch"))?;
         self.written.fetch_add(encode_record(&batch).len() as u64, Ordering::Relaxed);
         self.engine.write(batch)
     }
@@ -171,7 +172,7 @@ impl Engine for FaultyDatabase<dyn DataEngine> {
 
 impl DataEngine for FaultyDatabase<dyn DataEngine> {
     fn flush(&self) -> Result<(), EngineError> {
-        self.check_flush("flush rows")?;
+        self.check_flush("flush the memtable")?;
         self.engine.flush()
     }
 
@@ -185,10 +186,11 @@ impl DataEngine for FaultyDatabase<dyn DataEngine> {
     }
 
     fn ingest_sst(&self, sst: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        self.check_flush("take over a table")?;
+        self.check_flush("ingest an SST")?;
         self.written.fetch_add(sst.len() as u64, Ordering::Relaxed);
         self.engine.ingest_sst(sst, prefix.clone(), log_key)?;
-        // At once: what a crash leaves must not depend on a thread.
+        // The read forces the queued ingestion to finish, so that the state after a crash does not depend on
+        // a background thread.
         self.engine.latest_reader().get(&prefix).map(drop)
     }
 
@@ -273,7 +275,7 @@ impl FileSystem for FaultyFiles {
     }
 }
 
-/// An open file of one life.
+/// An open file of one incarnation.
 struct FileHandle {
     file: Box<dyn File>,
     files: FaultyFiles,

@@ -1,4 +1,4 @@
-//! The disk on RocksDB: what a death takes, what it leaves, and which faults there are.
+//! Tests of crashes and faults on the RocksDB-backed disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn put_batch(key: u8) -> WriteBatch {
     batch
 }
 
-/// The keys of the log and of the data.
+/// Returns the keys in the log database and in the data database.
 fn keys((log, data): &Databases) -> (Vec<u8>, Vec<u8>) {
     let mut logged = Vec::new();
     let scanned = log.scan(&[], &[255], &mut |key, _| {
@@ -34,13 +34,13 @@ fn keys((log, data): &Databases) -> (Vec<u8>, Vec<u8>) {
     });
     scanned.expect("a scan");
     let snapshot = data.snapshot();
-    (logged, snapshot.scan(&[], &[]).map(|pair| pair.expect("a row").0[0]).collect())
+    (logged, snapshot.scan(&[], &[]).map(|pair| pair.expect("a pair").0[0]).collect())
 }
 
-/// Where the files of the present life are.
+/// Returns the real directory of the current incarnation.
 fn root_dir(disk: &SimDisk) -> PathBuf {
     let state = disk.state.lock();
-    state.rocks_dir.as_ref().expect("it is on RocksDB").resolve("/".as_ref())
+    state.rocks_dir.as_ref().expect("the disk is on RocksDB").resolve("/".as_ref())
 }
 
 #[test]
@@ -56,9 +56,9 @@ fn kill_loses_only_unflushed_data() {
     assert!(log.write(put_batch(9)).is_err() && data.write(put_batch(9)).is_err() && data.flush().is_err());
     let next = open(&disk);
     assert_eq!(keys(&next), (vec![1, 2, 3], vec![1]));
-    // Closing, the dead write down what they still hold: where nobody looks.
+    // The killed engines flush when they close, but into the old directory.
     drop((log, data));
-    assert!(!old.exists(), "{} stays for ever", old.display());
+    assert!(!old.exists(), "{} was not removed", old.display());
     drop(next);
     assert_eq!(keys(&open(&disk)), (vec![1, 2, 3], vec![1]));
 }
@@ -69,7 +69,7 @@ fn write_can_persist_without_being_acknowledged() {
     let (log, data) = open(&disk);
     disk.fence_after(1);
     log.write(put_batch(1)).expect_err("the sync is the second operation");
-    log.write(put_batch(2)).expect_err("it is dead");
+    log.write(put_batch(2)).expect_err("the incarnation is fenced");
     disk.power_cut();
     drop((log, data));
     assert_eq!(keys(&open(&disk)).0, [1]);

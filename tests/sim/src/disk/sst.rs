@@ -1,19 +1,20 @@
-//! A table: an immutable file of sorted rows in checksummed blocks, with an index at its end. As in RocksDB, a damaged
-//! block is noticed by whoever reads rows in it, a damaged index by whoever opens the file.
+//! The simulated SST format: sorted entries in checksummed blocks, followed by an index and a footer.
+//!
+//! As in RocksDB, a corrupt block is detected when it is read, and a corrupt index when the file is opened.
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// A row of a table: a value, or the removal of what older tables hold.
+/// A key with its value, or with `None` for a tombstone.
 pub type SstEntry = (Bytes, Option<Bytes>);
 
-/// A range of keys that cannot be read, both ends included.
+/// The first and last key of a corrupt block.
 pub type CorruptRange = (Bytes, Bytes);
 
 const BLOCK_BYTES: usize = 1024;
 const FOOTER_BYTES: usize = 16;
 const MAGIC: u32 = 0x5f10_7ab1;
 
-/// The bytes of a table of these rows, which come in the order of their keys.
+/// Encodes `entries`, which must be sorted by key, as an SST.
 pub fn encode<'r>(entries: impl Iterator<Item = (&'r Bytes, Option<&'r Bytes>)>) -> Vec<u8> {
     let (mut file, mut index) = (Vec::new(), Vec::new());
     let mut entries = entries.peekable();
@@ -40,7 +41,8 @@ pub fn encode<'r>(entries: impl Iterator<Item = (&'r Bytes, Option<&'r Bytes>)>)
     file
 }
 
-/// The rows of a table, and the ranges that are damaged; none if the index itself is.
+/// Returns the readable entries and the corrupt ranges of an SST, or `None` if its index or footer is
+/// corrupt.
 pub fn decode(file: &Bytes) -> Option<(Vec<SstEntry>, Vec<CorruptRange>)> {
     let footer_offset = file.len().checked_sub(FOOTER_BYTES)?;
     let mut footer = file.slice(footer_offset..);
@@ -80,7 +82,7 @@ fn decode_block(mut block: Bytes) -> Option<Vec<SstEntry>> {
     Some(entries)
 }
 
-/// Appends a row.
+/// Appends one encoded entry to `buffer`.
 pub fn put_entry(buffer: &mut Vec<u8>, key: &Bytes, value: Option<&Bytes>) {
     put_bytes(buffer, key);
     buffer.put_u8(u8::from(value.is_some()));
@@ -89,12 +91,12 @@ pub fn put_entry(buffer: &mut Vec<u8>, key: &Bytes, value: Option<&Bytes>) {
     }
 }
 
-/// How many bytes [`put_entry`] appends.
+/// Returns the number of bytes that [`put_entry`] appends.
 pub fn entry_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
     4 + key.len() + 1 + value.map_or(0, |value| 4 + value.len())
 }
 
-/// The rows that [`put_entry`] appended one after the other.
+/// Decodes consecutive entries written by [`put_entry`].
 pub fn get_entries(bytes: Bytes) -> Option<Vec<SstEntry>> {
     decode_block(bytes)
 }
@@ -129,13 +131,13 @@ mod tests {
             let [(first, last)] = &corrupt_ranges[..] else {
                 panic!("bit {bit}: {} ranges", corrupt_ranges.len())
             };
-            assert!(read.iter().all(|entry| entries.contains(entry)), "bit {bit}: a wrong row");
+            assert!(read.iter().all(|entry| entries.contains(entry)), "bit {bit}: read a wrong entry");
             assert!(read.iter().all(|(key, _)| key < first || key > last));
             partial_reads += 1;
         }
         assert!(partial_reads > 0);
         for length in 0..file.len() {
-            assert_eq!(decode(&Bytes::copy_from_slice(&file[..length])), None, "cut to {length}");
+            assert_eq!(decode(&Bytes::copy_from_slice(&file[..length])), None, "truncated to {length}");
         }
         assert_eq!(decode(&encode(std::iter::empty()).into()), Some((Vec::new(), Vec::new())));
     }

@@ -1,4 +1,5 @@
-//! Raft-store's own store and groups of one on this disk: crashed at every operation, damaged everywhere.
+//! Tests of raft-store on the simulated disk. A single-replica group is crashed at random disk operations,
+//! and each kind of file is corrupted.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,7 +21,7 @@ use flotilla_types::{
 use super::{DiskFaults, FileKind, SimDisk};
 use flotilla_env::Rng;
 
-/// A list of words, each a row.
+/// A state machine that appends items to a list, one row per item.
 #[derive(Clone, Debug, PartialEq)]
 struct ListStateMachine(u64);
 
@@ -58,7 +59,7 @@ impl StateMachine for ListStateMachine {
     }
 
     fn apply(&mut self, txn: &mut Txn<'_>, command: Item) -> Result<Item, EngineError> {
-        // No machine's key starts with a zero.
+        // Keys that start with a zero byte are reserved for raft-store.
         txn.put((1 << 56 | self.0).to_be_bytes().to_vec(), command.0.clone());
         self.0 += 1;
         Ok(command)
@@ -93,7 +94,7 @@ fn options(disk: Arc<dyn Disk>) -> StoreOptions {
 
 const REPLICA: ReplicaId = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
 
-/// One start of the only node.
+/// One incarnation of the only node.
 struct RunningNode {
     env: Environment,
     store: Arc<Store>,
@@ -127,7 +128,8 @@ impl RunningNode {
         let group =
             Group::open(GroupOptions { limits, ..GroupOptions::new(REPLICA, ()) }, &store, env).await?;
         let peer = Peer { node: NodeId(1), address: "nowhere:1".to_owned() };
-        // It was initialised before, or the disk is failing: the next proposal will tell.
+        // This fails if the group is already initialized, or on a disk fault, which the next proposal
+        // reveals.
         drop(group.initialize([(MemberId(1), peer)].into()).await);
         Ok((store, group))
     }
@@ -153,7 +155,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime")
 }
 
-/// What a client was promised.
+/// Tracks which writes were acknowledged and which have an unknown outcome.
 #[derive(Default)]
 struct WriteOracle {
     next: u64,
@@ -162,7 +164,7 @@ struct WriteOracle {
 }
 
 impl WriteOracle {
-    /// Proposes words until something fails.
+    /// Proposes up to `count` items, stopping at the first failure.
     async fn write(&mut self, running: &RunningNode, count: usize) {
         for _ in 0..count {
             let item = Bytes::from(format!("word-{}", self.next));
@@ -177,18 +179,20 @@ impl WriteOracle {
         }
     }
 
-    /// Everything acknowledged is there in order, and nothing but that and what is unknown; once each.
+    /// Checks that `found` holds every acknowledged item in order, no duplicates, and otherwise only items
+    /// with an unknown outcome.
     fn check(&self, found: &[Bytes]) -> Result<(), String> {
         let definite: Vec<_> = found.iter().filter(|item| !self.unknown.contains(*item)).cloned().collect();
         if definite != self.acknowledged {
-            return Err(format!("{} words acknowledged, {} found", self.acknowledged.len(), definite.len()));
+            return Err(format!("{} items acknowledged, {} found", self.acknowledged.len(), definite.len()));
         }
         let distinct: BTreeSet<_> = found.iter().collect();
-        (distinct.len() == found.len()).then_some(()).ok_or_else(|| "a word is there twice".to_owned())
+        (distinct.len() == found.len()).then_some(()).ok_or_else(|| "an item was applied twice".to_owned())
     }
 }
 
-/// Writes, crashes in the middle of something, starts again: so many times. The first broken promise, if any.
+/// Writes, crashes at a random disk operation and restarts, `times` times. Returns the first durability
+/// violation as an error.
 async fn crash_repeatedly(disk: SimDisk, seed: u64, fake_fsync: bool, times: usize) -> Result<(), String> {
     let rng = Rng::new(seed);
     disk.set_faults(DiskFaults { sync_ms: (0, 3), fake_fsync, ..DiskFaults::default() });
@@ -228,7 +232,7 @@ fn disk_rng(seed: u64) -> Rng {
     Rng::new(seed).fork("disk", 1)
 }
 
-/// The seeds to try; more of them, or one, with `FLOTILLA_DISK_SEEDS=first..last`.
+/// Returns the seeds to run. `FLOTILLA_DISK_SEEDS=start..end` overrides the default.
 fn seeds() -> std::ops::Range<u64> {
     let env_value = std::env::var("FLOTILLA_DISK_SEEDS").ok();
     let range = env_value.as_deref().and_then(|text| text.split_once(".."));
@@ -238,7 +242,7 @@ fn seeds() -> std::ops::Range<u64> {
 
 #[test]
 fn crash_at_any_operation_loses_no_acked_write() {
-    // 1036: an old snapshot came back, empty, after the one that replaced it had been forgotten.
+    // Regression seed 1036: a removed snapshot reappeared empty after its replacement had been lost.
     for seed in seeds().chain([1036]) {
         let disk = SimDisk::new(disk_rng(seed));
         let outcome = runtime().block_on(crash_repeatedly(disk, seed, false, 12));
@@ -264,7 +268,7 @@ fn fake_fsync_is_detected() {
     assert!(caught > count / 2, "{caught} of {count} seeds");
 }
 
-/// A disk with some hundred words, its node stopped by a kill.
+/// Returns a disk with 150 acknowledged items, whose node has been killed.
 async fn filled_disk(seed: u64) -> (SimDisk, WriteOracle) {
     let disk = SimDisk::new(Rng::new(seed));
     let running = RunningNode::start(&disk).await.expect("a new disk");
@@ -278,7 +282,8 @@ async fn filled_disk(seed: u64) -> (SimDisk, WriteOracle) {
     (disk, oracle)
 }
 
-/// Whether the damage was noticed: at the start, or by a replica that stops. What is answered must be right.
+/// Returns whether the node refuses to start or the replica stops. Returns an error if the replica serves
+/// wrong data.
 async fn is_corruption_detected(disk: &SimDisk, oracle: &WriteOracle) -> Result<bool, String> {
     let Ok(running) = RunningNode::start(disk).await else { return Ok(true) };
     let mut detected = !running.wait_for_leadership().await;
@@ -288,7 +293,7 @@ async fn is_corruption_detected(disk: &SimDisk, oracle: &WriteOracle) -> Result<
             Err(_) => {
                 detected = true;
                 let stopped = tokio::time::timeout(Duration::from_secs(60), running.group.stopped()).await;
-                stopped.map_err(|_| "a replica with rows that cannot be read goes on".to_owned())?;
+                stopped.map_err(|_| "a replica with unreadable data did not stop".to_owned())?;
             }
         }
     }
@@ -296,7 +301,8 @@ async fn is_corruption_detected(disk: &SimDisk, oracle: &WriteOracle) -> Result<
     Ok(detected)
 }
 
-/// Damages a file of the kind once for each seed; how many seeds noticed. Panics if wrong answers were given.
+/// Corrupts one file of `kind` per seed and returns how many corruptions were detected. Panics if wrong data
+/// is served.
 fn count_detected_corruptions(kind: FileKind) -> u64 {
     let is_detected = |seed: &u64| {
         let (disk, oracle) = runtime().block_on(filled_disk(*seed));
@@ -304,7 +310,7 @@ fn count_detected_corruptions(kind: FileKind) -> u64 {
             0 => disk.flip_bit(kind),
             _ => disk.truncate(kind),
         };
-        let description = description.expect("there is such a file");
+        let description = description.expect("a file of this kind exists");
         let detected = runtime().block_on(is_corruption_detected(&disk, &oracle));
         detected.unwrap_or_else(|error| panic!("{kind:?}, seed {seed}, {description}: {error}"))
     };
@@ -318,7 +324,7 @@ fn corruption_is_detected_or_harmless() {
     assert!(count_detected_corruptions(FileKind::Log) > all / 3);
     assert!(count_detected_corruptions(FileKind::Data) > all / 3);
     assert!(count_detected_corruptions(FileKind::Snapshot) > all / 4);
-    // One of two slots may go, and most of its bytes mean nothing.
+    // The sync marker tolerates the loss of one of its two slots, and most of its bytes are padding.
     count_detected_corruptions(FileKind::SyncMarker);
 }
 
@@ -332,7 +338,7 @@ fn old_image_opens_cleanly_and_empty_image_gets_new_disk_id() {
         running.group.propose(Item("later".into())).await.expect("a write");
         running.crash().await;
         disk.set_image(old);
-        // No checksum can tell: only the cluster can, by its directory and by the other replicas.
+        // Checksums cannot detect a rollback. Only the registry and the other replicas can.
         assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false));
         let before = *Store::open(options(disk.open()), &environment()).expect("opens").identity();
         disk.set_image(super::DiskImage::default());
@@ -355,7 +361,7 @@ fn destroyed_replica_stays_destroyed_after_power_cut() {
             disk.power_cut();
             let reopened = Store::open(options(disk.open()), &env).expect("opens");
             assert!(reopened.replicas().expect("a list").is_empty());
-            assert!(reopened.is_destroyed(REPLICA).expect("a note"), "seed {seed}");
+            assert!(reopened.is_destroyed(REPLICA).expect("a readable log"), "seed {seed}");
             drop(reopened);
             let error = RunningNode::start(&disk)
                 .await
@@ -363,7 +369,7 @@ fn destroyed_replica_stays_destroyed_after_power_cut() {
                 .expect("an empty replica would have forgotten its vote");
             assert!(matches!(error, StoreError::Destroyed(REPLICA)), "{error}");
             let exists = disk.image().all_files().into_iter().any(|(path, _)| path.starts_with("/node/data"));
-            assert!(!exists, "seed {seed}: rows that nobody will ever remove");
+            assert!(!exists, "seed {seed}: the destroyed replica's files leaked");
         });
     }
 }
@@ -402,7 +408,7 @@ fn disk_stall_only_delays_acks() {
         let write = running.group.propose(Item("slow".into()));
         assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
         disk.set_faults(DiskFaults::default());
-        running.group.propose(Item("quick".into())).await.expect("it goes on");
+        running.group.propose(Item("quick".into())).await.expect("writes resume after the stall");
         running.crash().await;
     });
 }
@@ -428,7 +434,7 @@ fn log_recovers_to_first_bad_record_and_fenced_handle_fails() {
     let wal = image.all_files().into_iter().find(|(path, _)| path.to_string_lossy().ends_with(".wal"));
     let (_, wal) = wal.expect("a wal");
     let mut image = image;
-    // In the third of five records.
+    // Corrupt the third of five records.
     image.flip_bit(wal, 8 * (image.bytes(wal).len() as u64 / 2));
     drop(new);
     disk.set_image(image);
@@ -458,16 +464,16 @@ fn disk_is_deterministic_per_seed() {
 fn removed_files_are_freed() {
     const MEGABYTE: usize = 1 << 20;
     let disk = SimDisk::new(Rng::new(1));
-    let (node, path, root) = (disk.open(), Path::new("/table"), Path::new("/"));
+    let (node, path, root) = (disk.open(), Path::new("/file"), Path::new("/"));
     let files = node.files();
     for _ in 0..64 {
         let file = files.open(path, OpenMode::CreateNew).expect("a new file");
-        file.write_all_at(&vec![7; MEGABYTE], 0).expect("there is space");
-        file.sync().expect("a sound disk");
-        files.sync_dir(root).expect("a sound disk");
-        files.remove_file(path).expect("it is there");
-        files.sync_dir(root).expect("a sound disk");
+        file.write_all_at(&vec![7; MEGABYTE], 0).expect("the disk is not full");
+        file.sync().expect("no disk faults");
+        files.sync_dir(root).expect("no disk faults");
+        files.remove_file(path).expect("the file exists");
+        files.sync_dir(root).expect("no disk faults");
     }
     let retained = disk.image().retained_bytes();
-    assert!(retained < 20 * MEGABYTE, "{retained} bytes of files that are gone");
+    assert!(retained < 20 * MEGABYTE, "{retained} bytes of removed files are still in memory");
 }

@@ -1,4 +1,4 @@
-//! Changes between what is durable and what is seen, of one file and of one directory.
+//! The unsynced changes of a file or directory: visible to the process, but not yet durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::image::Entry;
 use flotilla_env::Rng;
 
-/// A change of a file's bytes.
+/// A change to the contents of a file.
 #[derive(Clone, Debug)]
 pub(super) enum FileChange {
     Write { offset: usize, bytes: Arc<Vec<u8>> },
@@ -16,12 +16,13 @@ pub(super) enum FileChange {
 impl FileChange {
     pub fn apply(&self, file: &mut Arc<Vec<u8>>) {
         match self {
-            // Most files are written in one piece: what is seen of them and what is durable are the same bytes.
+            // Most files are written with a single call, so the visible and durable contents can share a
+            // buffer.
             Self::Write { offset: 0, bytes } if file.is_empty() => *file = bytes.clone(),
             Self::Write { offset, bytes } => {
                 let file = Arc::make_mut(file);
                 file.resize(file.len().max(*offset), 0);
-                // Some replace others, the rest comes behind the end.
+                // Overwrite the existing bytes, then append the remainder.
                 let overlap = bytes.len().min(file.len() - offset);
                 file[*offset..offset + overlap].copy_from_slice(&bytes[..overlap]);
                 file.extend_from_slice(&bytes[overlap..]);
@@ -30,21 +31,21 @@ impl FileChange {
         }
     }
 
-    /// A part of it, as a power cut in the middle of it leaves.
+    /// Returns a random partial version of a write, as a power cut might leave it.
     pub fn torn(&self, rng: &Rng) -> Option<Self> {
         let Self::Write { offset, bytes } = self else { return None };
         let kept = usize::try_from(rng.below(bytes.len() as u64)).ok()?;
         let mut bytes = bytes.to_vec();
         match rng.permille(500) {
             true => bytes.truncate(kept),
-            // The file has grown already, the bytes have not arrived.
+            // The new file size reached the disk, but some of the data did not.
             false => bytes[kept..].fill(0),
         }
         Some(Self::Write { offset: *offset, bytes: Arc::new(bytes) })
     }
 }
 
-/// A file's bytes.
+/// The durable and visible contents of a file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileContent {
     pub durable: Arc<Vec<u8>>,
@@ -52,7 +53,7 @@ pub(super) struct FileContent {
     pub unsynced: Vec<FileChange>,
 }
 
-/// A change of a directory's names.
+/// A change to the entries of a directory.
 #[derive(Clone, Debug)]
 pub(super) enum DirChange {
     Put(String, Entry),
@@ -74,7 +75,7 @@ impl DirChange {
     }
 }
 
-/// A directory's names.
+/// The durable and visible entries of a directory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DirContent {
     pub durable: BTreeMap<String, Entry>,
@@ -82,7 +83,7 @@ pub(super) struct DirContent {
     pub unsynced: Vec<DirChange>,
 }
 
-/// How many of `count` changes are kept: often all, often none, else any number.
+/// Returns how many of `count` unsynced changes survive a power cut, biased towards all and none.
 pub(super) fn random_prefix_len(count: usize, rng: &Rng) -> usize {
     match rng.below(4) {
         0 => count,

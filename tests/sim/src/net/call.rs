@@ -1,4 +1,4 @@
-//! One call from one machine to another.
+//! The client side of a simulated gRPC call: connecting, timeouts, and unary delivery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,9 @@ use super::receive::BufferedResponse;
 use super::state::{Server, SimNet};
 use super::{HostId, streaming};
 
-/// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Methods with a stream on at least one side; everything else is unary.
+/// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
 const STREAMING_METHODS: [&str; 7] = [
     "StreamAppend",
     "StreamHeartbeats",
@@ -32,7 +31,7 @@ const STREAMING_METHODS: [&str; 7] = [
     "ReadFile",
 ];
 
-/// Who calls, and where to.
+/// The calling host and the address that it calls.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub net: Arc<SimNet>,
@@ -41,7 +40,8 @@ pub(super) struct Caller {
     pub address: Arc<str>,
 }
 
-/// The ends of one call, and its place in the network's list. Kept by everything that carries its frames.
+/// The connection of one call. It stays registered with the network until the last task that carries its
+/// frames drops it.
 pub(super) struct Connection {
     pub net: Arc<SimNet>,
     pub id: u64,
@@ -58,7 +58,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Waits until a frame may pass; an error if the connection breaks before that.
+    /// Waits until a frame can be delivered, or fails if the connection breaks first.
     pub async fn wait_deliverable(&self, to_server: bool) -> Result<(), CallError> {
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ impl Connection {
         }
     }
 
-    /// The same for whoever looks out for a broken connection already.
+    /// Waits until a frame can be delivered. The caller must watch `broken` itself.
     pub async fn wait_unblocked(&self, to_server: bool) {
         match to_server {
             true => self.net.wait_unblocked(self.id, self.client, self.server).await,
@@ -75,7 +75,7 @@ impl Connection {
         }
     }
 
-    /// How long the next frame takes.
+    /// Draws the latency of the next frame.
     pub fn latency(&self, to_server: bool) -> Duration {
         match to_server {
             true => self.net.latency(self.client, self.server),
@@ -83,7 +83,7 @@ impl Connection {
         }
     }
 
-    /// Something of this call arrived.
+    /// Records the arrival of a frame in the trace, the message log and the write capture.
     pub fn record_arrival(&self, to_server: bool, sent_ns: u64, data: &[u8]) {
         if &*self.method == "CommandStream" {
             self.net.writes.on_frame(self.id, to_server, data);
@@ -95,7 +95,7 @@ impl Connection {
         self.record(to_server, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
 
-    /// Keeps a message for the record.
+    /// Adds a message to the message log. All clients are logged as node 0.
     fn record(&self, to_server: bool, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
         let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
         let (from, to) = if to_server { (self.client, self.server) } else { (self.server, self.client) };
@@ -118,7 +118,7 @@ fn connect_timeout_error() -> CallError {
 }
 
 impl Caller {
-    /// The call, within the deadline that its caller set.
+    /// Performs the call, honouring its `grpc-timeout` header.
     pub async fn call(self, request: Request<Body>) -> Result<Response<Body>, CallError> {
         match grpc_timeout(&request) {
             None => self.connect_and_call(request).await,
@@ -131,7 +131,7 @@ impl Caller {
 
     async fn connect_and_call(self, request: Request<Body>) -> Result<Response<Body>, CallError> {
         if self.alive.is_cancelled() {
-            // A dead process calls nobody; whoever still runs here must neither spin nor learn anything.
+            // Leftover tasks of a crashed node must not reach any peer. The sleep keeps them from spinning.
             sleep(CONNECT_TIMEOUT).await;
             return Err(reset_error());
         }
@@ -148,11 +148,13 @@ impl Caller {
         }
     }
 
-    /// Finds who listens. A machine behind a block does not answer; one that is down refuses.
+    /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is
+    /// down.
     async fn connect(&self) -> Result<Server, CallError> {
         let to = host_at(&self.address);
         let connected = timeout(CONNECT_TIMEOUT, async {
-            // The way there and, often, the way back: an old connection needs only the first.
+            // A new connection needs both directions to be open, and a reused one only the outbound
+            // direction.
             let directions = [(self.host, to), (to, self.host)];
             let needed = if self.net.rng.permille(500) { 2 } else { 1 };
             while !directions[..needed].iter().all(|(from, to)| self.net.can_send(*from, *to)) {
@@ -175,7 +177,7 @@ impl Caller {
     }
 }
 
-/// The machine that an address belongs to, as [`super::address`] makes them.
+/// Returns the host of an address. It is the inverse of [`super::address`].
 fn host_at(address: &str) -> HostId {
     let host = address.split(':').next().unwrap_or_default();
     let mut parts = host.rsplit('.').map(|part| part.parse::<u64>().unwrap_or(0));
@@ -183,7 +185,7 @@ fn host_at(address: &str) -> HostId {
     (high * 250 + low).saturating_sub(1)
 }
 
-/// gRPC's `grpc-timeout`: a number and a unit.
+/// Parses the `grpc-timeout` header, which is a number followed by a unit.
 fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at(text.len().checked_sub(1)?);
@@ -198,7 +200,7 @@ fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     })
 }
 
-/// A call with one message each way: each may be lost, and the first may arrive twice.
+/// Performs a unary call. The request or the reply may be lost, and the request may be duplicated.
 async fn unary(
     conn: Arc<Connection>,
     server: Server,
@@ -222,7 +224,7 @@ async fn unary(
         () = conn.broken.cancelled() => return Err(reset_error()),
         reply = &mut served.0 => reply,
     };
-    // A server that died while it worked says nothing; the network will notice.
+    // The server crashed or timed out without replying. Wait for the connection to break.
     let Ok(Some(reply)) = reply else {
         conn.broken.cancelled().await;
         return Err(reset_error());
@@ -237,7 +239,7 @@ async fn unary(
     Ok(reply.into_response())
 }
 
-/// A message that never arrives: the caller waits until its connection breaks, or until it gives up.
+/// Drops a message. The caller gets a connection reset after a random delay, unless it times out first.
 async fn drop_message(conn: &Connection, to_server: bool, sent_ns: u64) -> Result<Response<Body>, CallError> {
     conn.net.count(if to_server { "lost_request" } else { "lost_reply" });
     conn.record(to_server, sent_ns, None, 0);
@@ -249,7 +251,8 @@ async fn drop_message(conn: &Connection, to_server: bool, sent_ns: u64) -> Resul
     Err(reset_error())
 }
 
-/// The same request again, a little later or, as one that lay in a stopped machine's buffers, a lot; nobody waits for its reply.
+/// Delivers a request a second time and discards the reply. The delay is usually short, but can be seconds,
+/// as if the request had been buffered on a paused host.
 fn send_duplicate(conn: Arc<Connection>, server: Server, parts: http::request::Parts, data: Bytes) {
     let wait = conn.net.latency(conn.client, conn.server) + conn.net.duplicate_delay();
     tokio::spawn(async move {
@@ -264,7 +267,8 @@ fn send_duplicate(conn: Arc<Connection>, server: Server, parts: http::request::P
     });
 }
 
-/// Lets the server work on a request, in a task of its own, as long as it lives.
+/// Handles a request in a task of the server's process. The task returns `None` if the server crashes or the
+/// call times out.
 fn serve(server: Server, request: Request<Body>) -> JoinHandle<Option<BufferedResponse>> {
     let wait = grpc_timeout(&request).unwrap_or(Duration::from_secs(3600));
     let Server { routes, process, alive, .. } = server;
@@ -281,7 +285,7 @@ fn serve(server: Server, request: Request<Body>) -> JoinHandle<Option<BufferedRe
     })
 }
 
-/// A request that the caller no longer waits for ends at the server too, as HTTP/2 would have it.
+/// Aborts the server's task when the caller drops the call, like an HTTP/2 stream reset.
 struct AbortOnDrop(JoinHandle<Option<BufferedResponse>>);
 
 impl Drop for AbortOnDrop {

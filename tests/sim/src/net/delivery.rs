@@ -1,32 +1,32 @@
-//! What becomes of one message: drawn from the weather of its link.
+//! The latency and loss parameters of the network.
 
 use std::time::Duration;
 
 use flotilla_env::Rng;
 
-/// How the network behaves when nobody blocks it.
+/// The behaviour of all links that are not blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFaults {
-    /// The shortest latency of a frame, in microseconds.
+    /// The minimum latency of a frame.
     pub latency_us_min: u64,
-    /// The longest ordinary one.
+    /// The maximum latency of a frame, excluding tail latency.
     pub latency_us_max: u64,
-    /// How many frames in a thousand take much longer.
+    /// The rate of frames that get additional tail latency.
     pub tail_permille: u64,
-    /// How long they may take, in milliseconds.
+    /// The maximum tail latency.
     pub tail_ms_max: u64,
-    /// Unary requests lost, in a thousand.
+    /// The rate of unary requests that are lost.
     pub lose_request_permille: u64,
-    /// Unary replies lost, in a thousand.
+    /// The rate of unary replies that are lost.
     pub lose_reply_permille: u64,
-    /// Unary requests delivered twice, in a thousand.
+    /// The rate of unary requests that are delivered twice.
     pub duplicate_permille: u64,
-    /// Frames that break their stream, in ten thousand.
+    /// The rate of frames that reset their stream, per 10,000.
     pub reset_permyriad: u64,
 }
 
 impl LinkFaults {
-    /// A quiet local network.
+    /// Returns a fault-free local network.
     pub fn none() -> Self {
         Self {
             latency_us_min: 100,
@@ -40,11 +40,11 @@ impl LinkFaults {
         }
     }
 
-    /// How long a frame takes.
+    /// Draws the latency of one frame.
     pub(super) fn latency(&self, rng: &Rng, extra_delay: Duration) -> Duration {
         let base = rng.micros(self.latency_us_min, self.latency_us_max.max(self.latency_us_min));
         let tail = match rng.permille(self.tail_permille) {
-            // The square makes long waits rare and very long ones rarer.
+            // The product of two uniform draws skews the distribution towards short delays.
             true => Duration::from_millis(self.tail_ms_max * rng.range(1, 100) * rng.range(1, 100) / 10_000),
             false => Duration::ZERO,
         };

@@ -1,4 +1,4 @@
-//! A machine's way into the network: production's `Network`, one for each life of a machine.
+//! The simulated implementation of the `Network` trait.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::HostId;
 use super::call::Caller;
 use super::state::{Server, SimNet};
 
-/// One life of a machine, as the network sees it.
+/// The network interface of one node incarnation or client.
 pub struct HostNetwork {
     net: Arc<SimNet>,
     host: HostId,
@@ -23,12 +23,12 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
-    /// A machine's port; when `alive` is cancelled it does nothing any more.
+    /// Creates an interface for `host`, which stops working once `alive` is cancelled.
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
         Self { net, host, alive, stores: None }
     }
 
-    /// The same, with this as the way to object stores.
+    /// Routes object store requests to `stores`.
     pub fn with_stores(self, stores: ObjectStoreService) -> Self {
         Self { stores: Some(stores), ..self }
     }

@@ -1,6 +1,7 @@
-//! What was said, for the record of a failure: the messages that led up to it.
+//! A log of delivered and lost messages, so that a report can show those that preceded a violation.
 //!
-//! A history is judged only when the run is over, so which messages these are is known only then, and all are remembered.
+//! The history is checked only at the end of a run, so the relevant messages are not known in advance and all
+//! recent ones are retained.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,15 +9,15 @@ use std::sync::Arc;
 use flotilla_checker::history::Message;
 use parking_lot::Mutex;
 
-/// How many the record gets.
+/// The number of messages that are added to the history.
 const REPORTED_MAX: usize = 400;
-/// How many are remembered, the last ones: they take some 40 MB, and most runs have fewer.
+/// The number of most recent messages that are retained. They take about 40 MB; most runs have fewer.
 const RETAINED_MAX: usize = 500_000;
 
-/// What is remembered of a message. Its words are made for the few that the record gets.
+/// A compact log entry. Its description is formatted only if it is added to the history.
 pub(super) struct LoggedMessage {
     pub sent_ns: u64,
-    /// None: it was lost.
+    /// `None` if the message was lost.
     pub arrived_ns: Option<u64>,
     pub from: u64,
     pub to: u64,
@@ -39,7 +40,7 @@ impl LoggedMessage {
 pub struct MessageLog(Mutex<VecDeque<LoggedMessage>>);
 
 impl MessageLog {
-    /// One arrived, or was lost.
+    /// Logs a message that arrived or was lost.
     pub(super) fn record(&self, message: LoggedMessage) {
         let mut messages = self.0.lock();
         if messages.len() == RETAINED_MAX {
@@ -48,12 +49,12 @@ impl MessageLog {
         messages.push_back(message);
     }
 
-    /// The last that were sent up to a moment; none: the last of all.
+    /// Returns the last messages sent at or before `at_ns`, in send order. `None` means the end of the run.
     pub fn up_to(&self, at_ns: Option<u64>) -> Vec<Message> {
         let messages = self.0.lock();
         let sent = messages.iter().filter(|message| at_ns.is_none_or(|at_ns| message.sent_ns <= at_ns));
         let mut sent: Vec<&LoggedMessage> = sent.collect();
-        // They were remembered as they arrived.
+        // The log is in arrival order.
         sent.sort_by_key(|message| message.sent_ns);
         sent[sent.len().saturating_sub(REPORTED_MAX)..].iter().map(|sent| sent.to_history()).collect()
     }

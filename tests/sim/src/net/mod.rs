@@ -1,20 +1,23 @@
-//! The network of the simulated world. It carries the real bytes of real gRPC calls, frame by frame.
+//! The simulated network. It replaces HTTP/2 and carries the encoded frames of real gRPC calls.
 //!
 //! ```text
-//!   caller --Network::connect--> Port --(request frames, delayed)--> Routes of the server at that address
-//!          <--------------------------(response frames, delayed)---
+//!   caller --HostNetwork::connect--(request frames, delayed)--> Routes of the server at that address
+//!          <-----------------------(response frames, delayed)--
 //! ```
 //!
-//! * Every ordered pair of machines is a *link* with latency (a heavy tail included), loss and blocks of its own.
-//! * A unary call may lose its request, lose its **reply** (the server has acted, the caller never learns it), or be delivered
-//!   twice. Calls overtake each other freely.
-//! * A stream keeps its order and loses nothing but itself: a block holds its frames; what stays blocked breaks, some sooner
-//!   as keep-alive would, some only after long. After a cut each direction of each call carries on at a time of its own. What clients
-//!   wrote on it is kept ([`WriteCapture`]), for somebody else to send again.
-//! * A machine that crashed is *fenced*: no frame of that life arrives any more, in either direction; its peers learn it at
-//!   once, as from a dying process, or by silence, as from a machine without power.
+//! * Each ordered pair of hosts is a *link*, which can be blocked or degraded on its own. Latency has a heavy
+//!   tail.
+//! * A unary call may lose its request, lose its reply after the server has acted, or be delivered twice.
+//!   Calls are freely reordered.
+//! * A stream delivers its frames in order and without loss until it is reset. A blocked link holds the
+//!   frames back, and a call that stays blocked is reset: usually after a keep-alive timeout, sometimes much
+//!   later. After a partition heals, each direction of each call resumes after its own retransmission delay.
+//! * Because streams never duplicate a frame, [`WriteCapture`] keeps acknowledged client writes so that they
+//!   can be replayed.
+//! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
+//!   connection reset at once after a kill, and only after a timeout following a power cut.
 //!
-//! Absent: bandwidth.
+//! Bandwidth is not modelled.
 
 mod call;
 mod delivery;
@@ -31,13 +34,13 @@ pub use message_log::MessageLog;
 pub use state::{NetCounters, SimNet};
 pub use write_capture::WriteCapture;
 
-/// A machine: nodes have their node ids, clients numbers from [`FIRST_CLIENT_HOST`] on.
+/// The id of a host. A node's host has the node's id, and clients start at [`FIRST_CLIENT_HOST`].
 pub type HostId = u64;
 
-/// Where the numbers of clients begin.
+/// The host id of client 0.
 pub const FIRST_CLIENT_HOST: HostId = 1000;
 
-/// The address of a node.
+/// Returns the network address of a node.
 pub fn address(node: HostId) -> String {
     format!("10.0.{}.{}:7100", node / 250, node % 250 + 1)
 }

@@ -1,4 +1,4 @@
-//! What arrives: whole replies of unary calls, and the frames of streams.
+//! The receiving side of a call: buffered unary responses and the frames of streams.
 
 use std::sync::Arc;
 
@@ -15,14 +15,14 @@ use tonic::body::Body;
 
 use super::call::{Connection, reset_error};
 
-/// A frame on its way.
+/// A frame that has been sent but not delivered.
 pub(super) struct InFlightFrame {
     pub deliver_at: Instant,
     pub sent_ns: u64,
     pub frame: Frame<Bytes>,
 }
 
-/// A whole reply.
+/// A complete unary response.
 pub(super) struct BufferedResponse {
     parts: http::response::Parts,
     data: Bytes,
@@ -30,7 +30,7 @@ pub(super) struct BufferedResponse {
 }
 
 impl BufferedResponse {
-    /// Everything of a response; none if it broke off.
+    /// Reads a whole response. Returns `None` if its body fails.
     pub async fn collect(response: Response<Body>) -> Option<Self> {
         let (parts, body) = response.into_parts();
         let collected = body.collect().await.ok()?;
@@ -38,12 +38,12 @@ impl BufferedResponse {
         Some(Self { parts, data: collected.to_bytes(), trailers })
     }
 
-    /// The message in it.
+    /// Returns the encoded body.
     pub fn data(&self) -> &[u8] {
         &self.data
     }
 
-    /// The response, as it was.
+    /// Converts the buffer back into an HTTP response.
     pub fn into_response(self) -> Response<Body> {
         let data = (!self.data.is_empty()).then(|| Frame::data(self.data));
         let frames = data.into_iter().chain(self.trailers.map(Frame::trailers));
@@ -57,12 +57,12 @@ pub(super) struct FrameReceiver {
     pub conn: Arc<Connection>,
     pub frames: mpsc::Receiver<InFlightFrame>,
     pub to_server: bool,
-    /// Breaks the call when its reader has gone.
+    /// Resets the call when the receiver is dropped.
     pub guard: Option<DropGuard>,
 }
 
 impl FrameReceiver {
-    /// The frames as a body, each at its time.
+    /// Returns a body that yields each frame at its delivery time.
     pub fn into_body(self) -> Body {
         let frames = stream::unfold(Some(self), |receiver| async move {
             let mut receiver = receiver?;

@@ -1,4 +1,4 @@
-//! The network's state: who listens, which links are blocked, which calls are under way.
+//! The shared state of the network: listeners, blocked links and calls in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use super::write_capture::WriteCapture;
 use crate::trace::Trace;
 use flotilla_env::Rng;
 
-/// How often blocked calls are looked at.
+/// How often blocked calls are checked for a keep-alive timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest time between two attempts of a connection to get through.
+/// The maximum interval between a connection's retransmissions.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// How often things happened, by name.
+/// Counts of network events, by name.
 pub type NetCounters = BTreeMap<&'static str, u64>;
 
-/// The network. Shared by every port.
+/// The simulated network, shared by all hosts.
 pub struct SimNet {
     pub(super) state: Mutex<NetState>,
     pub(super) rng: Rng,
     pub(super) trace: Arc<Trace>,
-    /// What was said.
+    /// The log of recent messages.
     pub messages: MessageLog,
-    /// What clients wrote, if it is kept.
+    /// The acknowledged client writes, if capturing is enabled.
     pub writes: WriteCapture,
     retransmit_rng: Rng,
     changed: Notify,
@@ -48,28 +48,28 @@ pub(super) struct NetState {
     calls: BTreeMap<u64, Call>,
     next_call: u64,
     counts: NetCounters,
-    /// What was sent on each link, or would have been, while a block or a pause was in its way.
+    /// The number of send attempts on each link while it was blocked or one of its hosts was paused.
     held: BTreeMap<(HostId, HostId), u64>,
 }
 
-/// Who listens at an address.
+/// A listening server.
 #[derive(Clone)]
 pub(super) struct Server {
     pub host: HostId,
     pub routes: Routes,
-    /// Whose tasks work on requests.
+    /// The process in which request handlers run.
     pub process: Process,
-    /// Cancelled when that life of the machine ends.
+    /// Cancelled when the node incarnation ends.
     pub alive: CancellationToken,
 }
 
 #[derive(Clone, Default)]
 struct Link {
     blocked: bool,
-    /// What is answered to calls of the receiving machine passes all the same.
+    /// Whether replies pass even though the link is blocked.
     allow_replies: bool,
     extra_delay: Duration,
-    /// Unary messages lost besides those of the weather, in a thousand.
+    /// The loss rate of unary messages, in addition to that of `LinkFaults`.
     loss_permille: u64,
 }
 
@@ -77,9 +77,9 @@ struct Call {
     from: HostId,
     to: HostId,
     broken: CancellationToken,
-    /// One of its machines crashed: nothing arrives any more.
+    /// Whether the client or the server has crashed. No more frames are delivered.
     dead: bool,
-    /// How long it bears a block, and since when there is one.
+    /// How long the call may stay blocked before it is reset.
     block_timeout: Duration,
     blocked_since: Option<Instant>,
 }
@@ -100,7 +100,7 @@ impl NetState {
 }
 
 impl SimNet {
-    /// A calm network.
+    /// Creates a network without faults.
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state = NetState {
             servers: BTreeMap::new(),
@@ -125,7 +125,7 @@ impl SimNet {
         })
     }
 
-    /// Breaks calls that have been blocked for longer than they bear. Never ends.
+    /// Resets calls that stay blocked past their timeout. Runs until the task is aborted.
     pub async fn keep_alive(self: Arc<Self>) {
         loop {
             sleep(KEEPALIVE_INTERVAL).await;
@@ -151,30 +151,30 @@ impl SimNet {
         }
         drop(state);
         for call in broken {
-            self.count("broken_by_silence");
+            self.count("keepalive_timeout");
             call.cancel();
         }
     }
 
-    /// Another weather from now on.
+    /// Replaces the latency and loss parameters of all links.
     pub fn set_link_faults(&self, link_faults: LinkFaults) {
         self.state.lock().link_faults = link_faults;
     }
 
-    /// Nothing passes from one machine to the other, until [`SimNet::heal`].
+    /// Blocks the link from `from` to `to` until [`SimNet::heal`] is called.
     pub fn block(&self, from: HostId, to: HostId) {
         self.state.lock().links.entry((from, to)).or_default().blocked = true;
     }
 
-    /// What passes from one machine to the other takes longer and, if unary, is lost more often, until this is called with
-    /// zeros, or [`SimNet::heal_all`] is.
+    /// Adds latency and unary message loss to a link. Passing zeros or calling [`SimNet::heal_all`] removes
+    /// them.
     pub fn degrade(&self, from: HostId, to: HostId, extra_delay: Duration, loss_permille: u64) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
         (link.extra_delay, link.loss_permille) = (extra_delay, loss_permille);
     }
 
-    /// One link is no longer blocked.
+    /// Unblocks a link.
     pub fn heal(&self, from: HostId, to: HostId) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
@@ -183,14 +183,14 @@ impl SimNet {
         self.changed.notify_waiters();
     }
 
-    /// Until a blocked link is healed, only answers pass on it: each connection comes back at a time of its own, and calls in the other
-    /// direction may be the last.
+    /// Lets replies pass on a blocked link while requests stay blocked. This models connections that recover
+    /// from a partition at different times.
     pub fn allow_replies(&self, from: HostId, to: HostId) {
         self.state.lock().links.entry((from, to)).or_default().allow_replies = true;
         self.changed.notify_waiters();
     }
 
-    /// Every link as it should be.
+    /// Unblocks and restores all links, and resumes the traffic of paused hosts.
     pub fn heal_all(&self) {
         let mut state = self.state.lock();
         state.links.clear();
@@ -199,7 +199,7 @@ impl SimNet {
         self.changed.notify_waiters();
     }
 
-    /// Holds everything from and to a machine, or lets it go.
+    /// Holds back or releases all traffic to and from a host.
     pub fn pause(&self, host: HostId, paused: bool) {
         let mut state = self.state.lock();
         match paused {
@@ -210,7 +210,7 @@ impl SimNet {
         self.changed.notify_waiters();
     }
 
-    /// Breaks every connection between two machines.
+    /// Resets every connection between two hosts.
     pub fn reset(&self, a: HostId, b: HostId) {
         let broken: Vec<_> = {
             let state = self.state.lock();
@@ -223,7 +223,8 @@ impl SimNet {
         }
     }
 
-    /// A life of a machine is over: nothing of it arrives any more. Its peers learn that at once (`reset_connections`) or by silence.
+    /// Stops all delivery to and from a host's current incarnation. Its calls are reset within milliseconds
+    /// if `reset_connections` is set, and after 2 to 8 seconds otherwise.
     pub fn fence(&self, host: HostId, reset_connections: bool) {
         let mut state = self.state.lock();
         state.servers.retain(|_, server| server.host != host);
@@ -246,18 +247,18 @@ impl SimNet {
         self.changed.notify_waiters();
     }
 
-    /// What the network did, by name.
+    /// Returns the counts of network events.
     pub fn counts(&self) -> NetCounters {
         self.state.lock().counts.clone()
     }
 
-    /// How often a block or a pause was in the way of something on such links.
+    /// Returns how many send attempts were held back by a block or a pause on the links that match `filter`.
     pub fn held_count(&self, filter: impl Fn(HostId, HostId) -> bool) -> u64 {
         let state = self.state.lock();
         state.held.iter().filter(|((from, to), _)| filter(*from, *to)).map(|(_, times)| times).sum()
     }
 
-    /// Whether something can be sent from one machine to another now; what cannot is counted.
+    /// Returns whether the link is open, and counts the attempt if it is not.
     pub(super) fn can_send(&self, from: HostId, to: HostId) -> bool {
         self.state.lock().can_send(from, to)
     }
@@ -279,10 +280,10 @@ impl SimNet {
         self.state.lock().servers.contains_key(address)
     }
 
-    /// Nobody listens there any more, if it was this life of its machine that did.
+    /// Removes the listener at `address`, unless its incarnation has been fenced.
     pub(super) fn close(&self, address: &str, alive: &CancellationToken) {
         let mut state = self.state.lock();
-        // A fenced life has lost its place already, perhaps to its successor.
+        // Fencing already removed the listener, and the next incarnation may be using the address.
         if !alive.is_cancelled() {
             state.servers.remove(address);
         }
@@ -292,16 +293,16 @@ impl SimNet {
         self.state.lock().servers.get(address).cloned()
     }
 
-    /// Whether one of them is stopped.
+    /// Returns whether either host is paused.
     fn is_paused(&self, a: HostId, b: HostId) -> bool {
         let state = self.state.lock();
         state.paused.contains(&a) || state.paused.contains(&b)
     }
 
-    /// How long a frame takes on a link.
+    /// Draws the latency of a frame on a link.
     pub(super) fn latency(&self, from: HostId, to: HostId) -> Duration {
         let mut state = self.state.lock();
-        // It is sent all the same, and waits where it arrives.
+        // Only counts the attempt. A frame on a blocked link is held back at the receiver.
         state.can_send(from, to);
         let extra_delay = state.links.get(&(from, to)).map_or(Duration::ZERO, |link| link.extra_delay);
         if !extra_delay.is_zero() {
@@ -310,7 +311,7 @@ impl SimNet {
         state.link_faults.latency(&self.rng, extra_delay)
     }
 
-    /// Whether a unary message is lost.
+    /// Draws whether a unary message is lost.
     pub(super) fn should_drop(&self, from: HostId, to: HostId, is_reply: bool) -> bool {
         let state = self.state.lock();
         let base_loss = match is_reply {
@@ -321,13 +322,13 @@ impl SimNet {
         self.rng.permille(base_loss + link)
     }
 
-    /// Whether a unary request arrives twice.
+    /// Draws whether a unary request is duplicated.
     pub(super) fn should_duplicate(&self) -> bool {
         let permille = self.state.lock().link_faults.duplicate_permille;
         self.rng.permille(permille)
     }
 
-    /// How much later it does.
+    /// Draws the additional delay of a duplicate.
     pub(super) fn duplicate_delay(&self) -> Duration {
         match self.retransmit_rng.permille(200) {
             true => self.retransmit_rng.millis(0, 5_000),
@@ -335,14 +336,15 @@ impl SimNet {
         }
     }
 
-    /// Whether a frame breaks its stream.
+    /// Draws whether a frame resets its stream.
     pub(super) fn should_reset(&self) -> bool {
         let permyriad = self.state.lock().link_faults.reset_permyriad;
         permyriad > 0 && self.rng.below(10_000) < permyriad
     }
 
     pub(super) fn open_call(&self, from: HostId, to: HostId, broken: CancellationToken) -> u64 {
-        // As keep-alive does, mostly; some connections hang for much longer, as behind a firewall that forgot them.
+        // Most blocked calls hit the keep-alive timeout. Some hang much longer, as behind a firewall that has
+        // dropped their state.
         let block_timeout = match self.rng.permille(150) {
             true => self.rng.millis(5_000, 20_000),
             false => self.rng.millis(2_000, 3_500),
@@ -359,7 +361,7 @@ impl SimNet {
         self.state.lock().calls.remove(&call);
     }
 
-    /// Waits until a frame of this call may pass; never ends for a call whose machine crashed.
+    /// Waits until a frame of `call` can be delivered. Never returns if either end has crashed.
     pub(super) async fn wait_unblocked(&self, call: u64, from: HostId, to: HostId) {
         let mut blocked_since = None;
         loop {
@@ -376,7 +378,7 @@ impl SimNet {
             }
             if dead || is_blocked || self.is_paused(from, to) {
                 self.count("held");
-                // One thread runs everything: nothing has changed since the look.
+                // Everything runs on one thread, so no notification can be missed between the check and here.
                 self.changed.notified().await;
                 continue;
             }
@@ -385,8 +387,8 @@ impl SimNet {
         }
     }
 
-    /// How long after a cut a connection carries on: it sends again after a while that doubles with each attempt, so each
-    /// one comes back at another time, and what one tells is overtaken by what others do.
+    /// Draws the delay before a connection resumes after a partition. TCP retransmits with exponential
+    /// backoff, so connections resume at different times and their messages are reordered.
     fn retransmit_delay(&self, blocked_for: Duration) -> Duration {
         let longest = blocked_for.min(RETRANSMIT_DELAY_MAX).as_micros();
         self.retransmit_rng.micros(0, u64::try_from(longest).unwrap_or(0))
@@ -401,13 +403,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_replies_pass_until_link_is_healed() {
-        let net = SimNet::new(Rng::new(1), Arc::new(Trace::new(None).expect("no file")));
+        let net = SimNet::new(Rng::new(1), Arc::new(Trace::new(None).expect("no trace file to create")));
         let [a, b] = [(1, 2), (2, 1)].map(|(from, to)| net.open_call(from, to, CancellationToken::new()));
         net.block(2, 1);
         net.allow_replies(2, 1);
         let limit = Duration::from_secs(5);
-        assert!(timeout(limit, net.wait_unblocked(a, 2, 1)).await.is_ok(), "1 has called, and 2 answers");
-        assert!(timeout(limit, net.wait_unblocked(b, 2, 1)).await.is_err(), "2 calls");
+        assert!(timeout(limit, net.wait_unblocked(a, 2, 1)).await.is_ok(), "a reply from 2 must pass");
+        assert!(timeout(limit, net.wait_unblocked(b, 2, 1)).await.is_err(), "a request from 2 must not pass");
         net.heal(2, 1);
         assert!(timeout(limit, net.wait_unblocked(b, 2, 1)).await.is_ok());
     }

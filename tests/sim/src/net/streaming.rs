@@ -1,4 +1,4 @@
-//! Streams: both directions of one call, frame by frame.
+//! Frame-by-frame delivery of streaming calls, in both directions.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use super::call::{Connection, reset_error};
 use super::receive::{FrameReceiver, InFlightFrame};
 use super::state::Server;
 
-/// Frames under way in one direction: what the windows of HTTP/2 would hold.
+/// The frames in flight in one direction. The bound stands in for HTTP/2 flow control.
 const IN_FLIGHT_FRAMES_MAX: usize = 32;
 
-/// Opens a stream: the request's frames travel to the server, the response's frames back.
+/// Opens a streaming call and returns the response once its headers arrive.
 pub(super) async fn stream(
     conn: Arc<Connection>,
     server: Server,
     request: Request<Body>,
 ) -> Result<Response<Body>, CallError> {
-    // Whatever ends first, the call or its reader, ends the other.
+    // Reset the call if this future, or later the response body, is dropped.
     let guard = conn.broken.clone().drop_guard();
     let sent_ns = conn.net.trace.now_ns();
     sleep(conn.latency(true)).await;
@@ -52,7 +52,7 @@ pub(super) async fn stream(
 
 type ResponseHead = (http::response::Parts, FrameReceiver);
 
-/// The server's side: lives as long as the server and the call do.
+/// Runs the server's handler and sends its response, until the server crashes or the call is reset.
 async fn serve_stream(
     conn: Arc<Connection>,
     server: Server,
@@ -77,11 +77,11 @@ async fn serve_stream(
     }
 }
 
-/// Starts to carry a body; gives its far end.
+/// Spawns a task that sends `body`, and returns the receiving end.
 fn spawn_pump(conn: &Arc<Connection>, body: Body, to_server: bool) -> FrameReceiver {
     let (sender, frames) = mpsc::channel(IN_FLIGHT_FRAMES_MAX);
     let pump_conn = conn.clone();
-    // What it carries is made by whoever sends it, frame by frame.
+    // Polling the body runs the sender's code, so the task belongs to the sender's process.
     Process::current().spawn(async move {
         tokio::select! {
             biased;
@@ -92,7 +92,7 @@ fn spawn_pump(conn: &Arc<Connection>, body: Body, to_server: bool) -> FrameRecei
     FrameReceiver { conn: conn.clone(), frames, to_server, guard: None }
 }
 
-/// Carries frames until the body ends, its reader goes, or the connection is reset.
+/// Sends frames until the body ends, the receiver is dropped, or the stream is reset.
 async fn pump(conn: &Arc<Connection>, mut body: Body, to: &mpsc::Sender<InFlightFrame>, to_server: bool) {
     let mut deliver_at = Instant::now();
     while let Some(frame) = body.frame().await {

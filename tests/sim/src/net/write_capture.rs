@@ -1,4 +1,5 @@
-//! Writes that clients know to be done, kept so that somebody else can send them once more (F23): a stream loses and doubles nothing.
+//! Captures acknowledged client writes so that `stale_replay` can send them again. Clients write over
+//! streams, on which the network itself never duplicates a message.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,29 +10,29 @@ use parking_lot::Mutex;
 
 use flotilla_env::Rng;
 
-/// How many are kept: the last ones, of some seconds.
+/// The number of most recent acknowledged writes that are kept, a few seconds' worth.
 const ACKED_MAX: usize = 300;
-/// How many may wait for their answers. Those of calls that broke wait in vain.
+/// The number of writes that may await a reply. The bound evicts those whose call was reset.
 const PENDING_MAX: usize = 3_000;
 
-/// What clients wrote.
+/// The recent acknowledged writes of all clients. Disabled by default.
 #[derive(Default)]
 pub struct WriteCapture(Mutex<Option<CaptureState>>);
 
 #[derive(Default)]
 struct CaptureState {
-    /// By call and tag.
+    /// Writes that await a reply, by call id and tag.
     pending: BTreeMap<(u64, u64), CommandRequest>,
     acked: VecDeque<CommandRequest>,
 }
 
 impl WriteCapture {
-    /// From now on they are kept.
+    /// Starts capturing.
     pub fn enable(&self) {
         *self.0.lock() = Some(CaptureState::default());
     }
 
-    /// One of them; none: nothing is left.
+    /// Removes and returns a random captured write, if there is one.
     pub fn take_random(&self, rng: &Rng) -> Option<CommandRequest> {
         let mut state = self.0.lock();
         let acked = &mut state.as_mut()?.acked;
@@ -39,7 +40,7 @@ impl WriteCapture {
         acked.remove(usize::try_from(rng.range(0, last)).ok()?)
     }
 
-    /// A frame of a stream of operations arrived.
+    /// Inspects a delivered frame of a `CommandStream` call.
     pub(super) fn on_frame(&self, call: u64, to_server: bool, frame: &[u8]) {
         let mut state = self.0.lock();
         let Some(state) = state.as_mut() else { return };
@@ -68,7 +69,7 @@ impl CaptureState {
     fn on_response(&mut self, call: u64, message: Bytes) {
         for tagged in CommandStreamResponse::decode_from(message).unwrap_or_default().replies {
             let request = self.pending.remove(&(call, tagged.tag));
-            // What was refused is not remembered: whoever sends it again means it.
+            // Sessions do not record refused writes, so a replay of one would legitimately be applied.
             let acked = tagged.reply.is_some_and(|reply| reply.code() == Code::Ok);
             self.acked.extend(request.filter(|_| acked));
         }
@@ -77,7 +78,8 @@ impl CaptureState {
     }
 }
 
-/// The messages in a frame, which holds whole ones. Before each stand a flag and its length.
+/// Splits a frame into gRPC messages, each prefixed by a compression flag and a length. A message never spans
+/// frames here.
 fn split_messages(frame: &[u8]) -> impl Iterator<Item = Bytes> {
     let mut rest = Bytes::copy_from_slice(frame);
     std::iter::from_fn(move || {
@@ -115,12 +117,12 @@ mod tests {
         let response = frame(&CommandStreamResponse { replies }.to_bytes());
         writes.on_frame(9, true, &request);
         writes.on_frame(9, false, &response);
-        assert_eq!(writes.take_random(&rng), None, "nobody asked for them to be kept");
+        assert_eq!(writes.take_random(&rng), None, "capturing is disabled");
         writes.enable();
         writes.on_frame(9, true, b"open");
         writes.on_frame(9, true, &request);
         writes.on_frame(8, false, &response);
-        assert_eq!(writes.take_random(&rng), None, "these were answers to others");
+        assert_eq!(writes.take_random(&rng), None, "the replies belong to another call");
         writes.on_frame(9, false, &[response.clone(), response].concat());
         let seq = |write: CommandRequest| write.id.map(|id| id.seq);
         assert_eq!(writes.take_random(&rng).and_then(seq), Some(1));

@@ -1,14 +1,16 @@
-//! The object store of the simulated world: one bucket that all nodes share, speaking S3's protocol.
+//! The simulated object store: one S3 bucket, shared by all nodes.
 //!
 //! ```text
-//!   node: backup's requests, retries and checks --> SimStore::door(machine) --> [`s3`]: objects and uploads in memory
-//!                                   <-- lost, late, refused, wrong: as the weather says --
+//!   node's S3 client --> SimObjectStore::connect(host) --> s3::Bucket: objects and uploads in memory
+//!                    <-- latency, loss, errors and wrong ETags, according to StoreFaults --
 //! ```
 //!
-//! Everything from the signed URL to the ETag's comparison is production's. What a request does, it does at once; what may
-//! go wrong is the way there, the way back (the store has acted, the caller never learns it), and the store's mood.
+//! The client is the production code, from request signing to ETag verification. Each request takes effect
+//! atomically. The request may be lost, the response may be lost after the store has acted, and the store may
+//! return an error.
 //!
-//! Absent: bandwidth, signatures (whoever asks may), stores that list late, and objects that rot.
+//! Not modelled: bandwidth, signature verification, eventually consistent listings, and corruption of stored
+//! objects.
 
 mod s3;
 
@@ -31,24 +33,24 @@ use flotilla_env::Rng;
 
 use s3::Bucket;
 
-/// What the store is like.
+/// The faults of the object store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreFaults {
-    /// The longest that a request takes, in milliseconds.
+    /// The maximum latency in each direction.
     pub latency_ms_max: u64,
-    /// So many requests in a thousand are lost on their way.
+    /// The rate of requests that are lost.
     pub lose_request_permille: u64,
-    /// So many answers in a thousand are lost: the store has acted.
+    /// The rate of responses that are lost after the store has acted.
     pub lose_response_permille: u64,
-    /// So many requests in a thousand are refused with 500 or 503.
+    /// The rate of requests that fail with status 500 or 503.
     pub error_permille: u64,
-    /// So many ETags in a thousand are wrong.
+    /// The rate of responses with a wrong ETag.
     pub wrong_etag_permille: u64,
-    /// Nobody answers.
+    /// Whether the store refuses all connections.
     pub unavailable: bool,
 }
 
-/// The store.
+/// An in-memory S3 server with fault injection.
 pub struct SimObjectStore {
     rng: Rng,
     trace: Arc<Trace>,
@@ -62,39 +64,39 @@ struct StoreState {
 }
 
 impl SimObjectStore {
-    /// An empty store in fine weather.
+    /// Creates an empty store without faults.
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state =
             StoreState { bucket: Bucket::default(), faults: StoreFaults::default(), counts: BTreeMap::new() };
         Arc::new(Self { rng, trace, state: Mutex::new(state) })
     }
 
-    /// From now on it is like this.
+    /// Replaces the active faults.
     pub fn set_faults(&self, faults: StoreFaults) {
         self.state.lock().faults = faults;
     }
 
-    /// Nobody answers, or somebody does again.
+    /// Starts or ends an outage.
     pub fn set_unavailable(&self, unavailable: bool) {
         self.state.lock().faults.unavailable = unavailable;
     }
 
-    /// How often what happened.
+    /// Returns the counts of injected faults, by name.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.state.lock().counts.clone()
     }
 
-    /// An object.
+    /// Returns the contents of an object, bypassing all faults.
     pub fn object(&self, key: &str) -> Option<Bytes> {
         self.state.lock().bucket.object(key)
     }
 
-    /// The keys of all objects and of all unfinished uploads.
+    /// Returns the keys of all objects and of all incomplete multipart uploads.
     pub fn keys(&self) -> (Vec<String>, Vec<String>) {
         self.state.lock().bucket.keys()
     }
 
-    /// A machine's way to the store, for one of its lives.
+    /// Returns a connection for one node incarnation. Its requests fail once `alive` is cancelled.
     pub fn connect(self: &Arc<Self>, host: HostId, alive: CancellationToken) -> ObjectStoreService {
         let store = self.clone();
         BoxCloneSyncService::new(tower::service_fn(move |request| {
@@ -129,7 +131,7 @@ impl SimObjectStore {
         self.trace.record(&("store", host, &request_line, status, response.body().len()));
         sleep(self.rng.millis(0, faults.latency_ms_max)).await;
         if self.rng.permille(faults.lose_response_permille) {
-            return self.drop_connection("store_lost_answers").await;
+            return self.drop_connection("store_lost_response").await;
         }
         if self.rng.permille(faults.wrong_etag_permille)
             && response.headers().contains_key(http::header::ETAG)
@@ -149,7 +151,7 @@ impl SimObjectStore {
         s3::error(status, "SlowDown")
     }
 
-    /// Nobody answers, for a while; then the connection breaks.
+    /// Hangs for a random time, then fails with a connection reset.
     async fn drop_connection(&self, counter: &'static str) -> io::Result<Response<Bytes>> {
         self.count(counter);
         sleep(Duration::from_millis(self.rng.one_of(&[1, 50, 1_000, 20_000]))).await;

@@ -1,4 +1,4 @@
-//! As much of S3 as a dump needs: objects, uploads in parts, listings. Checks what a store checks.
+//! The subset of the S3 API that dumps need: objects, multipart uploads and listings.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use md5::{Digest, Md5};
 
-/// One bucket.
+/// The objects and multipart uploads of one bucket.
 #[derive(Default)]
 pub struct Bucket {
     objects: BTreeMap<String, Object>,
@@ -24,7 +24,7 @@ struct Upload {
     parts: BTreeMap<u32, Object>,
 }
 
-/// The parameters of a request, without what signs it.
+/// The query parameters of a request, excluding those of the signature.
 struct QueryParams(BTreeMap<String, String>);
 
 impl QueryParams {
@@ -44,7 +44,7 @@ impl QueryParams {
     }
 }
 
-/// A request's address as a trace may show it.
+/// Formats a URI for the trace, without its signature.
 pub fn display_uri(uri: &Uri) -> String {
     let QueryParams(query) = QueryParams::parse(uri);
     let query: Vec<String> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -82,7 +82,7 @@ impl Object {
     }
 }
 
-/// A refusal, as stores write it.
+/// Returns an S3 error response.
 pub fn error(status: StatusCode, code: &str) -> Response<Bytes> {
     xml(status, format!("<Error><Code>{code}</Code><Message>simulated</Message></Error>"))
 }
@@ -98,10 +98,10 @@ fn no_such_upload() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "NoSuchUpload")
 }
 
-/// An answer that speaks of an object; `body`: and carries it.
+/// Returns a response with the object's ETag and, if `body` is set, its contents.
 fn object_response(object: &Object, body: bool) -> Response<Bytes> {
     let mut response = Response::new(if body { object.bytes.clone() } else { Bytes::new() });
-    let etag = HeaderValue::from_str(&quoted(&object.etag)).expect("digits are a header value");
+    let etag = HeaderValue::from_str(&quoted(&object.etag)).expect("an ETag is a valid header value");
     response.headers_mut().insert(header::ETAG, etag);
     if body {
         let length = HeaderValue::from(object.bytes.len());
@@ -111,23 +111,23 @@ fn object_response(object: &Object, body: bool) -> Response<Bytes> {
 }
 
 impl Bucket {
-    /// An object's bytes.
+    /// Returns the contents of an object.
     pub fn object(&self, key: &str) -> Option<Bytes> {
         self.objects.get(key).map(|object| object.bytes.clone())
     }
 
-    /// The keys of all objects and of all unfinished uploads.
+    /// Returns the keys of all objects and of all incomplete multipart uploads.
     pub fn keys(&self) -> (Vec<String>, Vec<String>) {
         let uploads = self.uploads.values().map(|upload| upload.key.clone());
         (self.objects.keys().cloned().collect(), uploads.collect())
     }
 
-    /// Does what is asked.
+    /// Handles one S3 request.
     pub fn handle(&mut self, request: Request<Bytes>) -> Response<Bytes> {
         let (parts, body) = request.into_parts();
         let query = QueryParams::parse(&parts.uri);
         let path = percent_decode(parts.uri.path());
-        // `/bucket/key`: there is one bucket.
+        // The path is `/bucket/key`. The bucket name is ignored.
         let key = path.trim_start_matches('/').split_once('/').map_or("", |(_, key)| key).to_owned();
         let upload = query.get("uploadId").to_owned();
         match (parts.method, key.is_empty()) {

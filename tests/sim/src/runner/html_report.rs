@@ -1,4 +1,4 @@
-//! What became of many seeds, to look at: the index that `flotilla-lab report` makes too, and one run in full.
+//! The HTML report of a batch: the same index as `flotilla-lab report` writes, plus one run in detail.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,18 @@ use flotilla_checker::sometimes::{self, SometimesAssertion};
 
 use super::{RunnerResults, SeedRunner, SeedSummary};
 
-/// Where people keep the bug ledger and the table of planted bugs. Where it is not at hand the index goes without them.
-const BUG_LIST_PATH: &str = "wiki/Testing.md";
-/// The page of the one run: the same name each time, so that pages do not pile up.
+/// The page with the tables of bugs found and of mutants, relative to the working directory. If it is
+/// missing, the index omits them.
+const BUG_LIST_PATH: &str = "wiki/Bugs-found.md";
+/// The file name of the detailed run. It is fixed so that old pages do not accumulate.
 const RUN_PAGE: &str = "run.html";
 
 impl SeedRunner {
-    /// Writes the index into a folder, and the page of the run that has most to tell, which is run once more for that. Says
-    /// where the index is.
+    /// Writes the index into `dir` and returns its path. Also reruns the most interesting seed to write its
+    /// detailed page.
+    ///
+    /// # Errors
+    /// Fails if the directory or the index cannot be written.
     pub fn write_report(&self, results: &RunnerResults, dir: &Path) -> io::Result<PathBuf> {
         std::fs::create_dir_all(dir)?;
         let mut runs = results.runs.clone();
@@ -27,7 +31,7 @@ impl SeedRunner {
                 &self.failures_dir,
                 Some(&dir.join(RUN_PAGE)),
             );
-            // A run that did not come to its end has no hash, and left no page.
+            // A run that did not finish has no hash and wrote no page.
             run.page = (!rerun.hash.is_empty()).then(|| RUN_PAGE.to_owned());
         }
         let bug_list = std::fs::read_to_string(BUG_LIST_PATH).unwrap_or_default();
@@ -35,7 +39,7 @@ impl SeedRunner {
             title: format!("seeds from {}{}", self.first_seed, self.overrides.to_flags()),
             runs: runs.into_values().collect(),
             bugs: MarkdownTable::read(&bug_list, "ledger"),
-            mutants: MarkdownTable::read(&bug_list, "planted"),
+            mutants: MarkdownTable::read(&bug_list, "mutant"),
             required_probes: results.expected_events(),
             counts: results.counts.clone(),
             elapsed: Some(results.elapsed),
@@ -46,14 +50,15 @@ impl SeedRunner {
     }
 }
 
-/// A run that failed tells more than one that held, and many faults more than few. One that hung or died would do so again, and
-/// leave no page: it comes last.
+/// Ranks runs for the detailed page: failed before passed, then by number of faults. Runs that hung or
+/// aborted rank last, because a rerun would not produce a page either.
 fn report_priority(run: &report::RunSummary) -> (bool, bool, u64) {
     (run.operations > 0, run.has_failed(), run.faults)
 }
 
 impl RunnerResults {
-    /// The marks to show: those that happened, and those that should have.
+    /// Returns the events to list in the index: those that happened, and those that were required but did
+    /// not.
     fn expected_events(&self) -> Vec<String> {
         let happened =
             |event: &SometimesAssertion| self.counts.get(event.name).is_some_and(|count| *count > 0);
@@ -63,7 +68,7 @@ impl RunnerResults {
 }
 
 impl SeedSummary {
-    /// As a line of the index.
+    /// Converts the summary to a row of the index.
     pub(super) fn to_index_entry(&self) -> report::RunSummary {
         let (kind, repro_command) = ("sim".to_owned(), self.repro_command.clone());
         let run = RunInfo { kind, seed: Some(self.seed), command: repro_command, ..RunInfo::default() };

@@ -1,4 +1,5 @@
-//! What the clients' host does: birth, load, and after the faults the proof that everything works again.
+//! The client host of the TCP simulation: bootstraps the cluster, runs the workload, and checks recovery
+//! after the faults.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,15 +19,15 @@ use crate::liveness::key_in_shard;
 use crate::plan::random_admin_weights;
 use flotilla_env::Rng;
 
-/// How long a healed cluster may take for anything.
+/// The time limit for bootstrap and for each recovery step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The numbers of the clients that are not the load's.
+/// The client numbers outside the main workload.
 const DRIVER_CLIENT: u64 = 900;
 const FIRST_READER_CLIENT: u64 = 910;
 const FIRST_ADMIN_CLIENT: u64 = 500;
 
-/// Goes through all phases; what goes wrong is noted on the stage.
+/// Runs all phases and records a failure as a liveness violation.
 pub(super) async fn run(shared: Arc<SharedState>, history: Arc<MemorySink>, rng: Rng) {
     let endpoints: Vec<String> = (1..=NODES).map(address).collect();
     let env_factory = {
@@ -46,7 +47,7 @@ pub(super) async fn run(shared: Arc<SharedState>, history: Arc<MemorySink>, rng:
 async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &Rng) -> Result<(), String> {
     let client = timeout(RECOVERY_TIMEOUT, bootstrap(context))
         .await
-        .map_err(|_| format!("no cluster after {RECOVERY_TIMEOUT:?}"))?;
+        .map_err(|_| format!("the cluster did not form within {RECOVERY_TIMEOUT:?}"))?;
     let options = WorkloadOptions {
         clients: 6,
         workers_per_key: 3,
@@ -69,7 +70,7 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
         sleep(POLL_INTERVAL).await;
     }
     let stuck = |message: &'static str| {
-        move |_| format!("{message} does not end within {RECOVERY_TIMEOUT:?} of healing")
+        move |_| format!("{message} did not return within {RECOVERY_TIMEOUT:?} of healing")
     };
     timeout(RECOVERY_TIMEOUT, admins.stop()).await.map_err(stuck("an administrator's call"))?;
     workload.wait_for_acks(20, RECOVERY_TIMEOUT).await.map_err(|stalled| stalled.to_string())?;
@@ -77,7 +78,7 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
     shared.acked.store(stats.ok, Ordering::SeqCst);
     for shard in 0..SHARDS {
         let written = client.with_timeout(RECOVERY_TIMEOUT).put(key_in_shard(shard, SHARDS), "last").await;
-        written.map_err(|error| format!("the last write to shard {shard}: {error}"))?;
+        written.map_err(|error| format!("the final write to shard {shard} failed: {error}"))?;
     }
     final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT)
         .await
@@ -85,7 +86,7 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
     wait_for_equal_digests(&client).await
 }
 
-/// Waits until the cluster knows all its nodes, and lets two groups join.
+/// Waits until all nodes have registered, then joins two groups.
 async fn bootstrap(context: &WorkloadContext) -> Client {
     let client = loop {
         match Box::pin(context.connect(DRIVER_CLIENT)).await {
@@ -105,7 +106,7 @@ async fn bootstrap(context: &WorkloadContext) -> Client {
     client
 }
 
-/// Waits until every group's replicas hold the same at the same index.
+/// Waits until the replicas of each group report the same digest at the same index.
 async fn wait_for_equal_digests(client: &Client) -> Result<(), String> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
@@ -116,7 +117,7 @@ async fn wait_for_equal_digests(client: &Client) -> Result<(), String> {
                 digests.iter().map(|digest| (digest.node, digest.response.as_ref().ok())).collect();
             let equal = all.windows(2).all(|pair| pair[0].1 == pair[1].1);
             if all.len() < NODES as usize || !equal || all.iter().any(|(_, response)| response.is_none()) {
-                mismatch = Some(format!("group {gid}: replicas differ or do not answer: {all:?}"));
+                mismatch = Some(format!("group {gid}: replicas differ or do not respond: {all:?}"));
             }
         }
         match mismatch {

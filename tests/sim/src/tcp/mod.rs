@@ -1,14 +1,16 @@
-//! The wire: a small cluster that talks real HTTP/2 over turmoil's simulated TCP, from one seed.
+//! The TCP simulation (`--tcp`): a three-node cluster that speaks real HTTP/2 over turmoil's simulated TCP.
 //!
-//! The main simulation cuts between gRPC and HTTP/2 and so never sees a connect, a window, a reset or a shutdown. Here
-//! these are real, at a price: a seed takes several times as long, and a single message cannot be lost or doubled, only
-//! everything on a link from some moment on. Each host has a tokio runtime of its own, so a crash ends all of its tasks at once.
+//! The main simulation replaces everything below gRPC, so it never exercises connection setup, flow control,
+//! HTTP/2 resets or graceful server shutdown. This one does, but a seed takes several times as long, and
+//! faults affect whole links instead of single messages. Each host has its own tokio runtime, so a crash ends
+//! all of its tasks at once.
 //!
 //! ```text
-//!   n1 n2 n3   one node each: controller and two groups, disks of [`crate::disk`]     (lives)
-//!     watch    all the while: a look at every node, and the invariants
-//!   clients    the director: birth, load, administrators, last reads
-//!   nemesis    between two ticks: partitions, held links, latencies, crashes and polite restarts
+//!   n1 n2 n3   one node each, with the controller, two groups and a SimDisk   (node_host)
+//!              each node is polled, and the invariants are checked            (monitor)
+//!   clients    bootstrap, workload, admin operations, final reads             (driver)
+//!   nemesis    between ticks: partitions, held links, latency, crashes and
+//!              graceful restarts, one at a time                               (nemesis)
 //! ```
 
 mod driver;
@@ -49,20 +51,22 @@ const NODES: u64 = 3;
 const SHARDS: u32 = 8;
 const PORT: u16 = 7100;
 const CLUSTER: ClusterId = ClusterId(0x3e);
-/// Where all clocks start: some day, so that a lucky zero cannot hide a mistake.
+/// The Unix time at the start of a run. It is far from zero, so that confusing a timestamp with a duration
+/// cannot go unnoticed.
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
-/// A run in which fewer operations were acknowledged before all was healed proves nothing. With one fault at a time, some always are.
+/// A run with fewer acknowledged operations before healing is vacuous. Faults do not overlap here, so some
+/// operations always succeed.
 const ACKNOWLEDGED_MIN: usize = 5;
-/// Nor does one in which fewer looks at nodes were judged.
+/// A run with fewer node polls is vacuous.
 const POLLS_MIN: u64 = 20;
-/// A run that needs longer hangs.
+/// A run that exceeds this simulated time is considered stuck.
 const SIMULATED_TIME_MAX: Duration = Duration::from_secs(400);
 
-/// What director, nodes and nemesis tell each other.
+/// The state shared by the driver, the nodes and the nemesis.
 #[derive(Default)]
 pub(crate) struct SharedState {
     phase: AtomicU8,
-    /// When the faults were over; 0: they are not.
+    /// The time at which the fault phase ended, or 0 if it has not.
     healed_ns: AtomicU64,
     acked: AtomicU64,
     polls: AtomicU64,
@@ -72,14 +76,14 @@ pub(crate) struct SharedState {
     counts: Mutex<BTreeMap<String, u64>>,
 }
 
-/// A polite stop. There is one at a time.
+/// The handshake for a graceful stop. Only one node stops at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum GracefulStop {
     #[default]
     Idle,
-    /// This node is to stop.
+    /// The nemesis has asked this node to stop.
     Requested(u64),
-    /// It has.
+    /// This node has stopped.
     Done(u64),
 }
 
@@ -103,7 +107,7 @@ impl SharedState {
         self.phase.store(phase as u8, Ordering::SeqCst);
     }
 
-    /// There are no more faults.
+    /// Ends the fault phase.
     fn heal(&self, now: Duration) {
         self.healed_ns.store(nanos(now), Ordering::SeqCst);
         self.enter(RunPhase::Healed);
@@ -114,7 +118,7 @@ impl SharedState {
         self.violations.lock().push(Violation { at_ns: 0, check: checker.to_owned(), message, key: None });
     }
 
-    /// A fault is over. One that nobody met is none.
+    /// Records a fault that has ended. A fault without evidence of an effect is only counted.
     fn record_fault(&self, fault: history::Fault) {
         if fault.evidence.is_empty() {
             return self.count(&format!("{NO_EFFECT_PREFIX}{}", fault.kind));
@@ -123,13 +127,13 @@ impl SharedState {
         self.faults.lock().push(fault);
     }
 
-    /// Something happened once more.
+    /// Increments a counter.
     fn count(&self, name: &str) {
         *self.counts.lock().entry(name.to_owned()).or_default() += 1;
     }
 }
 
-/// The clock of every host: turmoil's.
+/// The clock of every host, without skew.
 struct TurmoilClock;
 
 impl Clock for TurmoilClock {
@@ -143,7 +147,7 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Since the world began.
+/// Returns the simulated time since the start of the run.
 fn elapsed_ns() -> u64 {
     turmoil::sim_elapsed().map_or(0, nanos)
 }
@@ -176,7 +180,7 @@ fn options(node: u64, bootstrap: bool, rng: &Rng) -> NodeOptions {
     NodeOptions {
         node: NodeId(node),
         cluster: CLUSTER,
-        dir: format!("/wire/n{node}").into(),
+        dir: format!("/sim/n{node}").into(),
         listen: ([0, 0, 0, 0], PORT).into(),
         advertise: Some(address(node)),
         http: None,
@@ -192,12 +196,15 @@ fn rng_for_seed(seed: u64) -> Rng {
     Rng::new(seed).fork("wire", 0)
 }
 
-/// How many simulated milliseconds a seed has faults, if nobody asks otherwise.
+/// Returns the default length of the fault phase for `seed`.
 pub fn faults_ms(seed: u64) -> u64 {
     u64::try_from(FaultPlan::random(&rng_for_seed(seed)).duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Runs one seed, with faults for as long as is asked. Everything of the process must follow from that, so a process runs one.
+/// Runs one seed. Call it at most once per process, because it uses global state.
+///
+/// # Errors
+/// Currently never fails; violations are returned in the outcome.
 pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<RunOutcome> {
     let rng = rng_for_seed(seed);
     let mut fault_plan = FaultPlan::random(&rng);
@@ -227,7 +234,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<RunOutcome> {
     });
     run_to_end(&mut sim, &shared, &disks, &fault_plan);
     let simulated = sim.elapsed();
-    // Whatever still runs ends here, before the record is read.
+    // Stop all remaining tasks before reading the history.
     drop(sim);
     let mut counts = std::mem::take(&mut *shared.counts.lock());
     counts.extend(node_hosts.probes.probes().into_iter().map(|(name, count)| (name.to_owned(), count)));
@@ -235,14 +242,14 @@ pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<RunOutcome> {
     Ok(finish(run_header(seed, overrides), &shared, history.take(), simulated, counts))
 }
 
-/// Lets the world run to its end. A panic in any task of a host ends the host's runtime, and this with it.
+/// Steps the simulation to its end. A panic in any task shuts down its host's runtime and ends the run.
 fn run_to_end(sim: &mut turmoil::Sim<'_>, shared: &SharedState, disks: &[SimDisk], fault_plan: &FaultPlan) {
     match catch_unwind(AssertUnwindSafe(|| nemesis::run(sim, shared, disks, fault_plan))) {
         Ok(Ok(())) => {}
         Ok(Err(reason)) => shared.record_violation("liveness", reason),
-        Err(_) => shared.record_violation("panic", "the world ended by a panic"),
+        Err(_) => shared.record_violation("panic", "a panic aborted the simulation"),
     }
-    // Also those that somebody caught.
+    // Also report panics that were caught.
     shared.violations.lock().extend(panic_violations(nanos(sim.elapsed())));
 }
 
@@ -267,7 +274,7 @@ fn finish(
         let floor = MinimumActivity { acknowledged: ACKNOWLEDGED_MIN, faults: 1 };
         violations.extend(non_vacuity::check(&answered, &faults, floor));
         violations.extend(check_enough_decided(&verdicts.per_checker));
-        let message = format!("only {polls} looks at nodes were judged: this run proves nothing");
+        let message = format!("only {polls} node polls were checked, so this run proves nothing");
         let too_few_polls = Violation { at_ns: 0, check: "floor".to_owned(), message, key: None };
         violations.extend((polls < POLLS_MIN).then_some(too_few_polls));
     }
@@ -286,7 +293,7 @@ fn finish(
 
 fn run_header(seed: u64, overrides: &Overrides) -> RunInfo {
     RunInfo {
-        kind: "wire".to_owned(),
+        kind: "tcp".to_owned(),
         seed: Some(seed),
         command: format!("flotilla-sim --seed {seed}{}", overrides.to_flags()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -294,7 +301,7 @@ fn run_header(seed: u64, overrides: &Overrides) -> RunInfo {
     }
 }
 
-/// FNV-1a over an operation, with its stamps.
+/// Mixes an operation, including its timestamps, into an FNV-1a hash.
 fn hash_operation(hash: u64, operation: &Operation) -> u64 {
     let text = format!("{operation:?}");
     text.bytes().fold(hash, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))

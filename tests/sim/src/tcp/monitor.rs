@@ -1,4 +1,4 @@
-//! Looks at the nodes on the wire: the invariants of the ordinary simulation judge every look, and the record keeps it.
+//! Checks the main simulation's invariants on every poll of a node, and adds the views to the history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use super::{SharedState, elapsed_ns};
 use crate::observe;
 
-/// Between two looks at a node.
+/// The interval between polls of a node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whoever looks.
+/// The invariant checker shared by all nodes.
 pub(super) struct Monitor {
     shared: Arc<SharedState>,
     history: Arc<MemorySink>,
@@ -24,12 +24,11 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    /// Has not looked yet.
     pub(super) fn new(shared: Arc<SharedState>, history: Arc<MemorySink>) -> Self {
         Self { shared, history, invariants: Mutex::default() }
     }
 
-    /// A node begins a life: what it keeps in memory only may be older than before.
+    /// Records a node's restart, after which its volatile state may be older than in the previous poll.
     pub(super) fn restarted(&self, id: u64) {
         self.invariants.lock().on_restart(id);
         let at_ns = elapsed_ns();
@@ -44,7 +43,7 @@ impl Monitor {
         }));
     }
 
-    /// Looks at a node.
+    /// Polls a node and checks the invariants.
     pub(super) fn poll(&self, id: u64, node: &Node) {
         let view =
             NodeView { at_ns: elapsed_ns(), node: id, replicas: Some(observe::replica_views(node, true)) };

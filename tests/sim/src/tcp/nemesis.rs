@@ -1,4 +1,4 @@
-//! What goes wrong on the wire, between two ticks of the world.
+//! The nemesis of the TCP simulation. It injects one fault at a time, between turmoil's ticks.
 
 use std::time::Duration;
 
@@ -10,21 +10,21 @@ use crate::disk::SimDisk;
 use crate::nemesis::evidence_of;
 use flotilla_env::Rng;
 
-/// How long a fault lasts at least and at most, and the rest after it, in milliseconds.
+/// The ranges of a fault's duration and of the interval before the next fault.
 const FAULT_DURATION_MS: (u64, u64) = (200, 4_000);
 const FAULT_INTERVAL_MS: (u64, u64) = (100, 3_000);
-/// How long a node may take to stop politely. Two hand-overs and the drain take some seconds at most.
+/// The time limit for a graceful stop. Two leader transfers and draining requests take a few seconds at most.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What goes wrong in a run.
+/// The source and duration of a run's faults.
 pub(super) struct FaultPlan {
     rng: Rng,
-    /// How long there are faults.
+    /// The length of the fault phase.
     pub duration: Duration,
 }
 
 impl FaultPlan {
-    /// As the run's rng have it.
+    /// Draws the plan from the run's RNG.
     pub fn random(rng: &Rng) -> Self {
         let rng = rng.fork("nemesis", 0);
         let duration = rng.millis(8_000, 20_000);
@@ -32,21 +32,21 @@ impl FaultPlan {
     }
 }
 
-/// A fault that lasts.
+/// A fault that stays active until it is healed.
 #[derive(Debug)]
 enum Fault {
-    /// Two hosts hear nothing of each other.
+    /// All segments between two hosts are dropped.
     Partition(String, String),
-    /// One host hears nothing of another.
+    /// All segments from the first host to the second are dropped.
     OneWay(String, String),
-    /// Segments between two hosts wait.
+    /// All segments between two hosts are held back until the fault ends.
     Held(String, String),
-    /// A node is down, by a fault of this class.
+    /// A node is down because of the named kind of fault.
     Down(u64, &'static str),
 }
 
 impl Fault {
-    /// Its class, and the nodes that it is about.
+    /// Returns the fault's kind and the affected nodes.
     fn kind_and_nodes(&self) -> (&'static str, Vec<u64>) {
         let number = |host: &String| host.strip_prefix('n')?.parse().ok();
         match self {
@@ -58,7 +58,7 @@ impl Fault {
         }
     }
 
-    /// How often something was written so far on the links that it cuts.
+    /// Returns the number of socket writes so far on the affected links.
     fn write_count(&self, sim: &turmoil::Sim<'_>) -> u64 {
         let (a, b, both_ways) = match self {
             Self::Partition(a, b) | Self::Held(a, b) => (a, b, true),
@@ -70,29 +70,27 @@ impl Fault {
     }
 }
 
-/// The fault that is there.
 struct ActiveFault {
     fault: Fault,
     since: Duration,
-    /// How often something had been written on its links before.
+    /// The write count of the affected links when the fault began.
     writes_before: u64,
 }
 
-/// Whoever makes the faults: one after the other.
 struct Nemesis<'a> {
     shared: &'a SharedState,
     disks: &'a [SimDisk],
     rng: &'a Rng,
     active: Option<ActiveFault>,
-    /// The node that was asked to stop, and when it must have.
+    /// The node that is stopping gracefully, and its deadline.
     stopping: Option<(u64, Duration)>,
-    /// When the present fault ends, or another one begins.
+    /// The time at which the active fault ends or the next one begins.
     next: Duration,
-    /// When there are no more.
+    /// The end of the fault phase.
     end: Duration,
 }
 
-/// Drives the simulation to its end, with faults while the stage says so.
+/// Steps the simulation to its end, injecting faults during `RunPhase::Faults`.
 pub(super) fn run(
     sim: &mut turmoil::Sim<'_>,
     shared: &SharedState,
@@ -122,7 +120,7 @@ impl Nemesis<'_> {
     fn tick(&mut self, sim: &mut turmoil::Sim<'_>, now: Duration) -> Result<(), String> {
         if let Some((node, deadline)) = self.stopping {
             if *self.shared.stop.lock() != GracefulStop::Done(node) {
-                let late = format!("node {node} was asked to stop and has not within {STOP_TIMEOUT:?}");
+                let late = format!("node {node} did not stop gracefully within {STOP_TIMEOUT:?}");
                 return if now < deadline { Ok(()) } else { Err(late) };
             }
             self.stopping = None;
@@ -166,7 +164,7 @@ impl Nemesis<'_> {
                 sim.hold(host_name(node), other.clone());
                 Fault::Held(host_name(node), other)
             }
-            // Drawn apart, so that a seed stays what it was.
+            // A forked RNG keeps the draws of recorded seeds unchanged.
             7..9 if self.rng.fork("polite stop", nanos(now)).permille(500) => {
                 *self.shared.stop.lock() = GracefulStop::Requested(node);
                 self.stopping = Some((node, now + STOP_TIMEOUT));
@@ -180,7 +178,7 @@ impl Nemesis<'_> {
         }
     }
 
-    /// Ends a host with all its tasks. If the power fails, what was not synced is gone.
+    /// Crashes a host and all its tasks. With `power_loss`, unsynced writes may be lost.
     fn crash_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, power_loss: bool) {
         let disk = &self.disks[usize::try_from(node - 1).unwrap_or_default()];
         match power_loss {
@@ -190,12 +188,12 @@ impl Nemesis<'_> {
         sim.crash(host_name(node));
     }
 
-    /// Ends a fault, and writes down what showed that it was there.
+    /// Ends a fault and records it with the evidence of its effect.
     fn heal(&self, sim: &mut turmoil::Sim<'_>, active: ActiveFault, now: Duration) {
         let ActiveFault { fault, since, writes_before } = active;
         let evidence = match &fault {
-            Fault::Down(..) => "its life ended".to_owned(),
-            link_fault => evidence_of(link_fault.write_count(sim) - writes_before, "writes met it"),
+            Fault::Down(..) => "the node went down".to_owned(),
+            link_fault => evidence_of(link_fault.write_count(sim) - writes_before, "socket writes affected"),
         };
         let ((kind, nodes), detail) = (fault.kind_and_nodes(), format!("{fault:?}"));
         let (at_ns, until_ns, kind) = (nanos(since), Some(nanos(now)), kind.to_owned());

@@ -1,7 +1,7 @@
-//! HTTP/2 over turmoil's TCP: production's network with the sockets exchanged.
+//! The `Network` trait implemented with tonic's HTTP/2 stack over turmoil's sockets.
 //!
-//! Turmoil's TCP does not send again what was lost, so a connection that lost a segment hangs until something above it
-//! gives up: exactly what deadlines and keep-alive are for.
+//! Turmoil's TCP does not retransmit, so a connection that loses a segment hangs until a higher layer times
+//! out. This exercises the production deadlines and keep-alives.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,13 +27,14 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Smaller than in production, so that windows fill.
+/// The HTTP/2 flow-control window. It is smaller than in production so that it fills up.
 const WINDOW_BYTES: u32 = 256 * 1024;
 
-/// How often something was written from one host to another. The process's own, as it runs one seed.
+/// The number of socket writes per directed link. It is global because a process runs only one seed.
 static WRITE_COUNTS: Mutex<BTreeMap<(IpAddr, IpAddr), u64>> = Mutex::new(BTreeMap::new());
 
-/// How often something was written from one host to another so far. What a fault was in the way of is among it.
+/// Returns the number of socket writes from `from` to `to` so far, including those that a fault dropped or
+/// held.
 pub(super) fn write_count(from: IpAddr, to: IpAddr) -> u64 {
     WRITE_COUNTS.lock().get(&(from, to)).copied().unwrap_or(0)
 }
@@ -109,10 +110,10 @@ impl Listener for TurmoilListener {
     }
 }
 
-/// A connection whose writes are counted; also as tonic's server wants an accepted one.
+/// A TCP stream that counts its writes and implements tonic's `Connected`.
 struct CountingStream {
     stream: TcpStream,
-    /// From here to there.
+    /// The local and the peer address.
     link: Option<(IpAddr, IpAddr)>,
 }
 

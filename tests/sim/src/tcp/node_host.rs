@@ -1,4 +1,5 @@
-//! The lives of a node on its host, one after the other. Each is looked at regularly, and may be asked to end politely.
+//! Runs successive incarnations of a node on a turmoil host. Each is polled regularly and can be stopped
+//! gracefully.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::{GracefulStop, SharedState, environment, host_name, options};
 use crate::disk::SimDisk;
 use flotilla_env::Rng;
 
-/// What the lives of all nodes share.
+/// The state shared by all node hosts.
 #[derive(Clone)]
 pub(super) struct NodeHosts {
     pub shared: Arc<SharedState>,
@@ -24,7 +25,7 @@ pub(super) struct NodeHosts {
 }
 
 impl NodeHosts {
-    /// Adds a node's host to the world.
+    /// Adds the host of `node` to the simulation.
     pub(super) fn add_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, disk: &SimDisk, rng: &Rng) {
         let (node_hosts, disk, rng) = (self.clone(), disk.clone(), rng.fork("node", node));
         let incarnations = AtomicU64::new(0);
@@ -53,7 +54,8 @@ async fn run_node(
         if *node_hosts.shared.stop.lock() == GracefulStop::Requested(id) {
             node.stop().await;
             *node_hosts.shared.stop.lock() = GracefulStop::Done(id);
-            // A process would end here. The nemesis ends the host, so that its connections close now and not with the next life.
+            // A real process would exit here. The nemesis crashes the host instead, so that its connections
+            // close now and not at the next restart.
             return pending().await;
         }
     }

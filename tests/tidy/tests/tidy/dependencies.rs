@@ -1,4 +1,5 @@
-//! The crate graph is the one in `wiki/Architecture.md`, and some third-party libraries are confined to one crate.
+//! Checks that the crate graph matches `wiki/Architecture.md`, and that certain third-party libraries are
+//! confined to one crate.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ const PRODUCT: [(&str, &str); 15] = [
     ("shardctrler", "types shardctrler-api cloud-migration"),
     ("dump", "types cloud-migration-api"),
     ("objstore", "env dump"),
-    // These three see messages only, so a change to a state machine does not rebuild them.
+    // These three depend only on message types, so a change to a state machine does not rebuild them.
     ("proto", "types shardkv-api shardctrler-api cloud-migration-api"),
     ("raft-store", "types env proto"),
     ("client", "types env proto"),
@@ -28,7 +29,7 @@ const PRODUCT: [(&str, &str); 15] = [
     ("cli", "types env proto client node cloud-migration dump objstore"),
 ];
 
-/// Crates without clocks, randomness and I/O.
+/// The pure crates, which must not use clocks, randomness or I/O.
 const PURE: [&str; 8] = [
     "types",
     "shardkv-api",
@@ -39,7 +40,8 @@ const PURE: [&str; 8] = [
     "cloud-migration",
     "dump",
 ];
-/// Deterministic libraries. An `indexmap` iterates in insertion order, whatever `foldhash` returns.
+/// The deterministic libraries that pure crates may use. An `indexmap` iterates in insertion order,
+/// regardless of what `foldhash` returns.
 const PURE_MAY_USE: &str =
     "prost bytes serde serde_json thiserror crc32c zstd blake3 xxhash-rust indexmap foldhash";
 
@@ -155,7 +157,7 @@ fn pure_crates_ban_what_would_make_replicas_diverge() {
     for (dir, ..) in crates().iter().filter(|(_, name, _)| PURE.contains(&&name[..])) {
         let dir = root().join(dir);
         let nearest = dir.ancestors().map(|dir| dir.join("clippy.toml")).find(|path| path.exists());
-        assert!(read(&nearest.expect("the root has one")) == expected, "{} lacks the bans", dir.display());
+        assert!(read(&nearest.expect("a clippy.toml")) == expected, "{}: wrong clippy.toml", dir.display());
     }
 }
 
@@ -191,5 +193,5 @@ fn violations_are_reported() {
     ] {
         assert_eq!(count(name, manifest), 1, "{name}: {manifest}");
     }
-    assert_eq!(violations("types", &Table::new()).len(), 1, "no lints");
+    assert_eq!(violations("types", &Table::new()).len(), 1, "missing lints must be reported");
 }

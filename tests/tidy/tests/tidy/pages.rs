@@ -1,10 +1,10 @@
-//! The paths and links in Markdown pages exist, and each page has one title.
+//! Checks that the paths and links in Markdown pages exist, and that each page has one title.
 
 use std::path::Path;
 
 use crate::repo::{files, read, relative_path, root};
 
-/// The text of a page without its fenced blocks: those show commands and pictures.
+/// Returns the text of a page without its fenced code blocks, which hold commands and diagrams.
 fn prose(page: &str) -> String {
     let mut fenced = false;
     let mut kept = String::new();
@@ -19,7 +19,7 @@ fn prose(page: &str) -> String {
     kept
 }
 
-/// Paths of this repository between backticks: they begin with the name of something at the root.
+/// Returns the repository paths in backticks: spans that contain a slash and start with a top-level name.
 fn mentioned_paths(page: &str, top_level: &[String]) -> Vec<String> {
     let prose = prose(page);
     let spans = prose.split('`').skip(1).step_by(2);
@@ -28,7 +28,7 @@ fn mentioned_paths(page: &str, top_level: &[String]) -> Vec<String> {
     paths.filter(|path| top_level.iter().any(|top| path.split('/').next() == Some(top))).collect()
 }
 
-/// Targets of relative links.
+/// Returns the targets of relative links, without their anchors.
 fn links(page: &str) -> Vec<String> {
     let prose = prose(page);
     let targets = prose.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target);
@@ -40,9 +40,9 @@ fn count_titles(page: &str) -> usize {
     prose(page).lines().filter(|line| line.starts_with("# ")).count()
 }
 
-/// What stands at the root, without what building makes.
+/// Returns the names in the repository's root, except for `.git` and generated directories.
 fn top_level_names() -> Vec<String> {
-    let entries = std::fs::read_dir(root()).expect("the root can be read");
+    let entries = std::fs::read_dir(root()).expect("the root directory is readable");
     let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     names.filter(|name| !["target", ".git", ".tools", ".flotilla"].contains(&&name[..])).collect()
 }
@@ -53,15 +53,15 @@ fn violations(path: &Path, page: &str, top_level: &[String]) -> Vec<String> {
     for mentioned in
         mentioned_paths(page, top_level).iter().filter(|mentioned| !root().join(mentioned).exists())
     {
-        found.push(format!("{page_name} names {mentioned}, which does not exist"));
+        found.push(format!("{page_name} mentions {mentioned}, which does not exist"));
     }
-    let dir = path.parent().expect("a page stands in a folder");
+    let dir = path.parent().expect("a page has a parent directory");
     for target in links(page).iter().filter(|target| !dir.join(target).exists()) {
         found.push(format!("{page_name} links to {target}, which does not exist"));
     }
     if count_titles(page) != 1 {
         found.push(format!(
-            "{page_name} has {} titles (lines that start with one #); a page has one",
+            "{page_name} has {} titles (lines that start with `# `); it must have exactly one",
             count_titles(page)
         ));
     }

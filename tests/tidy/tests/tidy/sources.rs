@@ -5,7 +5,7 @@ use crate::repo::{files, members, read, relative_path, root};
 /// A longer file usually holds more than one concept.
 const FILE_LINES_MAX: usize = 900;
 
-/// Spelled in parts so that this file does not match itself.
+/// The markers of unfinished work. They are spelled in parts so that this file does not match itself.
 const MARKERS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
 
 /// Returns whether `line` has a marker that is not followed by a reason in parentheses.
@@ -24,10 +24,10 @@ fn violations(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         if has_bare_marker(line) {
-            found.push(format!("line {number}: write {}(reason), or do it now", MARKERS[0]));
+            found.push(format!("line {number}: add a reason, as in {}(reason)", MARKERS[0]));
         }
         if line.trim_start().starts_with("#[path") {
-            found.push(format!("line {number}: share code through a crate, not by path"));
+            found.push(format!("line {number}: share code through a crate instead of #[path]"));
         }
     }
     if text.lines().count() > FILE_LINES_MAX {
@@ -47,7 +47,7 @@ fn source_files_follow_the_rules() {
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }
 
-/// Every test binary is linked on its own and instantiates generic code again.
+/// Each test binary is linked separately and instantiates generic code again, which slows the build.
 #[test]
 fn each_crate_has_at_most_one_integration_test_binary() {
     for member in members() {
@@ -56,7 +56,7 @@ fn each_crate_has_at_most_one_integration_test_binary() {
             .map(|entry| entry.expect("a directory entry").path())
             .filter(|path| path.extension().is_some_and(|ext| ext == "rs") || path.join("main.rs").exists())
             .collect();
-        assert!(binaries.len() <= 1, "{member}: make these modules of one binary: {binaries:?}");
+        assert!(binaries.len() <= 1, "{member}: merge these into one test binary: {binaries:?}");
     }
 }
 

@@ -1,5 +1,5 @@
-//! As much of S3 as an upload needs, in memory, on a port of its own: quick, always there, and strict where S3 is. It checks
-//! no signatures; the real server does.
+//! A minimal in-memory S3 server on a local port. It validates part lengths, ETags and order, but not
+//! signatures; the SeaweedFS tests cover those.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use parking_lot::Mutex;
 
 type SharedStore = Arc<Mutex<Store>>;
 
-/// How many rows a page of a listing has.
+/// The number of entries per page of a listing.
 const PAGE_SIZE: usize = 100;
 
-/// Bytes and ETag of each part.
+/// The data and ETag of each part, by part number.
 pub type Parts = BTreeMap<u32, (Vec<u8>, String)>;
 
 #[derive(Default)]
 pub struct Store {
     pub objects: BTreeMap<String, (Vec<u8>, String)>,
-    /// By id: key, and parts.
+    /// The object key and parts of each incomplete upload, by upload id.
     pub uploads: BTreeMap<String, (String, Parts)>,
     pub next_upload_id: u64,
-    /// Every request: method, path and query without what signs it.
+    /// The method, key and query of every request, without the signature parameters.
     pub log: Vec<String>,
 }
 

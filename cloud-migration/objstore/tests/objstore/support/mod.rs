@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 pub const BUCKET: &str = "bucket";
 pub const MIB: usize = 1 << 20;
 
-/// Both ways to a store must behave alike.
+/// The kind of target: a bucket accessed directly, or a migration store. Both must behave alike.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
     Bucket,
@@ -39,7 +39,8 @@ pub fn credentials(endpoint: &str) -> Credentials {
         .with("AWS_ALLOW_HTTP", "true")
 }
 
-/// Quick enough for tests that make nothing hang.
+/// Returns options with short retry delays. The idle timeout stays long, so tests that inject hangs must
+/// override it.
 pub fn fast_retries() -> RequestOptions {
     let retries = RetryPolicy {
         retries_max: 3,
@@ -54,7 +55,7 @@ pub fn open_bucket(endpoint: &str, prefix: &str, options: RequestOptions) -> Tar
     Target::with_credentials(&location, &credentials(endpoint), options).unwrap()
 }
 
-/// Starts a migration store in front of a bucket. Answers its address.
+/// Starts a migration store for the bucket at `endpoint` and returns its URL.
 pub async fn start_migration_store(endpoint: &str, url_ttl: Duration, token: Option<&str>) -> String {
     let mut keys = credentials(endpoint);
     if let Some(token) = token {
@@ -89,7 +90,7 @@ pub async fn open_with(mode: Mode, endpoint: &str, options: RequestOptions) -> T
     Target::with_credentials(&location, &Credentials::default(), options).unwrap()
 }
 
-/// Bytes that do not repeat from part to part.
+/// Returns deterministic pseudorandom bytes, so that no two parts are equal.
 pub fn random_bytes(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut out = Vec::with_capacity(length + 8);
@@ -113,23 +114,23 @@ pub fn job(dir: &Path, key: &str, content: &[u8]) -> UploadJob {
     }
 }
 
-/// Small parts, so that a small file has many.
+/// Returns limits that allow tiny parts, so that a small file can have many.
 pub fn limits(part_bytes: u64, parallel_parts: usize) -> UploadLimits {
     let multipart_bytes = part_bytes;
     UploadLimits { multipart_bytes, part_bytes, parallel_parts, part_bytes_min: 1, ..UploadLimits::default() }
 }
 
-/// Keeps what a record would keep.
+/// Records upload events, standing in for the state that a node persists in the migration job.
 #[derive(Default)]
 pub struct EventRecorder {
     pub started: Mutex<Option<MultipartUpload>>,
     pub parts: Mutex<BTreeMap<u32, String>>,
-    /// The order in which parts ended.
+    /// The part numbers in the order in which they completed.
     pub completion_order: Mutex<Vec<u32>>,
     pub sent: AtomicU64,
     pub retries: Mutex<Vec<FailureClass>>,
     pub in_flight_peak: AtomicUsize,
-    /// Refuses to record uploads.
+    /// Makes `created` fail.
     pub reject_created: bool,
 }
 
@@ -163,9 +164,9 @@ impl UploadEvents for EventRecorder {
 }
 
 impl EventRecorder {
-    /// What whoever goes on is told.
+    /// Returns the state needed to resume the recorded upload.
     pub fn resume_state(&self) -> ResumeState {
-        let started = self.started.lock().clone().expect("an upload began");
+        let started = self.started.lock().clone().expect("a multipart upload was created");
         ResumeState {
             upload_id: started.upload_id,
             part_bytes: started.part_bytes,
@@ -178,7 +179,7 @@ pub fn recorder() -> Arc<EventRecorder> {
     Arc::new(EventRecorder::default())
 }
 
-/// Sends a job and checks that what arrived is what was to be sent.
+/// Uploads `job` and asserts that the stored object and its ETag match.
 pub async fn upload_and_verify(
     uploader: &Uploader,
     job: &UploadJob,
@@ -186,7 +187,7 @@ pub async fn upload_and_verify(
 ) -> flotilla_objstore::UploadedObject {
     let uploaded = uploader.upload(job, events.clone(), &CancellationToken::new()).await.unwrap();
     let stored = uploader.target().get(&job.key).await.unwrap();
-    assert!(stored[..] == std::fs::read(&job.path).unwrap()[..], "{} is not what was sent", job.key);
+    assert!(stored[..] == std::fs::read(&job.path).unwrap()[..], "{} differs from the local file", job.key);
     assert_eq!(
         uploader.target().head(&job.key).await.unwrap().unwrap().etag.trim_matches('"'),
         uploaded.etag.trim_matches('"')

@@ -1,4 +1,4 @@
-//! A reverse proxy that hurts on purpose: each request may be passed on, spoiled, delayed or lost, as a function says.
+//! A fault-injecting reverse proxy. A function chosen by the test decides the [`Fault`] for each request.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,45 +13,45 @@ use hyper::body::{Frame, Incoming};
 use hyper::{Request, Response};
 use parking_lot::Mutex;
 
-/// What happens to a request.
+/// The fault to inject into one request.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Nothing.
+    /// Forwards the request unchanged.
     Pass,
-    /// This status with this S3 code, without asking the store.
+    /// Responds with this status and S3 error code, without forwarding.
     Status(u16, &'static str),
-    /// The connection breaks after so many bytes of the request.
+    /// Closes the connection after reading this many bytes of the request body.
     Reset(usize),
-    /// The store is asked, and its reply is lost.
+    /// Forwards the request, then closes the connection without responding.
     LoseReply,
-    /// The store is asked, and only a part of its reply arrives.
+    /// Forwards the request, then sends only half of the response body.
     TruncateReply,
-    /// The store is asked, and another ETag is answered.
+    /// Forwards the request and replaces the ETag in the response.
     WrongEtag,
-    /// 200, and an error in the body, without asking the store.
+    /// Responds with status 200 and this S3 error code in the body, without forwarding.
     ErrorInOkBody(&'static str),
-    /// Passed on after a while.
+    /// Forwards the request after a delay.
     Delay(Duration),
-    /// Never answered.
+    /// Never responds.
     Hang,
-    /// The store gets other bytes than were sent.
+    /// Flips one bit in each chunk of the request body.
     FlipByte,
 }
 
-/// A request, as a function sees it.
+/// The properties of a request that a fault plan can inspect.
 #[derive(Clone, Debug)]
 pub struct RequestInfo {
     pub method: String,
     pub path: String,
     pub query: String,
-    /// How many requests came before it.
+    /// The number of requests that preceded this one.
     pub nth: usize,
-    /// Its Content-Length.
+    /// The `Content-Length`, or 0 if absent.
     pub length: u64,
 }
 
 impl RequestInfo {
-    /// The part that it sends, if it sends one.
+    /// Returns the part number if this is an `UploadPart` request.
     pub fn part(&self) -> Option<u32> {
         if self.method != "PUT" {
             return None;
@@ -66,7 +66,7 @@ impl RequestInfo {
 
 type FaultPlan = dyn Fn(&RequestInfo) -> Fault + Send + Sync;
 
-/// The proxy.
+/// A handle to a running proxy.
 #[derive(Clone)]
 pub struct Proxy {
     pub endpoint: String,
@@ -78,9 +78,8 @@ struct Shared {
     client: reqwest::Client,
     plan: Mutex<Arc<FaultPlan>>,
     requests: Mutex<Vec<RequestInfo>>,
-    /// How many faults were done.
     faults_injected: AtomicUsize,
-    /// Bytes of parts that were passed on or swallowed.
+    /// The total `Content-Length` of all `UploadPart` requests, whether forwarded or not.
     part_bytes: AtomicU64,
 }
 
@@ -104,7 +103,7 @@ pub async fn start(upstream: &str, plan: impl Fn(&RequestInfo) -> Fault + Send +
             let shared = shared.clone();
             let service = hyper::service::service_fn(move |request| {
                 let shared = shared.clone();
-                async move { shared.handle(request).await.ok_or("broken on purpose") }
+                async move { shared.handle(request).await.ok_or("injected connection reset") }
             });
             let io = hyper_util::rt::TokioIo::new(stream);
             tokio::spawn(async move {
@@ -116,23 +115,23 @@ pub async fn start(upstream: &str, plan: impl Fn(&RequestInfo) -> Fault + Send +
 }
 
 impl Proxy {
-    /// From now on, this.
+    /// Replaces the fault plan for subsequent requests.
     pub fn set_plan(&self, plan: impl Fn(&RequestInfo) -> Fault + Send + Sync + 'static) {
         *self.shared.plan.lock() = Arc::new(plan);
     }
 
-    /// How many faults were done. None: the test tested nothing.
+    /// Returns the number of faults injected, so that a test can assert that it was not vacuous.
     pub fn faults_injected(&self) -> usize {
         self.shared.faults_injected.load(Ordering::SeqCst)
     }
 
-    /// Forgets them.
+    /// Clears the request log and the count of part bytes.
     pub fn reset_request_log(&self) {
         self.shared.requests.lock().clear();
         self.shared.part_bytes.store(0, Ordering::SeqCst);
     }
 
-    /// Bytes of parts that came.
+    /// Returns the total size of the `UploadPart` requests since the last reset.
     pub fn part_bytes(&self) -> u64 {
         self.shared.part_bytes.load(Ordering::SeqCst)
     }
@@ -146,11 +145,11 @@ fn full_reply(status: u16, body: String) -> Reply {
 }
 
 fn error_xml(code: &str) -> String {
-    format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>on purpose</Message></Error>")
+    format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>injected fault</Message></Error>")
 }
 
 impl Shared {
-    // None breaks the connection.
+    // Returning `None` closes the connection.
     async fn handle(&self, request: Request<Incoming>) -> Option<Reply> {
         let info = self.log_request(&request);
         let plan = self.plan.lock().clone();
@@ -221,7 +220,7 @@ impl Shared {
                 Bytes::from(bytes)
             })
         });
-        // The Host header goes along: it is signed.
+        // Forward the original Host header, because the signature covers it.
         let sending = self.client.request(parts.method, url).headers(parts.headers);
         let reply = sending.body(reqwest::Body::wrap_stream(chunks)).send().await.ok()?;
         let mut out = Response::builder().status(reply.status());
@@ -236,7 +235,8 @@ impl Shared {
         let (parts, body) = self.forward(request, false).await?.into_parts();
         let bytes = body.collect().await.ok()?.to_bytes();
         let half = bytes.slice(..bytes.len() / 2);
-        let cut = futures::stream::iter([Ok(Frame::data(half)), Err(std::io::Error::other("cut short"))]);
+        let cut =
+            futures::stream::iter([Ok(Frame::data(half)), Err(std::io::Error::other("injected truncation"))]);
         Some(Response::from_parts(parts, BodyExt::boxed(StreamBody::new(cut))))
     }
 }

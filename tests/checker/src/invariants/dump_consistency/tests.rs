@@ -20,7 +20,7 @@ fn unknown(operation: Operation) -> Operation {
     Operation { returned_ns: None, outcome: OpOutcome::Unknown { reason: String::new() }, ..operation }
 }
 
-/// One shard with two writes, asked for at 100 and done at 200.
+/// Returns a dump of one shard with write counter 2, requested at time 100 and done at 200.
 fn dump(rows: &[(&str, u64, &str)]) -> DumpContents {
     let row = |(key, version, value): &(&str, u64, &str)| {
         ((*key).to_owned().into(), (*version, (*value).to_owned().into()))
@@ -49,7 +49,7 @@ fn cut_between_two_writes_passes() {
     assert_eq!(violations(&dump, &history()), "");
     let deleted = [put("a", "one", (10, 20), 1), op("a", Action::Delete, (21, 22), 2)];
     assert_eq!(violations(&self::dump(&[]), &deleted), "");
-    // What found nothing and left nothing was no write: it may see the shard of any moment.
+    // Deleting an absent key is not a write, so it is not treated as included in the dump.
     let idle = Action::Swap { expected: Expected::Absent, new: None };
     let idle = [history(), vec![op("z", idle, (210, 220), 2)]].concat();
     assert_eq!(violations(&dump, &idle), "");
@@ -58,42 +58,44 @@ fn cut_between_two_writes_passes() {
 #[test]
 fn lost_write_stale_value_and_phantom_row_are_detected() {
     assert!(violations(&dump(&[("b", 2, "two")]), &history()).contains("a is missing"));
-    assert!(violations(&dump(&[("a", 1, "one"), ("b", 2, "twenty")]), &history()).contains("not what"));
+    assert!(violations(&dump(&[("a", 1, "one"), ("b", 2, "twenty")]), &history()).contains("does not match"));
     let history = [history(), vec![put("c", "x", (1, 2), 2)]].concat();
     let stale = dump(&[("a", 1, "one"), ("b", 2, "two"), ("c", 1, "y")]);
-    assert!(violations(&stale, &history).contains("c is \"y\" of version 1"));
+    assert!(violations(&stale, &history).contains("c is \"y\" at version 1"));
     let phantom = dump(&[("a", 1, "one"), ("b", 2, "two"), ("c", 2, "x"), ("d", 1, "")]);
-    assert!(violations(&phantom, &history).contains("nobody has ever written it"));
+    assert!(violations(&phantom, &history).contains("was never written"));
 }
 
 #[test]
 fn newer_row_requires_write_with_unknown_outcome() {
     let late = dump(&[("a", 2, "other"), ("b", 2, "two")]);
-    assert!(violations(&late, &history()).contains("a has version 2, which nobody has written"));
+    assert!(violations(&late, &history()).contains("a has version 2, which no write produced"));
     let history = [history(), vec![unknown(put("a", "other", (30, 31), 0))]].concat();
     assert_eq!(violations(&late, &history), "");
 }
 
 #[test]
 fn cut_violating_real_time_order_is_detected() {
-    // What is not in it was over before something that is in it began.
+    // The excluded write returned before the included write was called.
     let history = [put("a", "one", (110, 115), 3), put("b", "two", (120, 130), 2)];
     let crossed = violations(&dump(&[("b", 2, "two")]), &history);
-    assert!(crossed.contains("is in it, and") && crossed.contains("is not"), "{crossed}");
+    assert!(crossed.contains("is in the dump, but") && crossed.contains("is not"), "{crossed}");
     let early = [put("a", "one", (10, 20), 3)];
-    assert!(violations(&dump(&[]), &early).contains("over before it was begun, is not in it"));
+    assert!(violations(&dump(&[]), &early).contains("before the dump was requested but is not in the dump"));
     let late = [put("a", "one", (210, 220), 2)];
-    assert!(violations(&dump(&[("a", 2, "one")]), &late).contains("called after its end, is in it"));
+    assert!(
+        violations(&dump(&[("a", 2, "one")]), &late).contains("after the dump finished but is in the dump")
+    );
     let read = op("a", Action::Get, (10, 20), 3);
-    assert!(violations(&dump(&[]), &[read]).contains("over before it was begun"));
+    assert!(violations(&dump(&[]), &[read]).contains("before the dump was requested"));
 }
 
 #[test]
 fn missing_shard_and_impossible_version_are_detected() {
     let short = DumpContents { counters: BTreeMap::new(), ..dump(&[]) };
-    assert!(violations(&short, &[]).contains("shard 0 is not in it"));
+    assert!(violations(&short, &[]).contains("shard 0 is not in the dump"));
     let history = [unknown(put("a", "x", (1, 2), 0))];
-    assert!(violations(&dump(&[("a", 9, "x")]), &history).contains("its shard only 2 writes"));
+    assert!(violations(&dump(&[("a", 9, "x")]), &history).contains("above its shard's write counter 2"));
 }
 
 #[test]

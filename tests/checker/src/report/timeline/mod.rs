@@ -1,7 +1,7 @@
-//! The lane chart: one lane for each node and one for each shard, on one axis of time.
+//! The timeline chart: one track per node and one per shard, on a common time axis.
 //!
-//! Lanes are made of segments: from when to when something was so. They come from views, which are samples: a change
-//! is drawn where it was first seen, which may be later than where it happened.
+//! A track consists of segments, which are intervals with a constant state. Segments are derived from sampled
+//! views, so a change is drawn when it was first observed, which may be later than when it happened.
 
 mod nodes;
 mod segments;
@@ -13,19 +13,19 @@ use serde::Serialize;
 
 use super::sorted_history::SortedHistory;
 
-/// All lanes.
+/// All tracks of the timeline.
 #[derive(Serialize)]
 pub(super) struct Timeline {
-    /// Every group that appears; 0: the controller.
+    /// The gids that appear in any view. 0 is the controller.
     groups: Vec<u64>,
     nodes: Vec<nodes::NodeTrack>,
     shards: Vec<shards::ShardTrack>,
-    /// Segments that were too short among too many.
+    /// The number of short segments dropped to limit the page size.
     omitted: usize,
 }
 
 impl Timeline {
-    /// First sights of leaders: for each group and term the moment, the node, the group, the term.
+    /// Returns `(time, node, gid, term)` for the first observation of a leader in each group and term.
     pub(super) fn elections(&self) -> Vec<(f64, u64, u64, u64)> {
         let mut elections: Vec<_> = self.nodes.iter().flat_map(nodes::NodeTrack::elections).collect();
         elections.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -34,7 +34,7 @@ impl Timeline {
         elections
     }
 
-    /// First sights of shards with another group: the moment, the shard, the group.
+    /// Returns `(time, shard, new gid)` for each observed change of a shard's owner.
     pub(super) fn owner_changes(&self) -> Vec<(f64, u32, u64)> {
         self.shards.iter().flat_map(shards::ShardTrack::owner_changes).collect()
     }

@@ -1,4 +1,5 @@
-//! A lane for each node: its replicas with role and term, and when it was down, paused, cut off or did not answer.
+//! Node tracks: each replica's role and term, and the periods in which the node was down, paused, partitioned
+//! or unresponsive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +11,17 @@ use crate::report::faults::FaultEffect;
 use crate::report::sorted_history::SortedHistory;
 use crate::report::time::ms;
 
-/// More states of a node than these are not drawn.
+/// The maximum number of fault periods drawn per node.
 const STATES_MAX: usize = 1_000;
 
-/// One node.
+/// The track of one node.
 #[derive(Serialize)]
 pub(super) struct NodeTrack {
     node: u64,
     rows: Vec<ReplicaRow>,
-    /// What faults did to it.
+    /// The periods in which a fault affected the node.
     states: Vec<Segment<FaultState>>,
-    /// When it gave no answer.
+    /// The periods in which the node did not respond to status requests.
     unresponsive: Vec<Segment<bool>>,
 }
 
@@ -31,14 +32,14 @@ struct ReplicaRow {
     segments: Vec<Segment<ReplicaRole>>,
 }
 
-/// What a fault did to the node: a name of [`FaultEffect`], and the fault's class.
+/// The name of a fault's [`FaultEffect`], and the fault's class.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 struct FaultState {
     effect: &'static str,
     kind: String,
 }
 
-/// What a replica said of itself.
+/// A replica's reported Raft state.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 struct ReplicaRole {
     role: String,
@@ -76,7 +77,8 @@ fn role(replica: &ReplicaView) -> ReplicaRole {
 }
 
 impl NodeTrack {
-    /// When each of its replicas was first seen to lead in a term: the moment, the node, the group, the term.
+    /// Returns `(start time, node, gid, term)` for each segment in which one of the node's replicas was
+    /// leader.
     pub(super) fn elections(&self) -> impl Iterator<Item = (f64, u64, u64, u64)> {
         self.rows.iter().flat_map(|row| {
             let leading = row.segments.iter().filter(|segment| segment.2.role == "leader");
@@ -85,7 +87,7 @@ impl NodeTrack {
     }
 }
 
-/// The lanes of all nodes that are named anywhere in the record.
+/// Returns a track for each node that appears in a view or a fault, and the number of omitted segments.
 pub(super) fn tracks(history: &SortedHistory<'_>) -> (Vec<NodeTrack>, usize) {
     let mut nodes: BTreeMap<u64, TrackBuilder> = BTreeMap::new();
     let faulted: BTreeSet<u64> =
@@ -118,7 +120,8 @@ fn track(
     }
 }
 
-/// What lasted: a fault without an end has no extent to draw, and shows as silence if it led to any.
+/// Returns the periods in which a fault kept `node` down, paused or partitioned. A fault without an end time
+/// is skipped; it shows up only if it made the node unresponsive.
 fn states(node: u64, history: &SortedHistory<'_>) -> Vec<Segment<FaultState>> {
     let faults = history.faults.iter().filter(|fault| fault.nodes.contains(&node));
     let drawn = faults.filter_map(|fault| {

@@ -1,18 +1,18 @@
-//! A value that changes over time, as segments in which it was the same.
+//! Run-length encodes a sampled value into segments.
 
 use serde::Serialize;
 
 use crate::report::time::ms;
 
-/// So many segments a chart may have.
+/// The segment budget that a set of tracks shares.
 const CHART_SEGMENTS_MAX: usize = 12_000;
-/// More segments than these in one lane would be narrower than a pixel.
+/// The maximum number of segments per track. More would be narrower than a pixel.
 const TRACK_SEGMENTS_MAX: usize = 1_500;
 
-/// How many segments each of so many lanes may have: the shortest of a lane are left out, and counted.
+/// Limits the number of segments per track. The shortest segments are dropped first.
 pub(super) struct SegmentLimit {
     per_track: usize,
-    /// How many were left out.
+    /// The number of segments dropped so far.
     pub omitted: usize,
 }
 
@@ -22,11 +22,11 @@ impl SegmentLimit {
     }
 }
 
-/// From when to when (in milliseconds), and what was so.
+/// A start time and an end time in milliseconds, and the value in between.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(super) struct Segment<T>(pub f64, pub f64, pub T);
 
-/// Segments being collected.
+/// A builder of segments.
 pub(super) struct Segments<T> {
     done: Vec<(u64, u64, T)>,
     open: Option<(u64, T)>,
@@ -39,7 +39,7 @@ impl<T> Default for Segments<T> {
 }
 
 impl<T: PartialEq> Segments<T> {
-    /// From `at` on it is `value`; none: nothing is known or true.
+    /// Sets the value from time `at` on. `None` leaves a gap.
     pub(super) fn set(&mut self, at: u64, value: Option<T>) {
         if self.open.as_ref().map(|(_, open)| open) == value.as_ref() {
             return;
@@ -50,7 +50,7 @@ impl<T: PartialEq> Segments<T> {
         self.open = value.map(|value| (at, value));
     }
 
-    /// The segments of a run that ended at `end`.
+    /// Closes the last segment at time `end`, and returns the segments that fit within `limit`.
     pub(super) fn finish(mut self, end: u64, limit: &mut SegmentLimit) -> Vec<Segment<T>> {
         self.set(end, None);
         let mut shortest = 0;

@@ -1,8 +1,8 @@
-//! A lane for each shard: which group has it and in which phase, and which group is pulling it.
+//! Shard tracks: the owning group and its phase, and the group that is pulling the shard.
 //!
-//! A group's word is that of its replica which has applied most: a replica that lags behind changes nothing here. Two
-//! groups are sampled at different moments, so while a shard changes hands both may seem to have it: the one that has
-//! it at the greater configuration is drawn.
+//! A group's state is taken from the replica with the highest applied index, so lagging replicas are ignored.
+//! Groups are sampled at different times, so both source and target may appear to own a shard during a move;
+//! the one at the higher config is drawn.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,15 @@ use super::segments::{Segment, SegmentLimit, Segments};
 use crate::history::{ReplicaView, ShardView};
 use crate::report::sorted_history::SortedHistory;
 
-/// Phases in which a group has the shard's rows and answers for it.
+/// The phases in which a group holds the shard's complete data.
 const OWNING_PHASES: [&str; 4] = ["serving", "be_pulling", "sealed", "gcing"];
 
-/// One shard.
+/// The track of one shard.
 #[derive(Serialize)]
 pub(super) struct ShardTrack {
     shard: u32,
-    /// Who has it.
     owner: Vec<Segment<Owner>>,
-    /// Who is getting it.
+    /// The gid of the move's target, while it is pulling.
     pulling: Vec<Segment<u64>>,
 }
 
@@ -36,7 +35,7 @@ struct Owner {
 struct TrackBuilder {
     owner: Segments<Owner>,
     pulling: Segments<u64>,
-    /// By group.
+    /// Each group's latest view of the shard.
     by_group: BTreeMap<u64, ShardView>,
 }
 
@@ -53,14 +52,14 @@ impl TrackBuilder {
 }
 
 impl ShardTrack {
-    /// When it was first seen with another group, and with which.
+    /// Returns `(time, shard, new gid)` for each observed change of owner.
     pub(super) fn owner_changes(&self) -> impl Iterator<Item = (f64, u32, u64)> {
         let pairs = self.owner.windows(2).filter(|pair| pair[0].2.gid != pair[1].2.gid);
         pairs.map(|pair| (pair[1].0, self.shard, pair[1].2.gid))
     }
 }
 
-/// The lanes of all shards that are known or that any replica spoke of.
+/// Returns a track for each shard that appears in a view, and the number of omitted segments.
 pub(super) fn tracks(history: &SortedHistory<'_>) -> (Vec<ShardTrack>, usize) {
     let mut shards: BTreeMap<u32, TrackBuilder> = BTreeMap::new();
     let mut newest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Chromium without a window, as a reader of pages.
+//! Renders report pages in headless Chromium.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -6,39 +6,39 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A page as it is after its scripts ran, and what the browser's console said meanwhile.
+/// A page's DOM after its scripts have run, and the browser's console output.
 pub struct RenderedPage {
     pub dom: String,
     pub console: Vec<String>,
 }
 
-/// Where Chromium is, if this machine has it.
+/// Returns the path of Chromium, if it is on `PATH`.
 pub fn chromium() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let names = ["chromium", "chromium-browser", "google-chrome"];
     std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name))).find(|file| file.is_file())
 }
 
-/// How often a browser may be started for one page, and how long each time: on a busy machine one sometimes hangs
-/// before it has read anything. A page that asks its reader something (`alert`) also never ends.
+/// The number of attempts per page. On a busy host, Chromium sometimes hangs during startup. A page that
+/// opens a dialog (`alert`) also hangs.
 const ATTEMPTS: u32 = 2;
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Opens a page. `name` must be unique among tests: it names the files of this one.
+/// Renders a page. `name` must be unique among the tests, because it names the temporary directory.
 pub fn open(chromium: &Path, name: &str, html: &str) -> RenderedPage {
     let dir = std::env::temp_dir().join(format!("flotilla-report-{}-{name}", std::process::id()));
     let rendered = (0..ATTEMPTS).find_map(|attempt| try_open(chromium, &dir.join(attempt.to_string()), html));
-    std::fs::remove_dir_all(&dir).expect("our own directory");
+    std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     rendered.unwrap_or_else(|| {
-        panic!("chromium did not open a page within {BROWSER_TIMEOUT:?}, {ATTEMPTS} times")
+        panic!("chromium did not open a page within {BROWSER_TIMEOUT:?} in {ATTEMPTS} attempts")
     })
 }
 
-/// None: the browser hung, and is gone.
+/// Makes one attempt to render a page. Returns `None` if the browser timed out and was killed.
 fn try_open(chromium: &Path, dir: &Path, html: &str) -> Option<RenderedPage> {
-    std::fs::create_dir_all(dir).expect("a temporary directory");
+    std::fs::create_dir_all(dir).expect("create the temporary directory");
     let (page, dom, log) = (dir.join("page.html"), dir.join("dom"), dir.join("log"));
-    std::fs::write(&page, html).expect("a page");
+    std::fs::write(&page, html).expect("write the page");
     let mut browser = Command::new(chromium)
         .args([
             "--headless",
@@ -54,31 +54,31 @@ fn try_open(chromium: &Path, dir: &Path, html: &str) -> Option<RenderedPage> {
         .arg(format!("file://{}", page.display()))
         .env("HOME", dir)
         .stdin(Stdio::null())
-        .stdout(File::create(&dom).expect("a file"))
-        .stderr(File::create(&log).expect("a file"))
+        .stdout(File::create(&dom).expect("create the DOM file"))
+        .stderr(File::create(&log).expect("create the log file"))
         .process_group(0)
         .spawn()
         .expect("chromium starts");
     let exited = wait_for_exit(&mut browser);
-    // What it started goes with it.
+    // Kill the whole process group, including Chromium's child processes.
     let group = format!("-{}", browser.id());
     let _ = Command::new("kill").args(["-9", "--", &group]).stderr(Stdio::null()).status();
-    let log = std::fs::read(&log).expect("a log");
+    let log = std::fs::read(&log).expect("read the log");
     let log = String::from_utf8_lossy(&log).into_owned();
     if !exited {
         println!("chromium hung:\n{log}");
-        browser.wait().expect("it was killed");
+        browser.wait().expect("reap chromium");
         return None;
     }
     let console = log.lines().filter(|line| line.contains("CONSOLE")).map(str::to_owned).collect();
-    let dom = std::fs::read(&dom).expect("a document");
+    let dom = std::fs::read(&dom).expect("read the DOM");
     Some(RenderedPage { dom: String::from_utf8_lossy(&dom).into_owned(), console })
 }
 
 fn wait_for_exit(browser: &mut Child) -> bool {
     let deadline = Instant::now() + BROWSER_TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(status) = browser.try_wait().expect("our own child") {
+        if let Some(status) = browser.try_wait().expect("poll chromium") {
             assert!(status.success(), "chromium failed: {status}");
             return true;
         }

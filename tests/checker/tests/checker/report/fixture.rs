@@ -1,4 +1,4 @@
-//! A run that never was: 40 seconds with faults, elections, moves, and one stale read. Made of fixed numbers.
+//! A deterministic synthetic history: 40 seconds with faults, elections, a move and an optional stale read.
 
 use flotilla_checker::history::*;
 use flotilla_types::shard_of_key;
@@ -8,10 +8,10 @@ const MS: u64 = 1_000_000;
 const SHARDS: u32 = 12;
 const NODES: u64 = 5;
 
-/// The key of the stale read: text that must stay text.
+/// The key of the stale read. It contains markup, to test escaping.
 pub const KEY: &str = "ship<script>document.title='run'</script>&\"'";
 
-/// A small generator of numbers: the page is tested, not the run.
+/// A linear congruential generator. The quality of its output does not matter here.
 pub struct Lcg(pub u64);
 
 impl Lcg {
@@ -21,12 +21,12 @@ impl Lcg {
     }
 }
 
-/// The group's nodes; the first leads at the start.
+/// Returns the nodes of a group. The first is the initial leader.
 fn members(gid: u64) -> [u64; 3] {
     [0, 1, 2].map(|at| 1 + (gid + at) % NODES)
 }
 
-/// Who leads a group when, and in which term: node 2 is paused from 5 s on, node 3 dies at 16 s.
+/// Returns a group's leader and term at time `at`. Node 2 is paused at 5 s, and node 3 loses power at 16 s.
 fn leader(gid: u64, at: u64) -> (u64, u64) {
     let [first, second, third] = members(gid);
     match gid {
@@ -36,7 +36,7 @@ fn leader(gid: u64, at: u64) -> (u64, u64) {
     }
 }
 
-/// When a group answers nobody.
+/// Returns the end of the group's outage, if it has one at time `at`.
 fn outage_end(gid: u64, at: u64) -> Option<u64> {
     let outages = [(1, 5_000, 6_500), (2, 16_000, 17_100), (3, 10_200, 12_900)];
     let hit = outages.iter().find(|(g, from, to)| *g == gid && (from * MS..to * MS).contains(&at));
@@ -134,7 +134,7 @@ fn views() -> Vec<HistoryLine> {
     lines
 }
 
-/// Eight clients, each with one operation after the other.
+/// Generates about `operations` operations from eight closed-loop clients.
 fn traffic(operations: u64) -> Vec<HistoryLine> {
     let mut rng = Lcg(7);
     let think = 40 * SECOND * 8 / operations;
@@ -170,7 +170,7 @@ fn traffic(operations: u64) -> Vec<HistoryLine> {
     lines
 }
 
-/// The operations on [`KEY`], with a stale read as the last but one.
+/// Returns the operations on [`KEY`]. The second to last is a stale read.
 fn stale_read() -> Vec<HistoryLine> {
     let mut lines = Vec::new();
     let mut add = |client, called: u64, elapsed: u64, action: Action, outcome: OpOutcome| {
@@ -220,7 +220,7 @@ fn messages() -> Vec<HistoryLine> {
     let mut rng = Lcg(3);
     let kinds = [
         "AppendEntries g2 t5 1 entry",
-        "AppendEntries answer g2",
+        "AppendEntries response g2",
         "Vote g1 t4",
         "GetShardsData s3",
         "Put ship",
@@ -251,7 +251,7 @@ fn events() -> Vec<HistoryLine> {
     vec![
         event(6_400, "elected", Some(3), Some(1), None, "term 3"),
         event(17_000, "elected", Some(5), Some(2), None, "term 5"),
-        event(12_000, "move_started", None, Some(2), Some(3), "configuration 5"),
+        event(12_000, "move_started", None, Some(2), Some(3), "config 5"),
         event(13_000, "sealed", Some(2), Some(1), Some(3), ""),
         event(13_200, "moved", None, Some(2), Some(3), "1 204 keys"),
         event(17_500, "restarted", Some(3), None, None, ""),
@@ -259,7 +259,8 @@ fn events() -> Vec<HistoryLine> {
     ]
 }
 
-/// The record of a run with so many operations; broken ones hold the stale read and its violation.
+/// Returns a history with about `operations` operations. If `broken`, it includes the stale read and its
+/// violations.
 pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
     let params = [
         ("nodes", "5"),
@@ -287,14 +288,14 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
         let [at_ns, by] = [26_009 * MS, 0];
         lines.push(HistoryLine::Violation(Violation {
             at_ns,
-            check: "A".into(),
+            check: "version".into(),
             message,
             key: Some(KEY.into()),
         }));
-        let message = "key: no order of the 32 operations explains what was read".to_owned();
+        let message = "key: the history is not linearizable".to_owned();
         lines.push(HistoryLine::Violation(Violation {
             at_ns: at_ns + by,
-            check: "B".into(),
+            check: "wgl".into(),
             message,
             key: Some(KEY.into()),
         }));
@@ -305,9 +306,9 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
         ("snapshot_installed", 1),
         ("dropped_messages", 1203),
         ("dedup_hits", 17),
-        ("checked_A", 1),
-        ("checked_B", 1),
-        ("checked_D", 1),
+        ("checked_version", 1),
+        ("checked_wgl", 1),
+        ("checked_append", 1),
         ("checked_single-owner", 2000),
         ("checked_config-order", 2000),
         ("checked_replica-consistency", 2000),
@@ -321,7 +322,7 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
     lines
 }
 
-/// A long run of many nodes, shards and faults, to see whether a page stays readable.
+/// Returns a long history with many nodes, shards and faults, to test that the page stays small and readable.
 pub fn large_history() -> Vec<HistoryLine> {
     let (mut rng, mut lines) = (Lcg(11), Vec::new());
     let kinds =

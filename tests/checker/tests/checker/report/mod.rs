@@ -1,30 +1,30 @@
-//! The report page, made from a run that never was, and opened in a real browser.
+//! Tests the report page with a synthetic history, partly in a real browser.
 
 mod browser;
 mod fixture;
 
 use flotilla_checker::report;
 
-/// What a page of the broken run must show once its scripts ran: how often at least, and what.
+/// The minimum number of occurrences of each DOM fragment in the rendered page of the failing run.
 const EXPECTED_ELEMENTS: [(usize, &str); 21] = [
     (1, "data-drawn=\"yes\""),
     (2, "<canvas"),
     (1, "data-points=\"401\""),
-    (1, "id=\"lanes\"><svg"),
+    (1, "id=\"timeline\"><svg"),
     (5, "data-fault="),
     (6, "data-role=\"leader\""),
     (1, "data-role=\"candidate\""),
     (1, "data-state=\"down\""),
     (1, "data-state=\"paused\""),
-    (1, "data-state=\"silent\""),
+    (1, "data-state=\"unresponsive\""),
     (12, "data-phase=\"serving\""),
     (1, "data-phase=\"pulling\""),
     (1, "data-phase=\"sealed\""),
-    (2, "data-mark=\"elected\""),
-    (13, "data-light=\"I"),
-    (1, "<li class=\"red\" data-light=\"I1\">"),
-    (1, "<li class=\"green\" data-light=\"I4\">"),
-    (1, "<li class=\"grey\" data-light=\"I11\">"),
+    (2, "data-annotation=\"elected\""),
+    (17, "data-check=\""), // 13 invariants and 4 history checkers
+    (1, "<li class=\"red\" data-check=\"linearizability\">"),
+    (1, "<li class=\"green\" data-check=\"single-owner\">"),
+    (1, "<li class=\"grey\" data-check=\"dump-consistency\">"),
     (1, "class=\"operation impossible\""),
     (150, "class=\"arrow\""),
     (10, "class=\"arrow lost\""),
@@ -37,16 +37,16 @@ fn missing_elements(rendered: &browser::RenderedPage) -> Vec<String> {
     if rendered.dom.contains("data-errors") {
         missing.push("a page without errors".to_owned());
     }
-    missing.extend(rendered.console.iter().map(|line| format!("a silent console: {line}")));
+    missing.extend(rendered.console.iter().map(|line| format!("an empty console, but it has: {line}")));
     missing
 }
 
 fn browser() -> Option<std::path::PathBuf> {
     let found = browser::chromium();
     if found.is_none() {
-        // Not `println!`, which nobody sees of a test that passes.
-        let line = b"\nDID NOT RUN: a page in a browser: there is none here (apt-get install chromium)\n";
-        std::io::Write::write_all(&mut std::io::stderr(), line).expect("somebody listens");
+        // Write to stderr directly, because the test harness hides `println!` output of passing tests.
+        let line = b"\nDID NOT RUN: report browser test: Chromium not found (apt-get install chromium)\n";
+        std::io::Write::write_all(&mut std::io::stderr(), line).expect("write to stderr");
     }
     found
 }
@@ -59,22 +59,22 @@ fn browser_renders_all_sections() {
     assert!(missing.is_empty(), "missing:\n{}", missing.join("\n"));
     assert!(
         rendered.dom.contains("<title>sim seed 4711</title>"),
-        "a key became a script that changed the title"
+        "a script in a key ran and changed the title"
     );
-    assert!(!rendered.dom.contains("<script>document.title"), "a key became an element");
+    assert!(!rendered.dom.contains("<script>document.title"), "a key was parsed as markup");
 }
 
 #[test]
 fn page_without_data_fails_browser_check() {
     let Some(chromium) = browser() else { return };
     let page = report::page(&fixture::history(2_000, true));
-    let (before, rest) = page.split_once("id=\"data\">").expect("the data's element");
-    let after = rest.split_once("</script>").expect("its end").1;
+    let (before, rest) = page.split_once("id=\"data\">").expect("the data element");
+    let after = rest.split_once("</script>").expect("the end of the data element").1;
     let rendered = browser::open(&chromium, "empty", &format!("{before}id=\"data\"></script>{after}"));
     let missing = missing_elements(&rendered);
     assert!(
         missing.len() > 12,
-        "a page without data passes: only these are missing:\n{}",
+        "the browser check is too weak: a page without data lacks only:\n{}",
         missing.join("\n")
     );
 }
@@ -82,7 +82,7 @@ fn page_without_data_fails_browser_check() {
 #[test]
 fn passing_run_shows_no_failures() {
     let page = report::page(&fixture::history(2_000, false));
-    assert!(page.contains("Held: nothing wrong was found"));
+    assert!(page.contains("Passed: no violations found"));
     assert!(!page.contains("<li class=\"red\"") && !page.contains("id=\"violations\""));
 }
 
@@ -127,28 +127,29 @@ fn history_text_is_never_rendered_as_markup() {
 #[test]
 fn degenerate_histories_render() {
     use flotilla_checker::history::{HistoryLine, RunEnd, Violation};
-    assert!(report::page(&[]).contains("No verdict: the record ends before the run did"));
+    assert!(report::page(&[]).contains("Inconclusive: the history is incomplete"));
     let end = HistoryLine::End(RunEnd { at_ns: u64::MAX, healed_ns: Some(0), ..RunEnd::default() });
-    assert!(report::page(&[end]).contains("No verdict: nothing was acknowledged"));
+    assert!(report::page(&[end]).contains("Inconclusive: no operation was acknowledged"));
     let violation = Violation {
         at_ns: u64::MAX,
         check: "single-owner".into(),
         message: String::new(),
         key: Some("never used".into()),
     };
-    assert!(report::page(&[HistoryLine::Violation(violation)]).contains("Broken: I4"));
+    assert!(report::page(&[HistoryLine::Violation(violation)]).contains("Failed: single-owner"));
 }
 
-/// Writes pages to look at: `FLOTILLA_REPORT_DIR=/some/dir cargo test --workspace --test checker report -- --ignored`.
+/// Writes sample pages for manual inspection: `FLOTILLA_REPORT_DIR=/some/dir cargo test --workspace --test
+/// checker report -- --ignored`.
 #[test]
-#[ignore = "for people who want to see the pages"]
+#[ignore = "writes sample pages for manual inspection"]
 fn write_sample_pages() {
     use report::{MarkdownTable, RunSummary, SoakReport};
     let dir = std::path::PathBuf::from(
         std::env::var_os("FLOTILLA_REPORT_DIR").expect("FLOTILLA_REPORT_DIR names a directory"),
     );
     let mut runs = Vec::new();
-    for (name, operations, broken) in [("broken.html", 100_000, true), ("held.html", 20_000, false)] {
+    for (name, operations, broken) in [("failed.html", 100_000, true), ("passed.html", 20_000, false)] {
         let lines = fixture::history(operations, broken);
         std::fs::write(dir.join(name), report::page(&lines)).expect("a page");
         runs.push(RunSummary::new(&lines, Some(name.to_owned())));
@@ -159,14 +160,14 @@ fn write_sample_pages() {
         "",
     );
     let mutants = MarkdownTable::read(
-        "| bug | found | seeds, median | by |\n|---|---|---|---|\n| acknowledge before quorum | 20 of 20 | 3 | A, I6 |\n| vote not synced | 20 of 20 | 41 | leaders |",
+        "| bug | found | seeds, median | by |\n|---|---|---|---|\n| acknowledge before quorum | 20 of 20 | 3 | version, replica-consistency |\n| vote not synced | 20 of 20 | 41 | leaders |",
         "",
     );
     let expected = ["elected", "moved", "snapshot_installed", "dedup_hits", "upload_resumed"]
         .map(str::to_owned)
         .to_vec();
     let soak = SoakReport {
-        title: "a night of seeds".into(),
+        title: "soak test".into(),
         runs,
         bugs,
         mutants,

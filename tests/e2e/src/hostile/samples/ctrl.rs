@@ -1,4 +1,4 @@
-//! Requests to the controller.
+//! Sample requests for the controller service.
 
 use flotilla_proto::ctrl_v1::{
     CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Configure, ConfigureRequest, Drain,
@@ -17,7 +17,7 @@ fn ctrl(method: &str, request: &impl Wire) -> SampleRequest {
     sample("ctrl.v1.ShardCtrlerService", method, request)
 }
 
-/// A request for every method.
+/// Returns a request for every method.
 pub fn requests() -> Vec<SampleRequest> {
     [shard_requests(), node_requests(), replica_requests(), other_requests()].into_iter().flatten().collect()
 }
@@ -58,8 +58,8 @@ fn node_requests() -> Vec<SampleRequest> {
     vec![
         ctrl("Register", &RegisterRequest { register: Some(register) }),
         ctrl("Drain", &DrainRequest { request_id: 6, drain: Some(Drain { node: UNUSED_ID, undo: false }) }),
-        ctrl("Beat", &NodeHeartbeatRequest { heartbeat: Some(heartbeat) }),
-        ctrl("GetCare", &GetSchedulerStatusRequest {}),
+        ctrl("NodeHeartbeat", &NodeHeartbeatRequest { heartbeat: Some(heartbeat) }),
+        ctrl("GetSchedulerStatus", &GetSchedulerStatusRequest {}),
     ]
 }
 
@@ -72,9 +72,12 @@ fn replica_requests() -> Vec<SampleRequest> {
     vec![
         ctrl("Report", &ReportRequest { report: Some(report) }),
         ctrl("ChangeReplicas", &ChangeReplicasRequest { request_id: 7, change: Some(change) }),
-        ctrl("Placed", &FinishReplicaChangeRequest { finish: Some(finish_change) }),
+        ctrl("FinishReplicaChange", &FinishReplicaChangeRequest { finish: Some(finish_change) }),
         ctrl("TransferLeader", &TransferLeaderRequest { gid: UNUSED_ID, node: UNUSED_ID }),
-        ctrl("HandOver", &TransferLocalLeaderRequest { gid: UNUSED_ID, incarnation: 1, member: UNUSED_ID }),
+        ctrl(
+            "TransferLocalLeader",
+            &TransferLocalLeaderRequest { gid: UNUSED_ID, incarnation: 1, member: UNUSED_ID },
+        ),
     ]
 }
 

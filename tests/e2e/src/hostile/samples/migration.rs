@@ -1,7 +1,7 @@
-//! Requests about cloud migrations: their records, freezes and restores.
+//! Sample requests for the migration, freeze and restore services.
 //!
-//! The target is a port of this machine at which nobody listens, and the credentials are a file that is not there. So no
-//! migration begins, and nothing is sent anywhere.
+//! The target is a closed local port and the credentials file does not exist, so no cloud migration starts
+//! and no data leaves the host.
 
 use bytes::Bytes;
 use flotilla_cloud_migration::Command;
@@ -23,7 +23,7 @@ use super::{SampleRequest, UNUSED_ID, sample};
 const URL: &str = "http://127.0.0.1:1";
 const CREDENTIALS: &str = "/nowhere/credentials";
 
-/// A request for every method, and for every step of a freeze or a restore that does no harm.
+/// Returns a request for every method, and for every harmless step of a freeze or a restore.
 pub fn requests() -> Vec<SampleRequest> {
     [write_requests(), read_requests(), freeze_requests(), restore_requests()].into_iter().flatten().collect()
 }
@@ -60,7 +60,7 @@ fn read_requests() -> Vec<SampleRequest> {
         migration("Watch", &WatchRequest { id: UNUSED_ID }),
         migration("Files", &FilesRequest { id: UNUSED_ID, from: u32::MAX, limit: u32::MAX, stale: false }),
         migration("Parts", &PartsRequest { id: UNUSED_ID, file: u32::MAX }),
-        migration("Work", &GetWorkerStatusRequest { id: UNUSED_ID, flush: false }),
+        migration("GetWorkerStatus", &GetWorkerStatusRequest { id: UNUSED_ID, flush: false }),
     ]
 }
 

@@ -1,4 +1,6 @@
-//! Valid requests of every method of every service, and mutations of them. (That it is every one: `hostile/calls.rs` of the tests.)
+//! A valid request for every method of every gRPC service, and a mutator for fuzzing.
+//!
+//! A test in `tests/e2e/hostile/calls.rs` checks that no method is missing.
 
 mod ctrl;
 mod migration;
@@ -12,14 +14,14 @@ use rand::{Rng, RngCore};
 
 use crate::raw;
 
-/// No node and no group has this id; nor does any whose id differs in one bit.
+/// An id that no node or group has, even after one of its bits is flipped.
 const UNUSED_ID: u64 = 900;
 
-/// A method's path, and a request that it takes.
+/// A valid request for one gRPC method.
 pub struct SampleRequest {
     /// `/package.Service/Method`.
     pub path: String,
-    /// A request's bytes.
+    /// The encoded protobuf message.
     pub body: Bytes,
 }
 
@@ -27,8 +29,10 @@ fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
     SampleRequest { path: format!("/flotilla.{service}/{method}"), body: request.to_bytes() }
 }
 
-/// A request for every method, or more. None of them harms a cluster whose group 1 is live: what would change it names
-/// groups, nodes, migrations and files that are not there, and Raft messages another cluster.
+/// Returns at least one request for every method.
+///
+/// None of them harms a cluster in which group 1 is live. Requests that would change the cluster refer to
+/// groups, nodes, jobs and files that do not exist, and Raft messages carry the id of another cluster.
 pub fn requests() -> Vec<SampleRequest> {
     [kv_requests(), ctrl::requests(), migration::requests(), raft_requests()].into_iter().flatten().collect()
 }
@@ -78,14 +82,14 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "GetShardsData", &pull),
         sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
-        sample(service, "GetLed", &kv::ListLeadersRequest {}),
+        sample(service, "ListLeaders", &kv::ListLeadersRequest {}),
         sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
     ]
 }
 
 fn raft_requests() -> Vec<SampleRequest> {
     let service = "raft.v1.RaftService";
-    // A stranger's cluster: whatever mutation does, it does not become ours.
+    // The id of another cluster. Real ids are 128 random bits, so no mutation turns this into one.
     let route = Some(raft::Route {
         cluster_high: 1,
         cluster_low: 2,
@@ -127,7 +131,8 @@ fn raft_requests() -> Vec<SampleRequest> {
     ]
 }
 
-/// A few of the request's bytes changed, removed, repeated or made up.
+/// Applies one to five random mutations: truncation, an inserted byte, a repeated suffix, an inserted run of
+/// `0xff`, a random suffix, or a bit flip.
 pub fn mutate(request: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut out = request.to_vec();
     for _ in 0..rng.random_range(1..6) {

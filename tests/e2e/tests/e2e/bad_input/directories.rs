@@ -1,4 +1,4 @@
-//! Directories, ports and disks that are not what a node or `up` needs.
+//! `flotilla node` and `flotilla up` with unusable data directories, occupied ports and full disks.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,19 +8,19 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, binary, ports};
 use tempfile::TempDir;
 
-/// Runs a node that must not start; it has 20 s to say why.
+/// Runs a node and asserts that it exits within 20 s with an error that contains `expected_text`.
 async fn assert_node_refuses_to_start(arguments: &[String], expected_text: &[&str]) {
     let run = tokio::time::timeout(std::time::Duration::from_secs(20), binary::run(arguments)).await;
-    let run = run.unwrap_or_else(|_| panic!("it started, or hangs: {arguments:?}"));
+    let run = run.unwrap_or_else(|_| panic!("the node started or hung: {arguments:?}"));
     assert!(run.exit_code == 1 || run.exit_code == 2, "{run:?}");
     let code = run.exit_code;
     run.expect(code, expected_text);
 }
 
-/// The node's command line with other values for some flags.
+/// Replaces the values of some flags in a node's command line.
 fn with_flags(mut arguments: Vec<String>, changes: &[(&str, &str)]) -> Vec<String> {
     for (flag, value) in changes {
-        let index = arguments.iter().position(|argument| argument == flag).expect("the flag is there");
+        let index = arguments.iter().position(|argument| argument == flag).expect("the flag is present");
         arguments[index + 1] = (*value).to_owned();
     }
     arguments
@@ -38,7 +38,7 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let other_address_flags: &[(&str, &str)] =
         &[("--listen", &other_address), ("--advertise", &other_address)];
 
-    // While it runs: another process in the same directory, and on the same port.
+    // While node 1 is running, start a second process on its directory, and then one on its port.
     assert_node_refuses_to_start(&with_flags(arguments.clone(), other_address_flags), &["in use", &dir])
         .await;
     let empty = cluster.dir().join("empty").display().to_string();
@@ -62,21 +62,21 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     )
     .await;
     let identity = Path::new(&dir).join("identity");
-    let original = std::fs::read(&identity).expect("every directory has one");
-    std::fs::write(&identity, with_newer_format(&original)).expect("it can be written");
-    assert_node_refuses_to_start(&arguments, &["format 5", "knows 4", &dir]).await;
-    std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("it can be written");
+    let original = std::fs::read(&identity).expect("every data directory has an identity file");
+    std::fs::write(&identity, with_newer_format(&original)).expect("the file is writable");
+    assert_node_refuses_to_start(&arguments, &["format 5", "supports only format 4", &dir]).await;
+    std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
-    std::fs::write(&identity, original).expect("it can be written");
+    std::fs::write(&identity, original).expect("the file is writable");
 
     cluster.restart(&[1]);
     cluster.wait_settled(&client).await;
-    assert_eq!(client.get("kept").await.unwrap().expect("it was put").value, "x");
+    assert_eq!(client.get("kept").await.unwrap().expect("the key exists").value, "x");
     cluster.finish().await;
 }
 
-/// An identity as format 5 would write it: the CRC32C of the file's name and the message, then the message, which begins
-/// with the format.
+/// Rewrites an identity file to claim format 5. The file is a CRC32C of the file name and the protobuf
+/// message, followed by that message, whose first field is the format.
 fn with_newer_format(original: &[u8]) -> Vec<u8> {
     let mut message = original[4..].to_vec();
     assert_eq!(message[..2], [0x08, 4], "the message begins with format 4");
@@ -107,7 +107,7 @@ async fn controller_refuses_node_of_another_cluster() {
     assert_node_refuses_to_start(&with_flags(cluster.node(1).arguments(false), changes), &["cluster", other])
         .await;
     let client = cluster.client().await;
-    assert!(cluster.registry(&client).await.node(9).is_none(), "it was recorded all the same");
+    assert!(cluster.registry(&client).await.node(9).is_none(), "the foreign node was registered");
     cluster.finish().await;
 }
 
@@ -115,7 +115,7 @@ async fn controller_refuses_node_of_another_cluster() {
 async fn node_reports_full_disk_at_startup() {
     let temp_dir = TempDir::new().expect("a temporary directory");
     let mount = temp_dir.path().join("small");
-    std::fs::create_dir(&mount).expect("a temporary directory takes another one");
+    std::fs::create_dir(&mount).expect("the directory can be created");
     let script = "mount -t tmpfs -o size=32k tmpfs \"$0\" && exec \"$@\"";
     let node = [
         "node",
@@ -130,7 +130,7 @@ async fn node_reports_full_disk_at_startup() {
         "--bootstrap",
         "--dir",
     ];
-    // A mount of its own, seen by this process alone: as root, or else in a user namespace.
+    // Mount a tiny tmpfs in a private mount namespace. That needs root or, failing that, a user namespace.
     for flags in [&["--mount"][..], &["--user", "--map-root-user", "--mount"]] {
         let unshare = |program: &Path| {
             let mut command = Command::new("unshare");
@@ -148,11 +148,12 @@ async fn node_reports_full_disk_at_startup() {
         assert!(stderr.contains(&data.display().to_string()) && !stderr.contains("panicked"), "{stderr}");
         return;
     }
-    flotilla_e2e::report_skipped("a full disk: this machine lets us mount nothing");
+    flotilla_e2e::report_skipped("full-disk test: this host does not allow mounting a tmpfs");
 }
 
+/// Returns the process group id and the session id of a process.
 fn group_and_session(pid: &str) -> (String, String) {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
     let fields: Vec<_> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
     (fields[2].to_owned(), fields[3].to_owned())
 }
@@ -169,15 +170,15 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     let down = DownGuard(&first);
     run_local("up", &first, up).await.expect(0, &[&format!("127.0.0.1:{}", port + 1)]);
     binary::run(&["--endpoints", &endpoints, "put", "kept", "x"]).await.expect(0, &[]);
-    let pid = std::fs::read_to_string(first.join("node-1/pid")).expect("up wrote it");
+    let pid = std::fs::read_to_string(first.join("node-1/pid")).expect("`up` wrote the file");
     let ((group, session), (_, own_session)) = (group_and_session(pid.trim()), group_and_session("self"));
-    assert_eq!(group, pid.trim(), "the terminal's signals would reach it");
-    assert_eq!(session, own_session, "its work in the background would not give way to the other nodes");
+    assert_eq!(group, pid.trim(), "the node needs its own process group, or terminal signals would reach it");
+    assert_eq!(session, own_session, "thread priorities only apply within one session");
 
-    // The same ports, another directory: refused by name, and nothing is left half-done.
+    // Same ports, other directory: the error names the port, and no node is left running.
     run_local("up", &second, up).await.expect(1, &[&(port + 1).to_string(), "in use", "--base-port"]);
     run_local("down", &second, &[]).await.expect(0, &["nothing is running"]);
-    // The same directory: there is nothing to do. Other wishes for it: refused.
+    // Same directory: a no-op with the same options, and an error with conflicting ones.
     run_local("up", &first, up).await.expect(0, &[]);
     run_local("up", &first, &["--nodes", "5", "--detach"]).await.expect(2, &["--nodes", "3"]);
     run_local("up", &first, &["--shards", "9", "--detach"]).await.expect(2, &["--shards", "8"]);
@@ -187,16 +188,17 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     run_local("down", &first, &[]).await.expect(0, &["stopped 3"]);
     run_local("down", &first, &[]).await.expect(0, &["nothing is running"]);
     let cluster_file = first.join("cluster.toml");
-    let original = std::fs::read_to_string(&cluster_file).expect("up wrote it");
-    std::fs::write(&cluster_file, original.replace("format = 1", "format = 2")).expect("it can be written");
+    let original = std::fs::read_to_string(&cluster_file).expect("`up` wrote the file");
+    std::fs::write(&cluster_file, original.replace("format = 1", "format = 2"))
+        .expect("the file is writable");
     run_local("up", &first, up).await.expect(1, &["newer", "format 2"]);
-    std::fs::write(&cluster_file, original).expect("it can be written");
+    std::fs::write(&cluster_file, original).expect("the file is writable");
     run_local("up", &first, up).await.expect(0, &[]);
     binary::run(&["--endpoints", &endpoints, "get", "kept"]).await.expect(0, &["x"]);
     drop(down);
     binary::run(&["--endpoints", &endpoints, "--timeout", "1s", "get", "kept"]).await.expect(3, &[]);
     let full = temp_dir.path().join("full");
-    std::fs::create_dir(&full).expect("a temporary directory takes another one");
-    std::fs::write(full.join("novel.txt"), "x").expect("a temporary directory takes a file");
+    std::fs::create_dir(&full).expect("the directory can be created");
+    std::fs::write(full.join("novel.txt"), "x").expect("the file can be written");
     run_local("up", &full, up).await.expect(1, &["novel.txt", "not empty"]);
 }

@@ -13,7 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tonic::Request;
 
-/// Listens and answers every connection with these bytes; with none, says nothing for ever.
+/// Starts a TCP server that sends `response` on every connection, or never responds if it is empty. Returns
+/// its address.
 async fn start_fake_server(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("a bound address").to_string();
@@ -60,7 +61,7 @@ async fn request_for_another_cluster_is_rejected() {
     let mut request = Request::new(QueryRequest::default());
     let other = "0123456789abcdef0123456789abcdef";
     request.metadata_mut().insert("flotilla-cluster-id", other.parse().expect("text"));
-    let status = cluster.ctrl_client(1).query(request).await.expect_err("another cluster's");
+    let status = cluster.ctrl_client(1).query(request).await.expect_err("the cluster id is wrong");
     assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
     assert!(
         status.message().contains(other) && status.message().contains(&cluster.node(1).spec().cluster),
@@ -72,7 +73,7 @@ async fn request_for_another_cluster_is_rejected() {
     let refused = Box::pin(Client::connect_with(options, &Environment::real()))
         .await
         .map(drop)
-        .expect_err("another cluster");
+        .expect_err("the cluster id is wrong");
     assert_eq!(refused.kind(), ErrorKind::WrongCluster, "{refused}");
     cluster.finish().await;
 }
@@ -88,7 +89,7 @@ async fn request_with_newer_protocol_is_rejected() {
     let query = cluster.ctrl_client(1).query(newer()).await.map(drop);
     let pull = cluster.kv_client(1).get_shards_data(newer()).await.map(drop);
     for response in [query, pull] {
-        let status = response.expect_err("it cannot know what is meant");
+        let status = response.expect_err("the protocol version is unsupported");
         assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
         assert!(status.message().contains("restart this node with the newer software"), "{status}");
     }
@@ -101,20 +102,20 @@ async fn controller_outage_fails_ctl_but_not_reads_and_writes() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[4, 5, 6])]).await;
     client.put("kept", "x").await.unwrap();
-    // A majority of the controller is gone: it cannot answer, and must not.
+    // The controller loses its quorum, so admin commands must fail.
     cluster.kill9(&[1, 2]);
     for command in [&["ctl", "query"][..], &["ctl", "join", "2=4"], &["ctl", "move", "0", "1"]] {
         let started = Instant::now();
         cluster.flotilla_with_timeout("2s", command).await.expect(3, &[]);
         assert!(started.elapsed() < Duration::from_secs(8), "{command:?} took {:?}", started.elapsed());
     }
-    // The data plane goes on: for those who know the way, and for newcomers.
+    // Reads and writes still work, both for a client with cached routes and for a new client.
     client.put("kept", "y").await.unwrap();
     cluster.flotilla(&["get", "kept"]).await.expect(0, &["y"]);
     cluster.flotilla(&["status"]).await.expect(1, &["controller"]);
     cluster.restart(&[1, 2]);
     let json = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
-    // What was sent to a dead controller is of unknown outcome; it never arrived here, or it did as a whole.
+    // The outcome of the failed commands is unknown, but each was applied either completely or not at all.
     assert!(json["num"].as_u64().is_some_and(|num| num <= 2), "{json}");
     cluster.wait_settled(&client).await;
     cluster.finish().await;

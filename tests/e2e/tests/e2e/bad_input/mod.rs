@@ -1,5 +1,5 @@
-//! Bad input, through the real binary and straight over gRPC: each a clear message and exit code, nothing lost, nothing
-//! half-done.
+//! Invalid input, through the CLI and directly over gRPC. Each case must give a clear message and the right
+//! exit code, and must leave the cluster unchanged.
 
 mod directories;
 mod endpoints;

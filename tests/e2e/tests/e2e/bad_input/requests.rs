@@ -1,4 +1,4 @@
-//! Requests that make no sense, on a cluster that goes on as if they had not been.
+//! Invalid requests are rejected and have no effect on the cluster.
 
 use std::process::Stdio;
 
@@ -18,14 +18,14 @@ async fn start_one_group() -> Cluster {
     cluster
 }
 
-/// The configuration and the data are what they were.
+/// Asserts that the config and the data are still as [`start_one_group`] left them.
 async fn assert_unchanged(cluster: Cluster) {
     let json = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
     assert_eq!(json["num"], 1, "{json}");
     assert_eq!(json["groups"], serde_json::json!({ "1": [1, 2, 3] }), "{json}");
     cluster.flotilla(&["get", "kept"]).await.expect(0, &["as it was"]);
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
-    assert_eq!(scan["rows"].as_array().map(Vec::len), Some(1), "only the row that was kept: {scan}");
+    assert_eq!(scan["rows"].as_array().map(Vec::len), Some(1), "only the initial row may exist: {scan}");
     cluster.finish().await;
 }
 
@@ -69,14 +69,14 @@ async fn cli_rejects_oversized_and_invalid_data() {
     cluster.flotilla(&["put", "", "x"]).await.expect(2, &["key"]);
 
     let file = cluster.dir().join("large");
-    std::fs::write(&file, vec![b'v'; VALUE_BYTES_MAX + 1]).expect("a temporary directory takes a file");
+    std::fs::write(&file, vec![b'v'; VALUE_BYTES_MAX + 1]).expect("the file can be written");
     let stdin = Stdio::from(std::fs::File::open(&file).expect("just written"));
     let endpoints = cluster.endpoints().join(",");
     let run = binary::run_with_stdin(&["--endpoints", &endpoints, "put", "large", "-"], stdin).await;
     run.expect(2, &["value", &VALUE_BYTES_MAX.to_string()]);
 
     let lines = cluster.dir().join("lines");
-    std::fs::write(&lines, "no tab here\n").expect("a temporary directory takes a file");
+    std::fs::write(&lines, "no tab here\n").expect("the file can be written");
     cluster.flotilla(&["import", &lines.display().to_string()]).await.expect(2, &["line 1", "tab"]);
     cluster.flotilla(&["get", "nothing there"]).await.expect(1, &["no such key"]);
     cluster.flotilla(&["put", "brief", "x", "--ttl", "1ms"]).await.expect(0, &[]);
@@ -90,7 +90,7 @@ async fn cli_rejects_oversized_and_invalid_data() {
     assert_unchanged(cluster).await;
 }
 
-/// A reply to a command that is sent once, to the leader of group 1.
+/// Sends a command to the leader of group 1 and returns its reply.
 async fn send_to_group(cluster: &Cluster, command: CommandRequest) -> kv::Reply {
     cluster.command(&[1], &command).await
 }
@@ -109,7 +109,7 @@ async fn invalid_grpc_requests_are_rejected_without_side_effects() {
     for (name, command) in invalid {
         let reply = send_to_group(&cluster, command).await;
         assert_eq!(reply.code(), Code::Invalid, "{name}: {reply:?}");
-        assert!(!reply.message.is_empty(), "{name}: refused without a word");
+        assert!(!reply.message.is_empty(), "{name}: refused without a message");
     }
     let reply = send_to_group(&cluster, batch(vec!["key".to_owned(); BATCH_OPS_MAX + 1])).await;
     assert_eq!(reply.code(), Code::TooLarge, "{reply:?}");
@@ -117,23 +117,24 @@ async fn invalid_grpc_requests_are_rejected_without_side_effects() {
 
     let unknown_group = CommandRequest { gid: 42, ..get("kept") };
     let CommandResponse { reply } =
-        cluster.kv_client(leader).command(unknown_group).await.expect("an answer").into_inner();
+        cluster.kv_client(leader).command(unknown_group).await.expect("a response").into_inner();
     let reply = reply.expect("a reply");
     assert!(!reply.is_outcome() && reply.message.contains("42"), "{reply:?}");
 
     let bodiless = cluster.ctrl_client(leader).join(JoinRequest { request_id: 1, join: None }).await;
     match bodiless {
         Err(status) => assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}"),
-        // It does not lead the controller, and says who does.
+        // This node is not the controller leader, so it only redirects.
         Ok(response) => assert!(response.get_ref().response.is_none(), "{response:?}"),
     }
     let huge = put(write_id(3, 1), "huge", vec![0; MESSAGE_BYTES_MAX + 1]);
-    let status = cluster.kv_client(leader).command(huge).await.expect_err("a message past the limit");
+    let status =
+        cluster.kv_client(leader).command(huge).await.expect_err("the message exceeds the size limit");
     assert!(!status.message().is_empty(), "{status:?}");
     assert_unchanged(cluster).await;
 }
 
 fn batch(keys: impl IntoIterator<Item = String>) -> CommandRequest {
-    let ops = keys.into_iter().map(|key| put(write_id(9, 1), key, "x").op.expect("a put has one"));
+    let ops = keys.into_iter().map(|key| put(write_id(9, 1), key, "x").op.expect("a put has an operation"));
     command(Some(write_id(9, 1)), Kind::Batch(kv::Batch { ops: ops.collect() }))
 }

@@ -1,10 +1,10 @@
-//! Finds what a chaos run has left on this machine, independently of the cleanup code of the harness.
+//! Finds what a chaos run has left on this host, independently of the cleanup code of the harness.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Everything of the run of this process in this folder, in words: namespaces, devices and cgroups by name, mounts, loop devices and
-/// processes by the folder.
+/// Returns a description of every resource that remains from the run with pid `run_pid`. Namespaces, devices
+/// and cgroups are found by name; mounts, loop devices and processes by a reference to `dir`.
 pub fn find_leftovers(run_pid: u32, dir: &Path) -> Vec<String> {
     let dir = dir.display().to_string();
     let find_by_name = |kind: &str, parent: &str| {
@@ -28,18 +28,18 @@ pub fn find_leftovers(run_pid: u32, dir: &Path) -> Vec<String> {
     found
 }
 
-/// Whether a name belongs to this run and not to one whose number begins like it.
+/// Returns whether `name` belongs to this run, and not to a run whose pid merely starts with the same digits.
 fn belongs_to_run(name: &str, run_pid: u32) -> bool {
     let rest = name.strip_prefix(&format!("flc{run_pid}"));
     rest.is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
 }
 
-/// What is in a folder; nothing, if it is not there.
+/// Returns the entries of a directory, or nothing if it does not exist.
 fn entries(parent: &str) -> Vec<PathBuf> {
     fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Those of these files that name the folder. Some go while they are looked at.
+/// Returns the contents of the `files` that mention `dir`. Files that disappear during the scan are ignored.
 fn files_mentioning(kind: &str, files: impl Iterator<Item = PathBuf>, dir: &str) -> Vec<String> {
     let text = |path: PathBuf| Some(String::from_utf8_lossy(&fs::read(path).ok()?).replace('\0', " "));
     let texts = files.filter_map(text).filter(|text| text.contains(dir));

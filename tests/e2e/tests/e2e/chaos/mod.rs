@@ -1,5 +1,5 @@
-//! `flotilla-lab run_chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs
-//! nothing of the machine; what needs root is in [`namespaces`].
+//! Short runs of `flotilla-lab chaos`, which check that the harness works, the cluster survives, and the run
+//! cleans up. These tests need no privileges; those that require root are in [`namespaces`].
 
 mod leftovers;
 mod namespaces;
@@ -12,23 +12,22 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 use tokio::sync::RwLock;
 
-/// Every start of `flotilla-lab run_chaos` removes what killed runs have left. The test that inspects such
-/// leftovers holds this lock for writing; all others hold it for reading. Acquire it before the limiter's
-/// permit.
+/// Every start of `flotilla-lab chaos` cleans up after killed runs. The test that inspects such leftovers
+/// holds this lock for writing; all others hold it for reading. Acquire it before the limiter's permit.
 static CLEANUP_LOCK: RwLock<()> = RwLock::const_new(());
 
-/// As small as a cluster gets.
+/// The smallest cluster in which shards can move.
 const SMALL_CLUSTER: [&str; 4] = ["--nodes", "3", "--groups", "2"];
 
-/// All on 127.0.0.1, and little load.
+/// Runs all nodes on 127.0.0.1 with a light load.
 const LOOPBACK: [&str; 3] = ["--loopback", "--clients", "6"];
 
-/// One run in this folder.
+/// Runs `flotilla-lab --json chaos` in `dir`.
 async fn run_chaos(dir: &Path, extra_args: &[&[&str]]) -> CommandOutput {
     run_chaos_with_env(dir, extra_args, &[]).await
 }
 
-/// The same, with these variables in its environment.
+/// Like [`run_chaos`], with additional environment variables.
 async fn run_chaos_with_env(dir: &Path, extra_args: &[&[&str]], env_vars: &[(&str, &str)]) -> CommandOutput {
     let dir = dir.display().to_string();
     let common = ["--json", "chaos", "--dir", &dir];
@@ -39,7 +38,7 @@ async fn run_chaos_with_env(dir: &Path, extra_args: &[&[&str]], env_vars: &[(&st
     run_lab_with_env(&all, env_vars).await
 }
 
-/// What the run left in its folder.
+/// Returns the names of the entries in `dir`.
 fn remaining_files(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("a temporary directory can be read").flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
@@ -52,22 +51,22 @@ async fn short_run_passes_and_cleans_up() {
         "kill,kill_all,pause,partition_halves,partition_one_way,cut_clients,reset,delay,half_open,wipe";
     let run = run_chaos(
         dir.path(),
-        &[&SMALL_CLUSTER, &LOOPBACK, &["--seconds", "5", "--each", "--faults", faults]],
+        &[&SMALL_CLUSTER, &LOOPBACK, &["--seconds", "5", "--require-all-faults", "--faults", faults]],
     )
     .await;
     let report = run.expect(0, &["running"]).json();
     assert!(report["acknowledged"].as_u64() > Some(100), "{report}");
-    assert!(report["changes"].as_u64() > Some(0), "groups and shards move: {report}");
+    assert!(report["admin_changes"].as_u64() > Some(0), "no admin operation committed: {report}");
     assert!(
         report["faults"].as_array().is_some_and(|injected| injected.len() >= faults.split(',').count()),
-        "faults strike: {report}"
+        "every fault must be injected: {report}"
     );
     assert_eq!(report["verdicts"].as_array().map(Vec::len), Some(4), "{report}");
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
-/// Scenario F22, from outside: whoever drives a migration is killed and paused, and the freeze does not
-/// outlive the job.
+/// Kills and pauses nodes, including the one that drives a migration. The freeze must not outlive the job,
+/// and the dumps must be consistent with the history.
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_migrations_under_faults_produce_consistent_dumps() {
     let Some(store) = Seaweed::start("dumps") else { return };
@@ -82,33 +81,37 @@ async fn continuous_migrations_under_faults_produce_consistent_dumps() {
     let run = run_chaos_with_env(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args], &env_vars).await;
     let report = run.expect(0, &["running"]).json();
     assert!(report["migrations"]["done"].as_u64() >= Some(1), "{report}");
-    assert!(report["verdicts"][4].as_str().is_some_and(|line| line.contains("judged as cuts")), "{report}");
+    assert!(
+        report["verdicts"][4].as_str().is_some_and(|line| line.contains("checked against the history")),
+        "{report}"
+    );
     assert!(report["acknowledged"].as_u64() > Some(100), "{report}");
 }
 
-/// The saboteur: a run that must fail, fails, says why, and keeps what shows it.
+/// A negative test: a run with an unreachable minimum throughput must fail, report the reason and keep its
+/// directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn violation_fails_the_run_and_keeps_its_history() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let extra_args = ["--seconds", "1", "--faults", "", "--no-moves", "--floor", "1e9"];
+    let extra_args = ["--seconds", "1", "--faults", "", "--no-moves", "--min-throughput", "1e9"];
     run_chaos(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args])
         .await
-        .expect(1, &["floor", "wanted", "logs and data are in"]);
+        .expect(1, &["floor", "expected at least", "logs and data are in"]);
     let dirs = remaining_files(dir.path());
     assert_eq!(dirs.len(), 1, "{dirs:?}");
-    let history = fs::read_to_string(dir.path().join(&dirs[0]).join("record.jsonl")).expect("a record");
+    let history = fs::read_to_string(dir.path().join(&dirs[0]).join("record.jsonl")).expect("a history file");
     assert!(
         history.lines().next().is_some_and(|line| line.contains("\"line\":\"run\"")),
-        "the first line says what was run"
+        "the first line must describe the run"
     );
     assert!(history.contains("\"line\":\"violation\""));
-    // Judged again, with and without what was wrong.
-    let file = dir.path().join("again.jsonl").display().to_string();
+    // Check the history offline, with and without the recorded violation.
+    let file = dir.path().join("copy.jsonl").display().to_string();
     fs::write(&file, &history).expect("a new file");
-    run_lab(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
+    run_lab(&["check", "--history", &file]).await.expect(1, &["result: FAILED", "floor"]);
     let good = history.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
     fs::write(&file, good.collect::<String>()).expect("a new file");
-    run_lab(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
+    run_lab(&["check", "--history", &file]).await.expect(0, &["result: passed"]);
 }
 
 #[tokio::test]
@@ -117,5 +120,5 @@ async fn invalid_arguments_are_rejected_before_startup() {
     run_lab(&["chaos", "--faults", "kil,nonsense"]).await.expect(2, &["nonsense", "rolling_restart"]);
     run_lab(&["chaos", "--nodes", "2"]).await.expect(2, &["--nodes"]);
     run_lab(&["chaos", "--migrations", "dumps"]).await.expect(2, &["--migrations", "AWS_ENDPOINT_URL"]);
-    run_lab(&["chaos", "--list"]).await.expect(0, &["power_loss", "this machine"]);
+    run_lab(&["chaos", "--list-faults"]).await.expect(0, &["power_loss", "host capabilities"]);
 }

@@ -1,5 +1,5 @@
-//! Runs as they are meant: each node in a network namespace and on a disk of its own, which lose power. This takes root and some
-//! tools; where they are missing, the tests say that they did not run.
+//! Chaos runs in which each node has its own network namespace and loop disk. These require root and some
+//! tools; without them, the tests report that they were skipped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,23 +19,24 @@ use super::{CLEANUP_LOCK, SMALL_CLUSTER, remaining_files, run_chaos};
 
 const NETWORK_NAMESPACES: &str = "network namespaces";
 const PACKET_FILTERS: &str = "packet filters";
-const PER_NODE_DISKS: &str = "a disk for each node";
-const LYING_DISKS: &str = "disks that lie about syncs";
+const PER_NODE_DISKS: &str = "per-node loop disks";
+const NOOP_FSYNC: &str = "no-op fsync";
 
-/// Operations a second that show that there was traffic, also on a loaded machine. The default is for measuring.
+/// A minimum throughput that proves there was traffic and is reachable on a busy host. The default assumes an
+/// idle host.
 const THROUGHPUT_FLOOR: &str = "50";
-/// Long enough for a loaded machine.
+/// Long enough for a busy host.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
-/// The kernel takes loop devices and dead processes away in its own time.
+/// The kernel removes loop devices and dead processes asynchronously.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What `run_chaos --list` says: a line for each fault, then what this machine lets us have.
+/// Returns the output of `chaos --list-faults`: one line per fault, then the host's capabilities.
 async fn list_capabilities() -> String {
     let _cleanup_guard = CLEANUP_LOCK.read().await;
-    run_lab(&["chaos", "--list"]).await.expect(0, &["this machine lets us have"]).stdout
+    run_lab(&["chaos", "--list-faults"]).await.expect(0, &["host capabilities"]).stdout
 }
 
-/// Whether this machine lets a test have all this. If not, that is said.
+/// Returns whether the host has all capabilities in `needs`. If not, reports `test` as skipped.
 async fn host_supports(test: &str, needs: &[&str]) -> bool {
     let list = list_capabilities().await;
     let unsupported = list.lines().filter_map(|line| line.trim().strip_prefix("no "));
@@ -58,8 +59,15 @@ async fn cluster_survives_power_loss_and_partitions() {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let extra_args =
-        ["--seconds", "15", "--faults", "power_loss,partition_halves", "--each", "--floor", THROUGHPUT_FLOOR];
+    let extra_args = [
+        "--seconds",
+        "15",
+        "--faults",
+        "power_loss,partition_halves",
+        "--require-all-faults",
+        "--min-throughput",
+        THROUGHPUT_FLOOR,
+    ];
     let run = run_chaos(dir.path(), &[&SMALL_CLUSTER, &extra_args]).await;
     let report = run.expect(0, &["running"]).json();
     let injected = report["faults"].as_array().expect("a list of faults");
@@ -68,11 +76,11 @@ async fn cluster_survives_power_loss_and_partitions() {
     }
     assert!(report["power_cuts"].as_u64() >= Some(1), "{report}");
     assert!(report["power_cuts_per_hour"].as_f64() > Some(1.0), "{report}");
-    assert!(report["calm_per_second"].as_f64().is_some(), "the load was measured: {report}");
+    assert!(report["baseline_per_second"].as_f64().is_some(), "no baseline throughput: {report}");
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
-/// Every fault that this machine can do, each with what showed that it fired.
+/// Every fault that this host supports must be injected, with evidence that it took effect.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: run by make test-long"]
 async fn cluster_survives_every_supported_fault() {
@@ -80,28 +88,29 @@ async fn cluster_survives_every_supported_fault() {
         return;
     }
     let list = list_capabilities().await;
-    let (faults, _) = list.split_once("\n\n").expect("faults, then the machine");
+    let (faults, _) = list.split_once("\n\n").expect("faults, then capabilities");
     let (unsupported, supported): (Vec<&str>, Vec<&str>) =
-        faults.lines().partition(|line| line.contains("(not here"));
+        faults.lines().partition(|line| line.contains("(unsupported"));
     unsupported.into_iter().for_each(report_skipped);
     let mut expected: BTreeSet<&str> =
         supported.iter().filter_map(|line| line.split_whitespace().next()).collect();
-    // Not part of all: Raft promises nothing to a group whose member forgot what it had acknowledged.
-    expected.remove("old_copy");
+    // `all` excludes this fault because losing acknowledged entries is outside Raft's failure model.
+    expected.remove("stale_disk");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let history = dir.path().join("record");
-    // Three nodes are a ring already, and all of them are in every group.
-    let cluster_args = ["--nodes", "4", "--groups", "2", "--seconds", "1", "--faults", "all", "--each"];
-    let floor = ["--floor", THROUGHPUT_FLOOR];
-    let history_args = ["--record", history.to_str().expect("a plain path")];
+    // Four nodes are needed: with three, `partition_ring` and `cut_move_links` have no link to cut.
+    let cluster_args =
+        ["--nodes", "4", "--groups", "2", "--seconds", "1", "--faults", "all", "--require-all-faults"];
+    let floor = ["--min-throughput", THROUGHPUT_FLOOR];
+    let history_args = ["--record", history.to_str().expect("a UTF-8 path")];
     run_chaos(dir.path(), &[&cluster_args, &floor, &history_args]).await.expect(0, &["running"]);
     assert_eq!(faults_with_evidence(&history), expected.into_iter().map(str::to_owned).collect());
     assert_eq!(remaining_files(dir.path()), ["record"]);
 }
 
-/// The faults in a record that say what showed them.
+/// Returns the names of the faults in a history file that have evidence.
 fn faults_with_evidence(history: &Path) -> BTreeSet<String> {
-    let lines = fs::read_to_string(history).expect("a record");
+    let lines = fs::read_to_string(history).expect("a history file");
     let faults = lines.lines().filter(|line| line.contains("\"line\":\"fault\""));
     let faults = faults.map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let with_evidence =
@@ -109,10 +118,10 @@ fn faults_with_evidence(history: &Path) -> BTreeSet<String> {
     with_evidence.filter_map(|fault| fault["kind"].as_str().map(str::to_owned)).collect()
 }
 
-/// The harness's own saboteur: disks that lose what was synced must be found out.
+/// A negative test of the harness: the checkers must detect disks that lose fsynced writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn self_check_detects_lost_synced_writes() {
-    if !host_supports("the self-check", &[NETWORK_NAMESPACES, PER_NODE_DISKS, LYING_DISKS]).await {
+    if !host_supports("the self-check", &[NETWORK_NAMESPACES, PER_NODE_DISKS, NOOP_FSYNC]).await {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -121,8 +130,11 @@ async fn self_check_detects_lost_synced_writes() {
         .expect(0, &["running"])
         .json();
     let violations = report["violations"].as_array().expect("a list of violations");
-    let checkers = ["A", "B", "C", "D"];
-    assert!(violations.iter().any(|item| checkers.iter().any(|checker| item["by"] == *checker)), "{report}");
+    let checkers = flotilla_checker::CHECKER_NAMES;
+    assert!(
+        violations.iter().any(|item| checkers.iter().any(|checker| item["check"] == *checker)),
+        "{report}"
+    );
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
@@ -135,16 +147,16 @@ async fn next_run_cleans_up_after_a_killed_run() {
     let _cleanup_guard = CLEANUP_LOCK.write().await;
     let _permit = limiter::acquire(Weight::Medium).await;
     let (mut harness, pid) = start_and_wait_for_load(dir.path()).await;
-    harness.kill().await.expect("it runs");
+    harness.kill().await.expect("kill the harness");
     let remaining = find_leftovers(pid, dir.path());
     for kind in ["namespace ", "device ", "mount ", "loop device "] {
         assert!(
             remaining.iter().any(|item| item.starts_with(kind)),
-            "it would have left no {kind}: {remaining:?}"
+            "the killed run should have left a {kind}: {remaining:?}"
         );
     }
-    run_lab(&["chaos", "--list"]).await.expect(0, &[&format!("cleaned up after flc{pid}")]);
-    eventually("nothing of it is left", CLEANUP_TIMEOUT, async || {
+    run_lab(&["chaos", "--list-faults"]).await.expect(0, &[&format!("cleaned up after flc{pid}")]);
+    eventually("all leftovers are removed", CLEANUP_TIMEOUT, async || {
         let remaining = find_leftovers(pid, dir.path());
         if remaining.is_empty() { Ok(()) } else { Err(remaining.join("\n")) }
     })
@@ -160,16 +172,16 @@ async fn run_cleans_up_on_sighup() {
     let _cleanup_guard = CLEANUP_LOCK.read().await;
     let _permit = limiter::acquire(Weight::Medium).await;
     let (mut harness, pid) = start_and_wait_for_load(dir.path()).await;
-    kill_process(Pid::from_raw(pid.cast_signed()).expect("a pid"), Signal::HUP).expect("it runs");
-    let exit_status = tokio::time::timeout(STARTUP_TIMEOUT, harness.wait()).await.expect("it ends");
-    assert_eq!(exit_status.expect("it is our child").code(), Some(1));
+    kill_process(Pid::from_raw(pid.cast_signed()).expect("a pid"), Signal::HUP).expect("send SIGHUP");
+    let exit_status = tokio::time::timeout(STARTUP_TIMEOUT, harness.wait()).await.expect("the harness exits");
+    assert_eq!(exit_status.expect("wait for the harness").code(), Some(1));
     assert_eq!(find_leftovers(pid, dir.path()), Vec::<String>::new());
 }
 
-/// Starts a run that would go on for long.
+/// Spawns a run that lasts much longer than the test.
 fn spawn_long_run(dir: &Path) -> Child {
-    let output = File::create(dir.join("said")).expect("a new file");
-    // The tests themselves may run under `nohup`.
+    let output = File::create(dir.join("output")).expect("a new file");
+    // Restore the default SIGHUP handling, because the tests may run under `nohup`.
     let mut command = Command::new("env");
     command.arg("--default-signal=HUP").arg(flotilla_lab_path());
     command.args(["chaos", "--nodes", "3", "--groups", "2", "--seconds", "600", "--faults", "power_loss"]);
@@ -178,15 +190,16 @@ fn spawn_long_run(dir: &Path) -> Child {
     command.kill_on_drop(true).spawn().expect("the binary can be started")
 }
 
-/// Starts one, and waits until it has operations in its record. Gives it and its pid.
+/// Starts a long run and waits until its history contains an operation. Returns the harness process and its
+/// pid.
 async fn start_and_wait_for_load(dir: &Path) -> (Child, u32) {
     let mut harness = spawn_long_run(dir);
-    let pid = harness.id().expect("it was just started");
+    let pid = harness.id().expect("the harness is running");
     let history = dir.join(format!("chaos-flc{pid}/record.jsonl"));
-    eventually("the run is under way", STARTUP_TIMEOUT, async || {
-        let exit_status = harness.try_wait().expect("it is our child");
-        let output = fs::read_to_string(dir.join("said")).unwrap_or_default();
-        assert!(exit_status.is_none(), "it ended: {output}");
+    eventually("the workload has started", STARTUP_TIMEOUT, async || {
+        let exit_status = harness.try_wait().expect("wait for the harness");
+        let output = fs::read_to_string(dir.join("output")).unwrap_or_default();
+        assert!(exit_status.is_none(), "the harness exited: {output}");
         let history = fs::read_to_string(&history).unwrap_or_default();
         if history.contains("\"line\":\"op\"") { Ok(()) } else { Err(output) }
     })

@@ -1,5 +1,5 @@
-//! Calls that are HTTP/2, and no calls that anybody serves: wrong types, lies about lengths, bombs, made-up methods, and
-//! thousands of mutations of what every method takes.
+//! Valid HTTP/2 that carries invalid gRPC: wrong content types, wrong length prefixes, compression bombs,
+//! unknown methods, and thousands of mutated requests.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ use super::fixture::AttackFixture;
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 const COMMAND_PATH: &str = "/flotilla.kv.v1.ShardKvService/Command";
 const STREAM_PATH: &str = "/flotilla.kv.v1.ShardKvService/CommandStream";
-/// How many mutations of each method's request are sent, and how many of them on one connection.
+/// The number of mutated requests sent to each method.
 const MUTATIONS_PER_METHOD: usize = 300;
 const STREAMS_PER_CONNECTION: usize = 20;
 
@@ -28,7 +28,7 @@ const STREAMS_PER_CONNECTION: usize = 20;
 fn every_method_has_a_sample_request() {
     let sampled: BTreeSet<String> = samples::requests().into_iter().map(|sample| sample.path).collect();
     let served: BTreeSet<String> = rpc_methods::methods().into_iter().map(|method| method.path).collect();
-    assert_eq!(sampled, served, "what is tried, and what the .proto files offer");
+    assert_eq!(sampled, served, "the samples must cover exactly the methods in the .proto files");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,18 +36,18 @@ async fn node_survives_malformed_grpc_calls() {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let fixture = AttackFixture::setup().await;
     let address = &fixture.target;
-    fixture.attack("wrong types", wrong_content_types(address)).await;
+    fixture.attack("wrong content types", wrong_content_types(address)).await;
     fixture.attack("unknown methods", unknown_methods(address)).await;
-    fixture.attack("lying lengths", wrong_message_lengths(address)).await;
-    fixture.attack("compressed bombs", compression_bombs(address)).await;
+    fixture.attack("wrong message lengths", wrong_message_lengths(address)).await;
+    fixture.attack("compression bombs", compression_bombs(address)).await;
     for sample in samples::requests() {
-        // Who leads neither the group nor the controller sends everybody away, whatever they say.
+        // Send each request to the relevant leader. Any other node would just redirect it.
         let is_controller_method =
             ["/flotilla.ctrl.", "/flotilla.migration."].iter().any(|prefix| sample.path.starts_with(prefix));
         let address = if is_controller_method { &fixture.controller } else { address };
         fixture.attack(&sample.path, fuzz_method(address, &sample)).await;
     }
-    fixture.attack("made-up loads", bogus_load_reports(&fixture.controller)).await;
+    fixture.attack("bogus load reports", bogus_load_reports(&fixture.controller)).await;
     fixture.finish().await;
 }
 
@@ -115,10 +115,10 @@ async fn unknown_methods(address: &str) {
             .await;
     }
     let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
-    assert!(received_bytes > 0, "unknown methods get an answer");
+    assert!(received_bytes > 0, "no response to unknown methods");
 }
 
-// A message said to be of four gigabytes, one that ends early, one that never ends.
+/// Sends messages whose length prefix is wrong, up to 4 GiB, on streams that end early or never end.
 async fn wrong_message_lengths(address: &str) {
     for path in [COMMAND_PATH, STREAM_PATH, "/flotilla.raft.v1.RaftService/InstallSnapshot"] {
         for length in [u32::MAX, 1 << 31, 16 * 1024 * 1024 + 1, 100, 0] {
@@ -135,7 +135,7 @@ async fn wrong_message_lengths(address: &str) {
                 connection.drain(IDLE_TIMEOUT).await;
             }
         }
-        // Within the limit, most of it sent, and then silence.
+        // Announce the largest allowed message, send its first MiB, and then stall.
         let mut connection = RawConnection::handshake(address, &[]).await;
         let body = h2::grpc_message(0, 16 * 1024 * 1024, &vec![0; 1 << 20]);
         for stream in (1..16).step_by(2) {
@@ -145,16 +145,16 @@ async fn wrong_message_lengths(address: &str) {
     }
 }
 
-// 64 MiB of zeros in 64 KiB, for a service that may or may not decompress.
+/// Sends 64 MiB of zeros gzipped to 64 KiB, with valid and invalid values of the compression flag.
 async fn compression_bombs(address: &str) {
     let Some(bomb) = gzipped_zeros() else {
-        return flotilla_e2e::report_skipped("a bomb: there is no gzip here");
+        return flotilla_e2e::report_skipped("compression bombs: gzip is not installed");
     };
     for path in [COMMAND_PATH, STREAM_PATH, "/flotilla.raft.v1.RaftService/Vote"] {
         for flag in [0, 1, 2, 255] {
             let mut connection = RawConnection::handshake(address, &[]).await;
             let headers = h2::grpc_headers(path, &[("grpc-encoding", "gzip")]);
-            let length = u32::try_from(bomb.len()).expect("it is small");
+            let length = u32::try_from(bomb.len()).expect("the compressed data is small");
             connection.send_request(1, &headers, &h2::grpc_message(flag, length, &bomb), true).await;
             connection.drain(IDLE_TIMEOUT).await;
         }
@@ -167,7 +167,7 @@ fn gzipped_zeros() -> Option<Vec<u8>> {
     output.status.success().then_some(output.stdout)
 }
 
-// Half a gigabyte of what groups hold and do that are not there: whoever remembers it has no memory left.
+/// Sends load reports for groups that do not exist. A controller that stored them would need about 500 MB.
 async fn bogus_load_reports(address: &str) {
     let shards = vec![ShardLoad { shard: 1, bytes: 0, milli_ops: 0 }; 50_000];
     let headers = h2::grpc_headers("/flotilla.ctrl.v1.ShardCtrlerService/ReportLoads", &[]);
@@ -180,7 +180,7 @@ async fn bogus_load_reports(address: &str) {
                 .await;
         }
         let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
-        assert!(received_bytes > 0, "nobody got an answer");
+        assert!(received_bytes > 0, "no request got a response");
     }
 }
 
@@ -188,7 +188,7 @@ async fn fuzz_method(address: &str, sample: &SampleRequest) {
     let connections = (0..MUTATIONS_PER_METHOD / STREAMS_PER_CONNECTION)
         .map(|nth| send_mutations(address, sample, nth as u64));
     let received_bytes: usize = join_all(connections).await.into_iter().sum();
-    assert!(received_bytes > 0, "{}: nobody got an answer", sample.path);
+    assert!(received_bytes > 0, "{}: no request got a response", sample.path);
 }
 
 async fn send_mutations(address: &str, sample: &SampleRequest, seed: u64) -> usize {
@@ -196,7 +196,7 @@ async fn send_mutations(address: &str, sample: &SampleRequest, seed: u64) -> usi
     let headers = h2::grpc_headers(&sample.path, &[]);
     let mut connection = RawConnection::handshake(address, &[]).await;
     for stream in (1..).step_by(2).take(STREAMS_PER_CONNECTION) {
-        // The first message of a stream may be right, and the next one not.
+        // Half of the streams start with a valid message before the mutated one.
         let mut body = if rng.random() { h2::valid_grpc_message(&sample.body) } else { Vec::new() };
         body.extend(h2::valid_grpc_message(&samples::mutate(&sample.body, &mut rng)));
         connection.send_request(stream, &headers, &body, rng.random_range(0..4) > 0).await;

@@ -9,35 +9,36 @@ use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::hostile::well_behaved::WellBehavedClient;
 use tokio::time::{sleep, timeout};
 
-/// How long one attack may take: nothing an attacker does may depend on the node for ever.
+/// How long one attack may take. The node must not leave an attacker's connection hanging forever.
 const ATTACK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an honest write and read may take at worst, and in 95 of 100 cases, on a machine that is busy attacking.
+/// Bounds on the latency of the well-behaved client's put-and-get pairs. They are generous because the attack
+/// runs on the same host.
 const LATENCY_MAX: Duration = Duration::from_secs(10);
 const LATENCY_P95_MAX: Duration = Duration::from_secs(2);
-/// How soon after an attack every node must answer.
+/// How soon after an attack every node must respond.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the nodes are asked for their memory.
+/// How often to poll the nodes' memory usage.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How much a node's memory may grow: its caches fill as well.
+/// How much a node's memory usage may grow. This leaves a margin for its caches to fill.
 const MEMORY_GROWTH_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How many files an attacked node may have open: far fewer than an attacker has connections.
+/// The file descriptor limit of an attacked node, well below the attacker's number of connections.
 const OPEN_FILES_MAX: usize = 512;
 
 /// A cluster that is being attacked.
 pub struct AttackFixture {
     pub cluster: Cluster,
-    /// The node that leads group 1: the one that attacks are aimed at.
+    /// The node that leads group 1 and receives the attacks.
     pub node: u64,
-    /// Its gRPC port.
+    /// That node's gRPC address.
     pub target: String,
-    /// The gRPC port of the controller's leader.
+    /// The gRPC address of the controller leader.
     pub controller: String,
     well_behaved: WellBehavedClient,
     initial_memory_bytes: u64,
 }
 
 impl AttackFixture {
-    /// Three nodes, one group, one honest client.
+    /// Starts three nodes with one group, and the well-behaved client.
     pub async fn setup() -> Self {
         let cluster = Cluster::builder().shards(8).http().weight(Weight::Medium).start().await;
         let client = cluster.client().await;
@@ -56,17 +57,18 @@ impl AttackFixture {
         }
     }
 
-    /// Lets the nodes open few files from now on, as an operator's limit would.
+    /// Lowers the file descriptor limit of the running nodes to [`OPEN_FILES_MAX`].
     pub fn limit_open_files(&self) {
         for node in self.cluster.nodes() {
-            let pid = self.cluster.node(node).pid().expect("it runs").as_raw_nonzero();
+            let pid = self.cluster.node(node).pid().expect("the node is running").as_raw_nonzero();
             let limits = [format!("--pid={pid}"), format!("--nofile={OPEN_FILES_MAX}")];
             let result = Command::new("prlimit").args(limits).status();
-            assert!(result.is_ok_and(|status| status.success()), "prlimit comes with util-linux");
+            assert!(result.is_ok_and(|status| status.success()), "prlimit (from util-linux) failed");
         }
     }
 
-    /// Lets an attack run, looking all the while at what memory the nodes take; then every node must still answer.
+    /// Runs an attack while tracking the nodes' memory usage. Asserts that the usage stays bounded and that
+    /// every node still responds afterwards.
     pub async fn attack(&self, name: &str, attack: impl Future<Output = ()>) {
         let started = Instant::now();
         let peak = Cell::new(0);
@@ -82,39 +84,39 @@ impl AttackFixture {
             tokio::select! { () = attack => (), () = watch => () }
         })
         .await;
-        assert!(result.is_ok(), "{name} is not over after {ATTACK_TIMEOUT:?}");
+        assert!(result.is_ok(), "{name} did not finish within {ATTACK_TIMEOUT:?}");
         self.cluster.check_process_health();
         let peak = max_memory_bytes(&self.cluster).await.max(peak.get());
         println!("{name}: {:?}, at most {} MiB", started.elapsed(), peak >> 20);
         let limit = self.initial_memory_bytes + MEMORY_GROWTH_BYTES_MAX;
         assert!(
             peak <= limit,
-            "{name}: a node took {peak} bytes of memory, it had {} before",
+            "{name}: a node used {peak} bytes of memory, up from {}",
             self.initial_memory_bytes
         );
     }
 
-    /// The honest client has been served well, replicas are alike, no node panicked.
+    /// Asserts that the well-behaved client's latency was acceptable, then runs the common final checks.
     pub async fn finish(self) {
         let latencies = self.well_behaved.stop().await;
-        assert!(latencies.len() > 10, "only {} honest operations: this shows nothing", latencies.len());
+        assert!(latencies.len() > 10, "only {} operations ran, so the test is vacuous", latencies.len());
         let (p95, worst) = (latencies[latencies.len() * 95 / 100], latencies[latencies.len() - 1]);
-        println!("{} honest pairs of operations: p95 {p95:?}, worst {worst:?}", latencies.len());
+        println!("{} put-and-get pairs: p95 {p95:?}, worst {worst:?}", latencies.len());
         assert!(
             p95 <= LATENCY_P95_MAX && worst <= LATENCY_MAX,
-            "an honest client waited: p95 {p95:?}, worst {worst:?}"
+            "the well-behaved client was too slow: p95 {p95:?}, worst {worst:?}"
         );
         self.cluster.finish().await;
     }
 }
 
-/// The most memory that a node has, by its own word; every node must give it.
+/// Waits until every node responds, and returns the highest memory usage that any of them reports.
 async fn max_memory_bytes(cluster: &Cluster) -> u64 {
-    eventually("every node answers", RECOVERY_TIMEOUT, async || {
+    eventually("every node responds", RECOVERY_TIMEOUT, async || {
         let view = cluster.view().await;
         let (found, expected) = (view.nodes.len(), cluster.nodes().len());
         let max = view.nodes.values().map(|status| status.memory_bytes).max().unwrap_or_default();
-        if found == expected { Ok(max) } else { Err(format!("{found} of {expected} do")) }
+        if found == expected { Ok(max) } else { Err(format!("{found} of {expected} nodes responded")) }
     })
     .await
 }

@@ -1,4 +1,4 @@
-//! Noise, other protocols, and HTTP/2 that breaks its own rules.
+//! Random bytes, other protocols, and invalid HTTP/2 on the gRPC port.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use super::fixture::AttackFixture;
 
-/// How long to listen for an answer that may not come.
+/// How long to wait for a response that may never come.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 const STATUS_PATH: &str = "/flotilla.kv.v1.ShardKvService/GetStatus";
 
@@ -21,11 +21,11 @@ async fn node_survives_random_bytes_and_malformed_http2() {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let fixture = AttackFixture::setup().await;
     let address = &fixture.target;
-    fixture.attack("noise", random_bytes(address)).await;
+    fixture.attack("random bytes", random_bytes(address)).await;
     fixture.attack("other protocols", other_protocols(address)).await;
-    fixture.attack("cut prefaces", truncated_prefaces(address)).await;
+    fixture.attack("truncated prefaces", truncated_prefaces(address)).await;
     fixture.attack("random frames", random_frames(address)).await;
-    fixture.attack("lying frames", invalid_frames(address)).await;
+    fixture.attack("invalid frames", invalid_frames(address)).await;
     fixture.attack("endless headers", endless_headers(address)).await;
     fixture.attack("huge headers", huge_headers(address)).await;
     fixture.attack("floods", frame_floods(address)).await;
@@ -33,7 +33,7 @@ async fn node_survives_random_bytes_and_malformed_http2() {
     fixture.finish().await;
 }
 
-/// Random bytes on many connections.
+/// Sends random bytes on many connections.
 pub async fn random_bytes(address: &str) {
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..2000 {
@@ -58,7 +58,7 @@ async fn other_protocols(address: &str) {
         let mut connection = RawConnection::connect(address).await;
         connection.write(text.as_bytes()).await;
         let (_, is_closed) = connection.drain(Duration::from_secs(1)).await;
-        assert!(is_closed, "a stranger is kept on the line: {:.40}", text.escape_debug());
+        assert!(is_closed, "the node kept a non-HTTP/2 connection open: {:.40}", text.escape_debug());
     }
 }
 
@@ -83,7 +83,7 @@ async fn random_frames(address: &str) {
     }
 }
 
-// Lengths that are not so, windows that overflow, streams that cannot be.
+/// Sends frames with wrong lengths, invalid settings, overflowing windows and illegal stream ids.
 async fn invalid_frames(address: &str) {
     let headers = h2::grpc_headers(STATUS_PATH, &[]);
     let frames: Vec<Vec<u8>> = vec![
@@ -115,7 +115,7 @@ async fn invalid_frames(address: &str) {
     }
 }
 
-// CONTINUATION for ever: the block never ends.
+/// Sends an endless series of `CONTINUATION` frames. The node must close the connection.
 async fn endless_headers(address: &str) {
     let mut connection = RawConnection::handshake(address, &[]).await;
     connection.write(&frame(HEADERS, 0, 1, &h2::grpc_headers(STATUS_PATH, &[]))).await;
@@ -125,7 +125,7 @@ async fn endless_headers(address: &str) {
             return;
         }
     }
-    panic!("300 MB of headers were taken without a word");
+    panic!("the node accepted 300 MB of headers");
 }
 
 async fn huge_headers(address: &str) {
@@ -157,7 +157,7 @@ async fn frame_floods(address: &str) {
         let mut connection = RawConnection::handshake(address, &[]).await;
         let stream = if kind == 2 { 1 } else { 0 };
         let frames = frame(kind, 0, stream, payload).repeat(1000);
-        // Nothing is read: the answers pile up in the node, or the node hangs up.
+        // Never read the acknowledgements, so the node must either buffer them or close the connection.
         for _ in 0..50 {
             if !connection.write(&frames).await {
                 break;
@@ -166,7 +166,7 @@ async fn frame_floods(address: &str) {
     }
 }
 
-// CVE-2023-44487: requests that are taken back at once.
+/// The Rapid Reset attack (CVE-2023-44487): opens streams and cancels them immediately.
 async fn rapid_reset(address: &str) {
     let headers = h2::grpc_headers(STATUS_PATH, &[]);
     let mut connection = RawConnection::handshake(address, &[]).await;

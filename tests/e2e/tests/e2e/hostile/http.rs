@@ -8,11 +8,11 @@ use tokio::time::sleep;
 use super::fixture::AttackFixture;
 use super::framing::random_bytes;
 
-/// How many connections a crowd has.
+/// The number of connections in the Slowloris attack.
 const CONNECTIONS: usize = 1000;
-/// How long one connection may last.
+/// How long the node keeps an HTTP connection open at most.
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(30);
-/// No head and no body is so long.
+/// The node must close the connection before a request's headers or body reach this size.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 const PARTIAL_HEADERS: &str = "GET /healthz HTTP/1.1\r\nhost: a\r\nx: ";
@@ -25,9 +25,9 @@ async fn http_port_survives_garbage_and_slowloris() {
     fixture.limit_open_files();
     let address =
         fixture.cluster.node(fixture.node).spec().http.clone().expect("the cluster was built with HTTP");
-    fixture.attack("noise", random_bytes(&address)).await;
-    fixture.attack("endless heads and bodies", endless_requests(&address)).await;
-    fixture.attack("a crowd that does not finish", slowloris(&fixture, &address)).await;
+    fixture.attack("random bytes", random_bytes(&address)).await;
+    fixture.attack("endless headers and bodies", endless_requests(&address)).await;
+    fixture.attack("slowloris", slowloris(&fixture, &address)).await;
     assert_served(&fixture).await;
     fixture.finish().await;
 }
@@ -43,12 +43,13 @@ async fn endless_requests(address: &str) {
         let (mut sent, filler) = (0, vec![b'x'; 1 << 16]);
         while connection.write(&filler).await {
             sent += filler.len();
-            assert!(sent < REQUEST_BYTES_MAX, "{sent} bytes were taken without a word: {start:?}");
+            assert!(sent < REQUEST_BYTES_MAX, "the node accepted {sent} bytes of one request: {start:?}");
         }
     }
 }
 
-// While all of them are there, an operator is served; and none of them is there for ever.
+/// Opens many connections that never finish a request. The node must still serve a health check, and must
+/// eventually close them all.
 async fn slowloris(fixture: &AttackFixture, address: &str) {
     let http2 = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
     let starts = [&b""[..], PARTIAL_HEADERS.as_bytes(), PARTIAL_BODY.as_bytes(), &http2];
@@ -62,6 +63,6 @@ async fn slowloris(fixture: &AttackFixture, address: &str) {
     sleep(CONNECTION_LIFETIME_MAX + Duration::from_secs(2)).await;
     for connection in &mut connections {
         let (_, is_closed) = connection.drain(Duration::from_millis(100)).await;
-        assert!(is_closed, "somebody is still listened to after {CONNECTION_LIFETIME_MAX:?}");
+        assert!(is_closed, "a connection is still open after {CONNECTION_LIFETIME_MAX:?}");
     }
 }

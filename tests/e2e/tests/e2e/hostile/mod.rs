@@ -1,8 +1,8 @@
-//! Strangers on raw TCP who mean no good, against real nodes: noise, broken HTTP/2, floods, lies about lengths, thousands
-//! of silent connections, streams that nobody reads; some of it on the HTTP port too. Meanwhile an honest client goes on, and
-//! must not notice much.
+//! Malicious clients on raw TCP: random bytes, invalid HTTP/2, floods, wrong lengths, thousands of idle
+//! connections, and streams that are never read. Some attacks also target the HTTP port. A well-behaved
+//! client runs throughout and must keep acceptable latency.
 //!
-//! Does not check what a member could do that lies within Raft: members trust each other.
+//! Byzantine Raft members are out of scope, because members trust each other.
 
 mod calls;
 mod fixture;

@@ -12,17 +12,17 @@ use super::fixture::AttackFixture;
 
 /// How many connections one attacker opens.
 const CONNECTIONS: usize = 1000;
-/// How long a node listens to somebody who has not said the preface.
+/// How long a node waits for the HTTP/2 preface before it closes the connection.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A value that fills windows.
+/// The size of a value that is large enough to fill HTTP/2 flow-control windows.
 const VALUE_BYTES: usize = 4 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_survives_idle_and_trickling_connections() {
     let fixture = AttackFixture::setup().await;
     fixture.limit_open_files();
-    fixture.attack("silence", idle_connections(&fixture.target)).await;
-    fixture.attack("a byte now and then", trickle_preface(&fixture.target)).await;
+    fixture.attack("idle connections", idle_connections(&fixture.target)).await;
+    fixture.attack("trickled preface", trickle_preface(&fixture.target)).await;
     fixture.finish().await;
 }
 
@@ -30,8 +30,8 @@ async fn node_survives_idle_and_trickling_connections() {
 async fn node_survives_unread_and_idle_streams() {
     let fixture = AttackFixture::setup().await;
     let client = fixture.cluster.client().await;
-    client.put("large", vec![7; VALUE_BYTES]).await.expect("it is within the limits");
-    fixture.attack("unread answers", unread_responses(&fixture.target)).await;
+    client.put("large", vec![7; VALUE_BYTES]).await.expect("the value is within the size limit");
+    fixture.attack("unread responses", unread_responses(&fixture.target)).await;
     fixture.attack("idle streams", idle_streams(&fixture.target)).await;
     fixture.finish().await;
 }
@@ -49,7 +49,7 @@ async fn idle_connections(address: &str) {
     }
     assert!(
         open < CONNECTIONS / 10,
-        "{open} of {CONNECTIONS} are still listened to after {PREFACE_TIMEOUT:?}"
+        "{open} of {CONNECTIONS} connections are still open after {PREFACE_TIMEOUT:?}"
     );
 }
 
@@ -66,7 +66,8 @@ async fn trickle_preface(address: &str) {
     }
 }
 
-// A window of nothing: whatever is asked cannot be sent.
+/// Requests a large value many times with a flow-control window of zero, so the node cannot send the
+/// responses.
 async fn unread_responses(address: &str) {
     let no_window = [0, 4, 0, 0, 0, 0];
     let get = CommandRequest { gid: 1, ..raw::get("large") };
@@ -80,7 +81,7 @@ async fn unread_responses(address: &str) {
         open.push(connection);
     }
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(open.len(), 4, "they are open until now");
+    assert_eq!(open.len(), 4, "the connections are held until here");
 }
 
 async fn idle_streams(address: &str) {
@@ -101,5 +102,5 @@ async fn idle_streams(address: &str) {
         open.push(connection);
     }
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(open.len(), 4, "they are open until now");
+    assert_eq!(open.len(), 4, "the connections are held until here");
 }

@@ -1,4 +1,5 @@
-//! `flotilla-lab bench migration`, small: every figure is there, they fit together, and nothing is left.
+//! A small run of `flotilla-lab bench migration`: the report is complete and consistent, and the run cleans
+//! up after itself.
 
 use serde_json::Value;
 
@@ -7,7 +8,7 @@ use flotilla_e2e::cluster::Cluster;
 use super::fixture::{MigrationFixture, TestStore};
 
 fn number(report: &Value, field: &str) -> f64 {
-    report[field].as_f64().unwrap_or_else(|| panic!("{field} is no number in {report}"))
+    report[field].as_f64().unwrap_or_else(|| panic!("{field} is not a number in {report}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,25 +35,25 @@ async fn bench_migration_reports_consistent_results_and_cleans_up() {
         .flatten()
         .filter_map(|item| item["state"].as_str())
         .collect();
-    // Setup may be over between the look and the command.
+    // The setup state may end between the poll and the cancel command, so the first entry is not checked.
     assert!(states.ends_with(&["dump", "upload"]) && states.len() == 3, "{report}");
     for item in report["cancels"].as_array().expect("cancels") {
-        assert!(number(item, "answered_ms") <= number(item, "tidied_ms"), "{report}");
+        assert!(number(item, "response_ms") <= number(item, "cleanup_ms"), "{report}");
     }
-    let upload = &report["carries"][0];
-    // 8000 values of 1000 bytes and their keys; hexadecimal digits shrink to half.
+    let upload = &report["backups"][0];
+    // 8000 values of 1000 bytes plus their keys. The values are hex digits, which compress to half.
     let (raw, files) = (number(upload, "raw_mib"), number(upload, "files_mib"));
     assert!((7.6..9.0).contains(&raw) && (0.4..0.7).contains(&(files / raw)), "{report}");
-    for field in ["dump_mib_per_s", "dump_mib_per_core_s", "upload_mib_per_s", "plain_mib_per_s"] {
+    for field in ["dump_mib_per_s", "dump_mib_per_core_s", "upload_mib_per_s", "baseline_mib_per_s"] {
         assert!(number(upload, field) > 0.0, "{field}: {report}");
     }
-    let ratio = number(upload, "upload_mib_per_s") / number(upload, "plain_mib_per_s");
+    let ratio = number(upload, "upload_mib_per_s") / number(upload, "baseline_mib_per_s");
     assert!((number(upload, "upload_ratio") / ratio - 1.0).abs() < 0.01, "{report}");
     let restore = &report["restore"];
     assert!(number(restore, "served_s") <= number(restore, "replicated_s"), "{report}");
     assert!(number(restore, "keys") >= 8000.0 && number(restore, "groups") == 1.0, "{report}");
     assert!(number(&report, "writes") > 100.0 && number(&report, "refused") > 0.0, "{report}");
-    assert_eq!(report["complaints"], serde_json::json!([]), "{report}");
+    assert_eq!(report["violations"], serde_json::json!([]), "{report}");
 
     let verify_output =
         fixture.cluster.flotilla(&["migration", "verify", &url, "--credentials-file", &credentials]).await;

@@ -1,4 +1,4 @@
-//! A dump taken under concurrent writes is a consistent snapshot (scenario 4).
+//! A dump taken under concurrent writes is a consistent cut across all groups.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,16 +14,16 @@ use super::fixture::{FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TestStore, row
 const WRITERS: usize = 8;
 const ACCOUNTS: usize = 6;
 const INITIAL_BALANCE: u64 = 100;
-/// Files go in parts, and even a small dump takes long enough for writers to meet the freeze.
+/// Forces multipart uploads, and slows the dump so that the writers run into the freeze.
 const SMALL_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000"];
 const LARGE_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000"];
 
-/// What one writer knows: it counts up under a key of its own, one write at a time.
+/// The history of one writer, which writes increasing numbers to its own key, one at a time.
 #[derive(Debug, Default)]
 struct WriterLog {
     /// The last number that was acknowledged before the first refusal.
     last_before_freeze: u64,
-    /// The number that was refused first; none: it never was.
+    /// The first number that was refused because of the freeze, if any.
     first_refused: Option<u64>,
     /// The last number that was acknowledged at all.
     last_acked: u64,
@@ -55,7 +55,8 @@ fn account(number: usize) -> String {
     format!("{{bank}}.{number}")
 }
 
-/// Moves money about, from reads that may be old to writes that notice.
+/// Transfers money between accounts with a compare-and-set batch, which fails if a balance has changed since
+/// it was read. Returns the number of transfers.
 async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
     let (mut done, mut turn) = (0, seed);
     while !stop.load(Ordering::Relaxed) {
@@ -66,7 +67,7 @@ async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
         }
         let mut found = Vec::new();
         for key in [&from, &to] {
-            found.push(client.get(key.clone()).await.expect("reads go on").expect("an account stays"));
+            found.push(client.get(key.clone()).await.expect("reads succeed").expect("the account exists"));
         }
         let parse_balance =
             |value: &[u8]| std::str::from_utf8(value).expect("text").parse::<u64>().expect("a number");
@@ -119,7 +120,8 @@ async fn two_gigabytes_round_trip_via_migration_store() {
     dump_and_restore_under_load(store.behind_migration_store(), 2_000_000, LARGE_DUMP_ARGS).await;
 }
 
-/// Three groups with so many rows are dumped while they are written, and come back as five, with other shards.
+/// Dumps a cluster of three groups with `rows` rows under load, then restores it into a cluster with five
+/// groups and a different number of shards.
 async fn dump_and_restore_under_load(store: TestStore, rows: u64, options: &[&str]) {
     let fixture = MigrationFixture::empty(store, 8, THREE_GROUPS).await;
     fixture.fill(rows).await;
@@ -148,51 +150,52 @@ async fn dump_and_restore_under_load(store: TestStore, rows: u64, options: &[&st
     );
     assert_eq!(status["state"], "done", "{status}");
     println!("{} bytes in {} files; freeze: {}", status["bytes_dumped"], status["files"], status["freeze"]);
-    assert!(transfers.iter().all(|done| *done > 0), "no money moved: {transfers:?}");
+    assert!(transfers.iter().all(|done| *done > 0), "a task made no transfer: {transfers:?}");
     fixture.verify("cut").await;
     let sums = fixture.store.manifest("cut")["sums"].clone();
 
     let MigrationFixture { store, cluster } = fixture;
     drop((cluster, client));
     let fixture = MigrationFixture::empty(store, 11, FIVE_GROUPS).await;
-    fixture.restore("cut").await.expect(0, &["the cluster serves"]);
+    fixture.restore("cut").await.expect(0, &["the cluster is serving"]);
     let found = fixture.export().await;
     verify_cut(&logs, &found);
     let mismatch = (0..rows).map(row).find(|(key, value)| found.get(key) != Some(value));
     assert_eq!((mismatch, found.len()), (None, rows as usize + WRITERS + ACCOUNTS));
     let total_balance: u64 =
         (0..ACCOUNTS).map(|number| found[&account(number)].parse::<u64>().expect("a number")).sum();
-    assert_eq!(total_balance, INITIAL_BALANCE * ACCOUNTS as u64, "money came or went");
+    assert_eq!(total_balance, INITIAL_BALANCE * ACCOUNTS as u64, "the total balance changed");
     assert_digests_equal(&fixture, &sums).await;
 }
 
-/// All that was acknowledged before the freeze is in it, and nothing that was acknowledged after.
+/// Asserts that the restored data contains every write acknowledged before the freeze and none after it.
 fn verify_cut(logs: &[WriterLog], found: &BTreeMap<String, String>) {
     assert!(
         logs.iter().filter(|log| log.first_refused.is_some()).count() > WRITERS / 2,
-        "hardly frozen: {logs:?}"
+        "too few writers saw the freeze: {logs:?}"
     );
     for (writer, log) in logs.iter().enumerate() {
         let restored: u64 = found[&format!("writer{writer}")].parse().expect("a number");
         assert!(
             log.last_acked > log.last_before_freeze || log.first_refused.is_none(),
-            "nothing was written after: {log:?}"
+            "no write succeeded after the thaw: {log:?}"
         );
         match log.first_refused {
             Some(refused) => {
                 assert_eq!(log.last_before_freeze + 1, refused);
                 assert_eq!(restored, log.last_before_freeze, "writer {writer}: {log:?}");
             }
-            // It was busy with one write for the whole freeze.
+            // This writer never saw a refusal, because one write was in flight for the whole freeze.
             None => assert!((1..=log.last_acked).contains(&restored), "writer {writer}: {log:?}"),
         }
     }
 }
 
-/// Dumped again, the restored cluster has the same rows: keys, versions, expiries and values.
+/// Dumps the restored cluster and asserts that its digest of keys, versions, expiry times and values equals
+/// that of the original dump.
 async fn assert_digests_equal(fixture: &MigrationFixture, sums: &Value) {
     fixture.start("again", &[]).await;
     assert_eq!(fixture.wait_finished().await["state"], "done");
     let new_sums = fixture.store.manifest("again")["sums"].clone();
-    assert_eq!(new_sums["data"], sums["data"], "the rows are others");
+    assert_eq!(new_sums["data"], sums["data"], "the restored rows differ");
 }

@@ -1,4 +1,5 @@
-//! Bad input and bad connections: whoever starts or restores what cannot go well is told why, and writes go on.
+//! Invalid targets, bad credentials, full disks and flaky networks. A failed backup or restore reports an
+//! error code, and the cluster accepts writes afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +12,16 @@ use serde_json::{Value, json};
 use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
 
-/// Where nobody listens.
+/// An address on which no server listens.
 const UNREACHABLE_ADDRESS: &str = "127.0.0.1:9";
 
 struct ErrorFixture {
     fixture: MigrationFixture,
     client: Client,
-    /// Where a dump is, and where none is.
+    /// A URL that holds a dump, and one that does not.
     existing_url: String,
     unused_url: String,
-    /// Files with keys: right, wrong, for a store that is not there, and no file at all.
+    /// Paths of credentials files: valid, with a wrong secret, with an unreachable endpoint, and nonexistent.
     valid_credentials: String,
     wrong_credentials: String,
     unreachable_credentials: String,
@@ -40,7 +41,7 @@ async fn invalid_targets_and_credentials_report_error_codes() {
         valid_credentials: store.credentials_file(),
         wrong_credentials: store.write_credentials("wrong", "another-secret", &store.address()),
         unreachable_credentials: store.write_credentials("nowhere", SECRET_KEY, UNREACHABLE_ADDRESS),
-        missing_credentials: format!("{}-of-nobody", store.credentials_file()),
+        missing_credentials: format!("{}-missing", store.credentials_file()),
         client,
         fixture,
     };
@@ -49,18 +50,18 @@ async fn invalid_targets_and_credentials_report_error_codes() {
         cases.assert_jobs_fail_without_preflight().await;
         cases.assert_revoked_credentials_thaw().await;
     };
-    // A store that does not answer is asked for 13 s.
+    // Run both concurrently, because an unreachable store is retried for 13 s.
     tokio::join!(Box::pin(cases.assert_restores_refused()), Box::pin(starting));
 }
 
-/// The disk fills up after the look at it. With room again, a retry arrives.
+/// The disk fills up after the preflight check. Once there is space again, a retry succeeds.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_fails_the_dump_and_retry_succeeds() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let fill_disks = async |_: &Value| {
         for node in fixture.cluster.nodes() {
             let dir = fixture.cluster.node(node).data_dir().join("migration/m1");
-            std::fs::create_dir_all(&dir).expect("a folder");
+            std::fs::create_dir_all(&dir).expect("a directory");
             std::os::unix::fs::symlink("/dev/full", dir.join("f000000.part")).expect("a link");
         }
     };
@@ -72,7 +73,7 @@ async fn full_disk_fails_the_dump_and_retry_succeeds() {
     fixture.verify("full").await;
 }
 
-/// With `--keep-files` a retry sends the dump that failed to arrive, not the cluster as it is by then.
+/// With `--keep-files`, a retry uploads the dump of the failed attempt instead of dumping the current data.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_uploads_kept_files() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -92,7 +93,7 @@ async fn retry_uploads_kept_files() {
     fixture.assert_cleaned_up("kept").await;
 }
 
-/// A group leaves whose only node is dead: its shards get nowhere.
+/// A group whose only node is dead leaves, so the moves of its shards can never finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_move_fails_preflight_and_times_out_the_job() {
     let Some(store) = TestStore::start() else { return };
@@ -108,9 +109,9 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
     cluster.leave_no_wait(&client, &[2]).await;
     let named = eventually("preflight names the move", TIMEOUT, async || {
         let output = preflight().await;
-        if output.stdout.contains("moves    NO") { Ok(output) } else { Err(output.stdout) }
+        if output.stdout.contains("moves    FAILED") { Ok(output) } else { Err(output.stdout) }
     });
-    named.await.expect(1, &["does not get to group 1", "group 2"]);
+    named.await.expect(1, &["has not arrived at group 1", "group 2"]);
     fixture.start("stuck", &["--skip-preflight", "--drain-timeout-ms=1000"]).await;
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -120,16 +121,17 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
     );
 }
 
-/// Scenario 10: connections to the store break while everything is carried over them. (Other faults: `cloud-migration/objstore/tests/objstore/upload.rs`.)
+/// Runs a migration while connections to the object store are cut at random. Other object store faults are
+/// tested in `cloud-migration/objstore/tests/objstore/upload.rs`.
 async fn migrate_over_flaky_network(fixture: &MigrationFixture) {
     let link_faults = LinkFaults { delay_max: Duration::from_millis(5), cut_per_mille: 80 };
     let proxy = Proxy::start(fixture.store.address(), link_faults).await;
-    let credentials = fixture.store.write_credentials("stormy", SECRET_KEY, &proxy.address());
+    let credentials = fixture.store.write_credentials("flaky", SECRET_KEY, &proxy.address());
     let url = fixture.store.url("taken");
     let args =
         ["migration", "start", &url, "--credentials-file", &credentials, "--skip-preflight", "--codec=none"];
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
-    fixture.wait_status("cut three times", |_| proxy.cuts() >= 3).await;
+    fixture.wait_status("three connections cut", |_| proxy.cuts() >= 3).await;
     proxy.heal();
     assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("taken").await;
@@ -142,7 +144,8 @@ impl ErrorFixture {
         self.fixture.cluster.flotilla(&args).await
     }
 
-    /// With the code, and whether trying again helps. No record is made, and nothing is frozen.
+    /// Asserts that each invalid start reports its error code and whether a retry may help, creates no job,
+    /// and freezes no group.
     async fn assert_starts_refused(&self) {
         let cases: [(&str, &str, &str, i32); 8] = [
             ("ftp://dumps/x", &self.valid_credentials, "options_invalid", 2),
@@ -156,7 +159,7 @@ impl ErrorFixture {
         ];
         for (url, credentials, code, exit_code) in cases {
             let output = self.start(url, credentials, &[]).await.expect(exit_code, &[code]);
-            let is_retryable = output.stderr.contains("the same may help later");
+            let is_retryable = output.stderr.contains("a retry may succeed");
             assert_eq!(is_retryable, code == "target_unreachable", "{}", output.stderr);
             assert!(!output.stderr.contains("hush"), "{}", output.stderr);
             self.client.put("mine", "x").await.expect("nothing is frozen");
@@ -165,7 +168,7 @@ impl ErrorFixture {
         assert_eq!(jobs.as_array().map(Vec::len), Some(1), "{jobs}");
     }
 
-    /// What the record says then.
+    /// With `--skip-preflight`, the job is created and then fails with the same error code.
     async fn assert_jobs_fail_without_preflight(&self) {
         for (url, credentials, code) in [
             (&self.unused_url, &self.wrong_credentials, "target_denied"),
@@ -177,28 +180,29 @@ impl ErrorFixture {
         }
     }
 
-    /// Somebody changes the secret while groups are read-only: they serve again, and what is owed to the store waits for the right one.
+    /// The secret becomes invalid during the freeze. The groups must thaw, and the cleanup of the object
+    /// store must stay pending until the secret is valid again.
     async fn assert_revoked_credentials_thaw(&self) {
         let store = &self.fixture.store;
-        let credentials = store.write_credentials("turning", SECRET_KEY, &store.address());
+        let credentials = store.write_credentials("rotated", SECRET_KEY, &store.address());
         self.start(&self.unused_url, &credentials, &["--dump-bytes-per-second=1000000"])
             .await
             .expect(0, &["started"]);
         self.fixture.wait_status("dump", |status| status["state"] == "dump").await;
-        store.write_credentials("turning", "another-secret", &store.address());
-        let final_status = self.fixture.wait_status("over", |status| status["state"] == "error").await;
+        store.write_credentials("rotated", "another-secret", &store.address());
+        let final_status = self.fixture.wait_status("failed", |status| status["state"] == "error").await;
         let started = Instant::now();
         self.fixture.wait_writable().await;
         assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
         assert_failed(&final_status, "target_denied", "dump");
         let pending = self.fixture.status().await["cleanup_pending"].to_string();
-        assert!(pending.contains("object store"), "tidied up without a key: {pending}");
-        store.write_credentials("turning", SECRET_KEY, &store.address());
+        assert!(pending.contains("object store"), "the store cleanup is not pending: {pending}");
+        store.write_credentials("rotated", SECRET_KEY, &store.address());
         self.fixture.wait_finished().await;
         self.fixture.assert_cleaned_up("free").await;
     }
 
-    /// Before anything is changed.
+    /// Asserts that each invalid restore fails in the check phase, before it changes anything.
     async fn assert_restores_refused(&self) {
         let cases: [(&str, &str, &str); 6] = [
             ("ftp://dumps/x", &self.valid_credentials, "target_invalid"),
@@ -210,7 +214,7 @@ impl ErrorFixture {
         ];
         let requests = cases.map(|(url, credentials, code)| async move {
             let args = ["migration", "restore", url, "--credentials-file", credentials];
-            let retry_hint = if code == "target_unreachable" { "; the same may help later" } else { "" };
+            let retry_hint = if code == "target_unreachable" { "; a retry may succeed" } else { "" };
             self.fixture
                 .cluster
                 .flotilla(&args)

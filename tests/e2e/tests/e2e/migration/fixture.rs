@@ -19,39 +19,40 @@ use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 /// The pause between polls. Each poll starts a process, so polling without one would take a whole CPU.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const BUCKET: &str = "dumps";
-/// Groups on the same three nodes.
+/// Group layouts in which every group runs on the same three nodes.
 pub const THREE_GROUPS: GroupSpecs<'static> = &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])];
 pub const FIVE_GROUPS: GroupSpecs<'static> =
     &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (5, &[1, 2, 3])];
-/// Slow enough to be caught in each state, small enough for a small machine. Every file goes in parts.
+/// Rate limits low enough for a test to observe each state. Every file uses a multipart upload.
 pub const SLOW_ARGS: &[&str] = &[
     "--dump-bytes-per-second=4000000",
     "--upload-bytes-per-second=1000000",
     "--part-bytes=5242880",
     "--multipart-bytes=1000",
 ];
-/// As fast as it goes.
+/// No rate limits. The command waits until the job has finished.
 pub const FAST_ARGS: &[&str] = &["--wait"];
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A store, the part of its bucket that is this test's, and the keys to it.
+/// An S3 server, this test's prefix in its bucket, and the credentials files for it.
 pub struct TestStore {
     server: Arc<Seaweed>,
     test_prefix: String,
-    /// Dumps go through it, if there is one.
+    /// If set, dumps are uploaded through this migration store instead of directly to the bucket.
     migration_store: Option<MigrationStore>,
-    /// The names that it gave to them, by prefix.
+    /// The id that the migration store assigned to each dump, by the test's prefix for that dump.
     external_ids: Mutex<BTreeMap<String, String>>,
     dir: tempfile::TempDir,
 }
 
 impl TestStore {
-    /// None: this machine has none, and the test says so.
+    /// Uses the S3 server shared by all tests. Returns `None`, and reports the test as skipped, if SeaweedFS
+    /// is not installed.
     pub fn start() -> Option<Self> {
         Some(Self::with_server(Seaweed::shared(BUCKET)?))
     }
 
-    /// One that nobody else uses, and that may be killed.
+    /// Like [`Self::start`], with a server that only this test uses and may therefore kill.
     pub fn start_dedicated() -> Option<Self> {
         Some(Self::with_server(Arc::new(Seaweed::start(BUCKET)?)))
     }
@@ -70,17 +71,18 @@ impl TestStore {
         store
     }
 
-    /// The same behind a migration store, with the keys as they are now.
+    /// Puts a migration store in front of the bucket, using the current credentials.
     pub fn behind_migration_store(self) -> Self {
         Self { migration_store: Some(MigrationStore::start(&self)), ..self }
     }
 
-    /// `host:port`.
+    /// Returns the S3 server's `host:port`.
     pub fn address(&self) -> String {
         self.server.endpoint().replace("http://", "")
     }
 
-    /// A file with keys, written at one blow: this secret, for a store at this address. Gives its path.
+    /// Atomically writes the credentials file `name`, with this secret and endpoint address. Returns its
+    /// path.
     pub fn write_credentials(&self, name: &str, secret: &str, address: &str) -> String {
         let text = format!(
             "AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{address}\nAWS_ALLOW_HTTP=true\n"
@@ -89,17 +91,18 @@ impl TestStore {
         let mut options = std::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(0o600).open(&new);
         std::io::Write::write_all(&mut opened.expect("a new file"), text.as_bytes())
-            .expect("it takes the keys");
-        std::fs::rename(new, &path).expect("it takes the place of the old one");
+            .expect("the credentials can be written");
+        std::fs::rename(new, &path).expect("the file can be renamed");
         path.display().to_string()
     }
 
-    /// Where something of this test goes, in the bucket.
+    /// Returns the `s3://` URL of the dump with this prefix.
     pub fn url(&self, prefix: &str) -> String {
         format!("s3://{BUCKET}/{}", self.path(prefix))
     }
 
-    /// Where a migration is sent, and once it was, where its dump is asked for.
+    /// Returns the URL to pass to `backup` and `restore`. With a migration store, this is the store's base
+    /// URL until the store has assigned an id, and the URL of that dump afterwards.
     fn target(&self, prefix: &str) -> String {
         match (&self.migration_store, self.external_id(prefix)) {
             (Some(migration_store), Some(name)) => format!("{}/api/v2/migration/{name}", migration_store.url),
@@ -116,75 +119,76 @@ impl TestStore {
     }
 
     fn external_id(&self, prefix: &str) -> Option<String> {
-        self.external_ids.lock().expect("nobody panics with it").get(prefix).cloned()
+        self.external_ids.lock().expect("the lock is not poisoned").get(prefix).cloned()
     }
 
-    /// Kills the server, which must be this test's own.
+    /// Kills the server, which must come from [`Self::start_dedicated`].
     pub fn kill(&mut self) {
-        Arc::get_mut(&mut self.server).expect("a server of its own").kill();
+        Arc::get_mut(&mut self.server).expect("a dedicated server").kill();
     }
 
-    /// Starts it again on what it had.
+    /// Restarts the server with its existing data.
     pub fn restart(&mut self) {
-        Arc::get_mut(&mut self.server).expect("a server of its own").restart(BUCKET);
+        Arc::get_mut(&mut self.server).expect("a dedicated server").restart(BUCKET);
     }
 
-    /// The file with the keys.
+    /// Returns the path of the default credentials file.
     pub fn credentials_file(&self) -> String {
         self.dir.path().join("keys").display().to_string()
     }
 
-    /// An object of a dump, as the store has it.
+    /// Reads an object of a dump directly from the server.
     pub fn read_object(&self, prefix: &str, key: &str) -> Vec<u8> {
-        self.server.read_object(BUCKET, &format!("{}/{key}", self.path(prefix))).expect("the store has it")
+        self.server.read_object(BUCKET, &format!("{}/{key}", self.path(prefix))).expect("the object exists")
     }
 
-    /// Changes an object behind everybody's back.
+    /// Modifies an object directly on the server, bypassing Flotilla.
     pub fn modify_object(&self, prefix: &str, key: &str, modify: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = self.read_object(prefix, key);
         modify(&mut bytes);
         let path = format!("{}/{key}", self.path(prefix));
-        assert!(self.server.write_object(BUCKET, &path, &bytes), "the store takes it");
+        assert!(self.server.write_object(BUCKET, &path, &bytes), "cannot write the object");
     }
 
-    /// The manifest of a dump.
+    /// Reads and parses the manifest of a dump.
     pub fn manifest(&self, prefix: &str) -> Value {
         serde_json::from_slice(&self.read_object(prefix, "MANIFEST.json")).expect("JSON")
     }
 }
 
-/// Three nodes, some groups, and a store.
+/// A cluster and an object store.
 pub struct MigrationFixture {
-    // Before the cluster: nodes that cannot reach their store only make noise.
+    // Dropped before the cluster. That is harmless: nodes that lose their store only log errors.
     pub store: TestStore,
     pub cluster: Cluster,
 }
 
-/// What [`MigrationFixture::fill`] writes: values of 1000 bytes that shrink to half.
+/// Returns a row as [`MigrationFixture::fill`] writes it. The value is 1000 hex digits and compresses to
+/// half.
 pub fn row(number: u64) -> (String, String) {
     let mut random = SmallRng::seed_from_u64(number);
     (format!("key{number}"), (0..125).map(|_| format!("{:08x}", random.random::<u32>())).collect())
 }
 
 impl MigrationFixture {
-    /// Two groups with 8 shards and a few megabytes.
+    /// Starts three nodes with two groups, 8 shards and 8 MB of data. Returns `None` without SeaweedFS.
     pub async fn new() -> Option<Self> {
         Some(Self::with_store(TestStore::start()?).await)
     }
 
-    /// The same, beside this store.
+    /// Like [`Self::new`], with the given store.
     pub async fn with_store(store: TestStore) -> Self {
         let fixture = Self::empty(store, 8, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
         fixture.fill(8000).await;
         fixture
     }
 
-    /// These groups, and nothing in them.
+    /// Starts three nodes with these groups and no data.
     pub async fn empty(store: TestStore, shards: u32, groups: GroupSpecs<'_>) -> Self {
         Self::with_cluster(store, Cluster::builder().shards(shards).tiny_ssts(), groups).await
     }
 
-    /// The same of any cluster.
+    /// Like [`Self::empty`], with a custom cluster.
     pub async fn with_cluster(store: TestStore, cluster: ClusterBuilder, groups: GroupSpecs<'_>) -> Self {
         let cluster = cluster.weight(Weight::Medium).start().await;
         let client = cluster.client().await;
@@ -195,7 +199,7 @@ impl MigrationFixture {
     pub async fn fill(&self, count: u64) {
         let file = self.cluster.dir().join("rows.tsv");
         let lines: String = (0..count).map(row).map(|(key, value)| format!("{key}\t{value}\n")).collect();
-        std::fs::write(&file, lines).expect("a temporary directory takes a file");
+        std::fs::write(&file, lines).expect("the file can be written");
         self.cluster.flotilla(&["import", &file.display().to_string()]).await.expect(0, &[]);
     }
 
@@ -203,25 +207,25 @@ impl MigrationFixture {
         self.try_start(prefix, extra_args).await.expect(0, &["started"]);
         if self.store.migration_store.is_some() {
             let name = |status: &Value| status["external_id"].as_str().unwrap_or_default().to_owned();
-            let named = self.wait_status("named by the store", |status| !name(status).is_empty()).await;
+            let named = self.wait_status("external id assigned", |status| !name(status).is_empty()).await;
             self.store
                 .external_ids
                 .lock()
-                .expect("nobody panics with it")
+                .expect("the lock is not poisoned")
                 .insert(prefix.to_owned(), name(&named));
         }
     }
 
     pub async fn try_start(&self, prefix: &str, extra_args: &[&str]) -> CommandOutput {
         let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
-        let mut args = vec!["migration", "start", &url, "--credentials-file", &credentials];
+        let mut args = vec!["backup", &url, "--credentials-file", &credentials];
         args.extend(extra_args);
         self.cluster.flotilla(&args).await
     }
 
     pub async fn restore(&self, prefix: &str) -> CommandOutput {
         let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
-        self.cluster.flotilla(&["migration", "restore", &url, "--credentials-file", &credentials]).await
+        self.cluster.flotilla(&["restore", &url, "--credentials-file", &credentials]).await
     }
 
     pub async fn status(&self) -> Value {
@@ -235,12 +239,12 @@ impl MigrationFixture {
             if predicate(&status) {
                 return status;
             }
-            assert!(started.elapsed() < TIMEOUT, "not {description}: {status}");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for {description:?}: {status}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Writes until it is no longer refused because of the freeze.
+    /// Retries a put until it is no longer refused because of the freeze.
     pub async fn wait_writable(&self) {
         let started = Instant::now();
         loop {
@@ -255,7 +259,7 @@ impl MigrationFixture {
     }
 
     pub async fn wait_finished(&self) -> Value {
-        self.wait_status("over and tidied up", |status| {
+        self.wait_status("finished and cleaned up", |status| {
             is_terminal(status) && status["cleanup_pending"] == Value::Array(Vec::new())
         })
         .await
@@ -264,10 +268,11 @@ impl MigrationFixture {
     pub async fn verify(&self, prefix: &str) {
         let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
         let args = ["migration", "verify", &url, "--deep", "--credentials-file", &credentials];
-        self.cluster.flotilla(&args).await.expect(0, &["whole"]);
+        self.cluster.flotilla(&args).await.expect(0, &["backup is valid"]);
     }
 
-    /// No node has a dump file, and the store has no unfinished upload of this prefix.
+    /// Asserts that no node has dump files left, and that the store has no orphaned objects or multipart
+    /// uploads under this prefix.
     pub async fn assert_cleaned_up(&self, prefix: &str) {
         for node in self.cluster.nodes() {
             let local = self.cluster.node(node).data_dir().join("migration");
@@ -276,16 +281,16 @@ impl MigrationFixture {
             assert!(remaining.is_empty(), "node {node} still has {remaining:?}");
         }
         let gc = self.orphans(prefix, &[]).await;
-        for kind in ["objects", "uploads", "spared"] {
+        for kind in ["objects", "uploads", "skipped"] {
             assert_eq!(gc[kind], serde_json::json!([]), "{gc}");
         }
     }
 
-    /// Waits until the store has an unfinished upload of this prefix.
+    /// Waits until the store has a multipart upload in progress under this prefix.
     pub async fn wait_multipart_upload(&self, prefix: &str) {
         while self.orphans(prefix, &["--no-cluster"]).await["uploads"] == serde_json::json!([]) {
             let status = self.status().await;
-            assert!(!is_terminal(&status), "no upload in parts was seen: {status}");
+            assert!(!is_terminal(&status), "no multipart upload was seen: {status}");
         }
     }
 
@@ -295,19 +300,20 @@ impl MigrationFixture {
         self.cluster.flotilla(&[&args[..], extra_args].concat()).await.json()
     }
 
-    /// Starts one that stays in `init` until `while_locked` is done: an operator has the lock so long.
+    /// Starts a job and keeps it in the `init` state, by holding the migration lock, until `while_locked`
+    /// returns.
     pub async fn start_with_lock_held(&self, prefix: &str, while_locked: impl AsyncFnOnce(&Value)) {
         let client = self.cluster.client().await;
         let held = client.admin().lock("cloud-migration", "an operator", TIMEOUT, TIMEOUT).await;
-        let held = held.expect("nobody keeps it");
+        let held = held.expect("the lock becomes free");
         self.start(prefix, &[]).await;
         let owned = self.wait_status("owned", |status| status["owner"]["leased"] == true).await;
         assert_eq!(owned["state"], "init", "{owned}");
         while_locked(&owned).await;
-        client.admin().unlock("cloud-migration", held.token).await.expect("its own");
+        client.admin().unlock("cloud-migration", held.token).await.expect("the token is current");
     }
 
-    /// Every key and value.
+    /// Exports all keys and values.
     pub async fn export(&self) -> BTreeMap<String, String> {
         let output = self.cluster.flotilla(&["export", "-"]).await.expect(0, &[]);
         let pair = |line: &str| {
@@ -317,7 +323,7 @@ impl MigrationFixture {
         output.stdout.lines().map(pair).collect()
     }
 
-    /// What every node has said so far.
+    /// Returns the logs of all nodes, concatenated.
     pub fn logs(&self) -> String {
         self.cluster.nodes().iter().map(|node| self.cluster.node(*node).log_text()).collect()
     }

@@ -1,4 +1,4 @@
-//! A migration that goes well, one that is called off, and one whose nodes die.
+//! The life cycle of a migration: success, cancellation in every state, and node crashes in every state.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::fixture::{FAST_ARGS, MigrationFixture, SLOW_ARGS, TestStore, is_in_state};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
-/// Scenarios 1 and 20: states and progress in order; no key anywhere.
+/// Also checks that no credentials appear in the output or the logs.
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_states_and_progress_in_order() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -20,7 +20,7 @@ async fn watch_reports_states_and_progress_in_order() {
     assert!(progress.is_sorted() && progress.last() == Some(&100), "{progress:?}");
     let mut states: Vec<&str> = lines.iter().filter_map(|line| line["state"].as_str()).collect();
     states.dedup();
-    // A watcher sees the present state; one that lasts for milliseconds it may miss.
+    // A watcher sees only the current state, so it may miss one that lasts a few milliseconds.
     let mut order = ["init", "setup", "dump", "upload", "done"].into_iter();
     assert!(states.iter().all(|state| order.any(|next| next == *state)), "out of order: {states:?}");
     assert!(states.ends_with(&["dump", "upload", "done"]), "{states:?}");
@@ -36,7 +36,7 @@ async fn watch_reports_states_and_progress_in_order() {
     let logs: String =
         fixture.cluster.nodes().iter().map(|node| fixture.cluster.node(*node).log_text()).collect();
     for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature"] {
-        assert!(!watch_output.stdout.contains(secret) && !logs.contains(secret), "{secret} got out");
+        assert!(!watch_output.stdout.contains(secret) && !logs.contains(secret), "{secret} leaked");
     }
     fixture
         .cluster
@@ -51,7 +51,7 @@ async fn watch_reports_states_and_progress_in_order() {
         .expect(1, &["MANIFEST"]);
 }
 
-/// Scenarios 2 and 16: cancelled in every state, from every node; a move that was asked for waits.
+/// Also checks that a shard move requested during the freeze waits for the thaw.
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_in_any_state_thaws_and_cleans_up() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -62,7 +62,7 @@ async fn cancel_in_any_state_thaws_and_cleans_up() {
     fixture.start("move", SLOW_ARGS).await;
     fixture.wait_status("frozen", |status| status["state"] == "dump").await;
     fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
-    // The thaw comes while the state is still `dump`.
+    // Do not check the state here: the thaw happens while it is still `dump`.
     let status = fixture.status().await;
     assert!(status["freeze"]["read_only_ms"].is_u64(), "the move did not wait for the thaw: {status}");
     assert_eq!(fixture.wait_finished().await["state"], "done");
@@ -93,7 +93,7 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
 }
 
-/// What a sender leaves that dies between creating an upload and recording it.
+/// An uploader that dies between creating a multipart upload and recording it leaves such an orphan behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn unrecorded_multipart_upload_is_aborted() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -104,10 +104,10 @@ async fn unrecorded_multipart_upload_is_aborted() {
         (fixture.store.url("second"), Some(fixture.store.credentials_file().into()));
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
-    let target = target.expect("the keys are right");
+    let target = target.expect("the credentials are valid");
     let create_orphan = async |_: &Value| {
-        target.create_upload(&key, 1).await.expect("the store takes it");
-        assert_eq!(target.list_uploads("m2-").await.expect("the store lists").len(), 1);
+        target.create_upload(&key, 1).await.expect("the upload is created");
+        assert_eq!(target.list_uploads("m2-").await.expect("listing succeeds").len(), 1);
     };
     fixture.start_with_lock_held("second", create_orphan).await;
     assert_eq!(fixture.wait_finished().await["state"], "done");
@@ -119,35 +119,35 @@ async fn unrecorded_multipart_upload_is_aborted() {
 async fn migration_fails_if_an_uploaded_object_is_missing() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let (url, credentials_file) =
-        (fixture.store.url("robbed"), Some(fixture.store.credentials_file().into()));
+        (fixture.store.url("missing"), Some(fixture.store.credentials_file().into()));
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
-    let target = target.expect("the keys are right");
-    // Some seconds for each file, one after the other.
-    fixture.start("robbed", &["--upload-bytes-per-second=300000", "--parallel-parts=1"]).await;
+    let target = target.expect("the credentials are valid");
+    // Upload the files one at a time, each taking several seconds.
+    fixture.start("missing", &["--upload-bytes-per-second=300000", "--parallel-parts=1"]).await;
     let files_done = |status: &Value| status["files_done"].as_u64().unwrap_or(0);
     let mut deleted = 0;
-    fixture.wait_status("a file is sent", |status| files_done(status) > 0).await;
-    for object in target.list_objects("").await.expect("the store lists") {
-        target.delete(&object.key).await.expect("the store deletes");
+    fixture.wait_status("a file is uploaded", |status| files_done(status) > 0).await;
+    for object in target.list_objects("").await.expect("listing succeeds") {
+        target.delete(&object.key).await.expect("the delete succeeds");
         deleted += 1;
     }
-    assert!(deleted > 1, "the plan and a file");
+    assert!(deleted > 1, "expected at least the plan and one file");
     let final_status = fixture.wait_finished().await;
     assert_eq!(
         (&final_status["state"], &final_status["error"]["code"]),
         (&"error".into(), &"object_missing".into()),
         "{final_status}"
     );
-    assert!(!target.has_manifest().await.expect("the store answers"));
+    assert!(!target.has_manifest().await.expect("the store responds"));
 }
 
-/// Scenarios 7 and 8: whoever drives it, or dumps or sends a group, dies in every state; it goes on.
+/// In each state, kills the job's owner or the node that dumps or uploads a group. The job must still finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_survives_node_crash_in_every_state() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let kill_owner = async |found: &Value| {
-        let owner = [found["owner"]["node"].as_u64().expect("it is owned")];
+        let owner = [found["owner"]["node"].as_u64().expect("the job has an owner")];
         fixture.cluster.kill9(&owner);
         fixture.cluster.restart(&owner);
     };
@@ -163,7 +163,7 @@ async fn migration_survives_node_crash_in_every_state() {
             .into_iter()
             .enumerate()
     {
-        let prefix = format!("death{i}");
+        let prefix = format!("crash{i}");
         fixture.start(&prefix, SLOW_ARGS).await;
         let worker_node = |status: &Value| status["groups"][0]["node"].as_u64().filter(|node| *node > 0);
         let found = fixture

@@ -1,4 +1,4 @@
-//! The freeze: refused by all, survived by none of the bad days, and never longer than the job.
+//! The write freeze: every node refuses writes while it lasts, and it ends with the job even after failures.
 
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,14 @@ use serde_json::Value;
 use super::fixture::{MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
-/// Frozen for some seconds.
+/// Keeps the cluster frozen for several seconds.
 const LONG_FREEZE_ARGS: &[&str] = &["--freeze-until=done", "--dump-bytes-per-second=1000000"];
 
 fn is_frozen(status: &Value) -> bool {
     status["state"] == "dump" || status["state"] == "upload"
 }
 
-/// A client that knows one node only.
+/// Connects a client whose only configured endpoint is `node`.
 async fn client_for_node(cluster: &Cluster, node: u64) -> Client {
     let endpoint = cluster.node(node).spec().listen.clone();
     let options = ClientOptions::new(vec![endpoint]).timeout(Duration::from_secs(10));
@@ -36,11 +36,11 @@ fn assert_read_only<T: std::fmt::Debug>(operation: &str, node: u64, response: Re
     assert_eq!(kind, Err(ErrorKind::Refused(Code::ReadOnly)), "{operation} at node {node}: {response:?}");
 }
 
-/// Scenario 19: every write is refused at every node while the groups are frozen, and what is allowed works.
+/// While the groups are frozen, every kind of write is refused at every node. Reads and locks still work.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_refuses_writes_and_serves_reads() {
     let Some(fixture) = MigrationFixture::new().await else { return };
-    let before = fixture.cluster.client().await.get("key1").await.expect("reads").expect("it is there");
+    let before = fixture.cluster.client().await.get("key1").await.expect("reads").expect("the key exists");
     fixture.start("frozen", LONG_FREEZE_ARGS).await;
     fixture.wait_status("frozen", is_frozen).await;
     for node in fixture.cluster.nodes() {
@@ -57,21 +57,22 @@ async fn freeze_refuses_writes_and_serves_reads() {
         let swap = client.compare_and_set("key1", Expected::Version(before.version), Some("x".into())).await;
         assert_read_only("compare-and-set", node, swap);
         assert_read_only("batch", node, client.batch(Batch::new().get("key1").put("key1", "x")).await);
-        let read = client.get("key1").await.expect("reads go on").expect("it is there");
+        let read = client.get("key1").await.expect("reads succeed").expect("the key exists");
         assert_eq!((&read.value, read.version), (&before.value, before.version), "at node {node}");
-        client.get_stale("key1").await.expect("reads go on");
-        client.batch(Batch::new().get("key1").get("key1")).await.expect("reads go on");
+        client.get_stale("key1").await.expect("reads succeed");
+        client.batch(Batch::new().get("key1").get("key1")).await.expect("reads succeed");
         let lock = client.admin().lock("mine", "me", Duration::from_secs(5), Duration::ZERO).await;
         client.admin().unlock("mine", lock.expect("locks work").token).await.expect("locks work");
     }
-    assert!(is_frozen(&fixture.status().await), "it was over too early to have tested anything");
+    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
     assert_eq!(fixture.wait_finished().await["state"], "done");
     let client = fixture.cluster.client().await;
-    let written = client.put("key1", "x").await.expect("writes go on");
+    let written = client.put("key1", "x").await.expect("writes succeed after the thaw");
     assert!(written.version > before.version);
 }
 
-/// Scenario 5: a group without a quorum. Nothing stays frozen, not even the group that froze late.
+/// One group has no quorum, so the freeze times out. No group stays frozen, even if it applies the freeze
+/// late.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_timeout_without_quorum_thaws_all_groups() {
     let Some(store) = TestStore::start() else { return };
@@ -80,7 +81,7 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
     let config = cluster.config(&client).await;
     let key = |gid| {
-        let shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == gid).expect("each has shards");
+        let shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == gid).expect("a shard");
         key_in_shard(shard, 4, 0)
     };
     let (group1_key, group2_key) = (key(1), key(2));
@@ -88,7 +89,7 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
     let fixture = MigrationFixture { store, cluster };
     fixture.cluster.kill9(&[4, 5]);
     fixture.start("silent", &["--skip-preflight", "--freeze-timeout-ms=2000"]).await;
-    let final_status = fixture.wait_status("over", |status| status["state"] == "error").await;
+    let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
     assert_eq!(final_status["error"]["code"], "freeze_timeout", "{final_status}");
     assert!(
         final_status["error"]["message"].as_str().unwrap_or_default().contains("groups 2 "),
@@ -99,13 +100,13 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
         assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{error}");
         assert!(started.elapsed() < Duration::from_secs(5), "group 1 is still frozen");
     }
-    // What is left waits for nodes that are away, and can be left behind.
+    // The remaining cleanup waits for the dead nodes, so `forget` is refused without `--force`.
     let id = final_status["id"].to_string();
     fixture
         .cluster
         .flotilla(&["migration", "forget", &id])
         .await
-        .expect(1, &["thaw group 2", "node 4", "by force"]);
+        .expect(1, &["thaw group 2", "node 4", "--force"]);
     fixture.cluster.restart(&[4, 5]);
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -113,12 +114,16 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
         (&"error".into(), &false.into()),
         "{final_status}"
     );
-    client.put(group2_key, "after").await.expect("the freeze that came late does not stick");
-    fixture.cluster.flotilla(&["migration", "forget", &id]).await.expect(0, &["forgotten"]);
+    client.put(group2_key, "after").await.expect("a late freeze is thawed too");
+    fixture
+        .cluster
+        .flotilla(&["migration", "forget", &id])
+        .await
+        .expect(0, &[&format!("removed migration {id}")]);
     fixture.assert_cleaned_up("silent").await;
 }
 
-/// What is left behind by force: the record goes at once, and the node that comes back removes its files by itself.
+/// `forget --force` deletes the job immediately. The dead node removes its local files when it restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn forced_forget_succeeds_with_a_dead_node() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -128,24 +133,28 @@ async fn forced_forget_succeeds_with_a_dead_node() {
     fixture.cluster.kill9(&[node]);
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
     let id = status["id"].to_string();
-    let pending_cleanup = format!("node {node} removes its local files");
+    let pending_cleanup = format!("delete local files on node {node}");
     fixture
-        .wait_status("tidied up but for one", |status| {
+        .wait_status("one cleanup pending", |status| {
             status["cleanup_pending"] == serde_json::json!([pending_cleanup])
         })
         .await;
     fixture.cluster.flotilla(&["migration", "forget", &id]).await.expect(1, &[&pending_cleanup]);
-    fixture.cluster.flotilla(&["migration", "forget", &id, "--force"]).await.expect(0, &["forgotten"]);
+    fixture
+        .cluster
+        .flotilla(&["migration", "forget", &id, "--force"])
+        .await
+        .expect(0, &[&format!("removed migration {id}")]);
     fixture.cluster.restart(&[node]);
     let local = fixture.cluster.node(node).data_dir().join("migration").join(format!("m{id}"));
     let started = Instant::now();
     while local.exists() {
-        assert!(started.elapsed() < TIMEOUT, "{} is still there", local.display());
+        assert!(started.elapsed() < TIMEOUT, "{} still exists", local.display());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Scenario 12: somebody thaws a group in the middle. There is no cut any more, and it says so.
+/// Thawing a group during the dump breaks the consistent cut, so the job must fail and write no manifest.
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_thaw_fails_the_migration() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -157,7 +166,7 @@ async fn manual_thaw_fails_the_migration() {
     let service =
         fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
     let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze })) };
-    let response = FreezeServiceClient::new(service).step(request).await.expect("answers").into_inner();
+    let response = FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{response:?}");
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -172,13 +181,14 @@ async fn manual_thaw_fails_the_migration() {
     fixture.cluster.flotilla(&args).await.expect(1, &["MANIFEST"]);
 }
 
-/// Scenario 6: a leader that was away comes back in the freeze, still believing, and has nothing it is told accepted.
+/// A paused leader is replaced and then resumes during the freeze, still believing that it leads. It must not
+/// accept any write.
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_leader_accepts_no_writes_during_freeze() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let old = fixture.cluster.wait_leader(1).await;
     let config = fixture.cluster.config(&fixture.cluster.client().await).await;
-    let shard = (0..8).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("it has shards");
+    let shard = (0..8).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("a shard");
     let key = key_in_shard(shard, 8, 0);
     fixture.cluster.node(old).pause();
     fixture.cluster.wait_leader_other_than(1, old).await;
@@ -197,48 +207,49 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
         codes
             .extend(response.ok().and_then(|response| response.into_inner().reply).map(|reply| reply.code()));
     }
-    assert!(is_frozen(&fixture.status().await), "it was over too early to have tested anything");
+    assert!(is_frozen(&fixture.status().await), "the freeze ended before the checks finished");
     assert!(!codes.is_empty() && !codes.contains(&Code::Ok), "{codes:?}");
     assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("away").await;
     let found = fixture.cluster.client().await.get(key).await.expect("reads");
-    assert!(found.is_none_or(|found| found.value != "late"), "what was not accepted was done");
+    assert!(found.is_none_or(|found| found.value != "late"), "a refused write was applied");
 }
 
-/// Scenario 15: time to live stands still from the freeze on, and goes on after it.
+/// TTLs are suspended during the freeze and continue after it.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_do_not_expire_during_freeze() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let client = fixture.cluster.client().await;
-    client.put_with_ttl("dead", "x", Duration::from_millis(1)).await.expect("puts");
-    client.put_with_ttl("mortal", "x", Duration::from_secs(4)).await.expect("puts");
+    client.put_with_ttl("expired", "x", Duration::from_millis(1)).await.expect("puts");
+    client.put_with_ttl("expiring", "x", Duration::from_secs(4)).await.expect("puts");
     let put_at = Instant::now();
-    // Two nodes may share the work: also then it takes longer than the key would live.
+    // At this rate the dump outlasts the key's TTL, even if two nodes share the work.
     fixture.start("ttl", &["--freeze-until=done", "--dump-bytes-per-second=500000"]).await;
     fixture.wait_status("frozen", is_frozen).await;
-    assert!(put_at.elapsed() < Duration::from_secs(4), "frozen too late to have tested anything");
+    assert!(put_at.elapsed() < Duration::from_secs(4), "the freeze began after the TTL had passed");
     let mut read_after_ttl = false;
     loop {
-        let found = client.get("mortal").await.expect("reads");
-        // Before and after the read: it was frozen in between.
+        let found = client.get("expiring").await.expect("reads");
+        // The groups were frozen before the read. If they still are, the read happened during the freeze.
         if !is_frozen(&fixture.status().await) {
             break;
         }
-        assert!(found.is_some(), "it expired {:?} after it was put, in the freeze", put_at.elapsed());
+        assert!(found.is_some(), "the key expired in the freeze, {:?} after the put", put_at.elapsed());
         read_after_ttl |= put_at.elapsed() > Duration::from_millis(4500);
     }
-    assert!(read_after_ttl, "the freeze was too short to have tested anything");
+    assert!(read_after_ttl, "the freeze ended before the TTL had passed");
     assert_eq!(fixture.wait_finished().await["state"], "done");
     let thawed = Instant::now();
-    while client.get("mortal").await.expect("reads").is_some() {
-        assert!(thawed.elapsed() < Duration::from_secs(10), "time stands still after the freeze");
+    while client.get("expiring").await.expect("reads").is_some() {
+        assert!(thawed.elapsed() < Duration::from_secs(10), "the key does not expire after the thaw");
     }
-    // 8000 keys and the one that was alive; the dead one was gone before the cut.
+    // The 8000 rows and the live key. The other key expired before the freeze.
     let manifest = fixture.store.manifest("ttl");
     assert_eq!(manifest["sums"]["data"]["rows"], 8001, "{}", manifest["sums"]);
 }
 
-/// With `pinned` every replica keeps the cut: the node that dumps a group dies after the thaw, and another one makes the files.
+/// With `--freeze-until=pinned`, every replica keeps a checkpoint of the cut. When the node that dumps a
+/// group dies after the thaw, another replica dumps the files.
 #[tokio::test(flavor = "multi_thread")]
 async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -246,12 +257,13 @@ async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     fixture.start("pinned", &extra_args).await;
     let thawed =
         fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;
-    assert_eq!(thawed["state"], "dump", "thawed too late to have tested anything");
+    assert_eq!(thawed["state"], "dump", "the dump finished before the thaw was observed");
     let node = thawed["groups"][0]["node"].as_u64().expect("assigned");
     fixture.cluster.kill9(&[node]);
     fixture.wait_writable().await;
-    let final_status =
-        fixture.wait_status("over", |status| status["state"] == "done" || status["state"] == "error").await;
+    let final_status = fixture
+        .wait_status("finished", |status| status["state"] == "done" || status["state"] == "error")
+        .await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     assert_ne!(final_status["groups"][0]["node"], node, "{final_status}");
     fixture.cluster.restart(&[node]);
@@ -260,19 +272,19 @@ async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     assert_eq!(
         fixture.store.manifest("pinned")["sums"]["data"]["rows"],
         8000,
-        "what came after the freeze is not in it"
+        "the dump must not contain writes made after the thaw"
     );
     fixture.assert_cleaned_up("pinned").await;
 }
 
-/// Whoever holds the job's lock keeps it from beginning; while the job goes on, it holds the lock itself.
+/// A job cannot start while an operator holds the migration lock, and a running job holds that lock itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn job_holds_the_migration_lock() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let admin = fixture.cluster.client().await.admin();
     let ttl = Duration::from_secs(60);
     let held =
-        admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await.expect("nobody has it");
+        admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await.expect("the lock is free");
     fixture.start("locked", &[]).await;
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -285,18 +297,18 @@ async fn job_holds_the_migration_lock() {
         "{final_status}"
     );
     fixture.wait_writable().await;
-    admin.unlock("cloud-migration", held.token).await.expect("its own");
+    admin.unlock("cloud-migration", held.token).await.expect("the token is current");
     fixture.start("locks", SLOW_ARGS).await;
     fixture.wait_status("frozen", is_frozen).await;
     let refused = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
-    assert!(refused.expect_err("the job has it").to_string().contains("migration 2"));
+    assert!(refused.expect_err("the job holds the lock").to_string().contains("migration 2"));
     assert_eq!(fixture.wait_finished().await["state"], "done");
-    // Long before it would run out, which takes 15 s.
+    // The 5 s wait is much shorter than the lock's TTL of 15 s, so this succeeds only if the job released it.
     let acquired = admin.lock("cloud-migration", "an operator", ttl, Duration::from_secs(5)).await;
-    acquired.expect("the job gives it back");
+    acquired.expect("the job releases the lock");
 }
 
-/// Scenario 20: no key, secret or presigned URL anywhere.
+/// No access key, secret, token or presigned URL appears in any response or log.
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_never_appear_in_responses_or_logs() {
     use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
@@ -316,25 +328,25 @@ async fn secrets_never_appear_in_responses_or_logs() {
             fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
         let mut grpc = MigrationServiceClient::new(service);
         let get = GetRequest { id: 0, stale: true };
-        output += &format!("{:?}", grpc.get(get).await.expect("answers"));
+        output += &format!("{:?}", grpc.get(get).await.expect("a response"));
         let list = ListRequest { stale: true, ..ListRequest::default() };
-        output += &format!("{:?}", grpc.list(list).await.expect("answers"));
+        output += &format!("{:?}", grpc.list(list).await.expect("a response"));
         let files = FilesRequest { id: 1, from: 0, limit: 0, stale: true };
-        let files = grpc.files(files).await.expect("answers").into_inner();
+        let files = grpc.files(files).await.expect("a response").into_inner();
         for file in &files.files {
             let parts = PartsRequest { id: 1, file: file.index };
-            output += &format!("{:?}", grpc.parts(parts).await.expect("answers"));
+            output += &format!("{:?}", grpc.parts(parts).await.expect("a response"));
         }
         output += &format!("{files:?}");
     }
     for command in [&["migration", "status"][..], &["--json", "migration", "list"], &["--json", "status"]] {
         output += &fixture.cluster.flotilla(command).await.stdout;
     }
-    // Something that must be found, or nothing was looked through.
+    // Guard against a vacuous search: the output must contain the job's details.
     assert!(output.contains(&store.url) && output.contains("timeline"), "{output}");
     for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature", "X-Amz-Credential", super::object_store::TOKEN]
     {
-        assert!(!output.contains(secret), "{secret} is in what was answered");
+        assert!(!output.contains(secret), "{secret} is in a response");
         assert!(!fixture.logs().contains(secret), "{secret} is in a log");
         assert!(!store.log().contains(secret), "{secret} is in the store's log");
     }

@@ -1,8 +1,8 @@
-//! Cloud migrations of real processes to a real S3 server and back, from the command line. Without SeaweedFS the tests
-//! say that they did not run.
+//! Cloud migration (backup and restore) through the CLI, against a real S3 server. The tests report
+//! themselves as skipped if SeaweedFS is not installed.
 //!
-//! Not checked here: what the files hold (`flotilla migration verify --deep` does, and is itself tested in `objstore`), and
-//! faults of single requests to the store (also tested there).
+//! The contents of dump files are checked by `flotilla migration verify --deep`. That check itself, and
+//! faults of individual object store requests, are tested in the `objstore` crate.
 
 mod bench;
 mod consistency;

@@ -1,5 +1,6 @@
-//! All nodes of a group die while it is dumped: nobody is waited for without end, and the others serve again. And a node that is
-//! drained is not called safe to stop while it alone has files.
+//! Losing nodes during a migration. If all nodes of a group die during the dump, the job fails within a
+//! bounded time and the other groups thaw. A draining node is not reported safe to stop while it holds files
+//! to upload.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use flotilla_types::ShardId;
 
 use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 
-/// While it is frozen and, with `pinned`, after the thaw.
+/// The nodes die during the freeze with `--freeze-until=dumped`, and after the thaw with `pinned`.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_fails_when_all_nodes_of_a_group_die() {
     let Some(store) = TestStore::start() else { return };
@@ -18,7 +19,7 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4, 5])]).await;
     let config = cluster.config(&client).await;
-    let group1_shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("it has shards");
+    let group1_shard = (0..4).find(|shard| config.owner(ShardId(*shard)).get() == 1).expect("a shard");
     let key = key_in_shard(group1_shard, 4, 0);
     let fixture = MigrationFixture { store, cluster };
     fixture.fill(4000).await;
@@ -43,13 +44,14 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
         );
         fixture.cluster.kill9(&[4, 5]);
         let started = Instant::now();
-        let final_status = fixture.wait_status("over", |status| status["state"] == "error").await;
+        let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
         assert_eq!(final_status["error"]["code"], "node_lost", "{final_status}");
         assert_eq!(
             (&final_status["error"]["phase"], &final_status["error"]["retryable"]),
             (&"dump".into(), &true.into())
         );
-        // 4 s while writes wait for it; 30 times 500 ms when they do not.
+        // The job waits for the freeze timeout (4 s) while writes are blocked, and otherwise for 30 times the
+        // node timeout (15 s).
         let limit = Duration::from_secs(if freeze_until == "dumped" { 12 } else { 25 });
         assert!(started.elapsed() < limit, "{freeze_until}: {:?}", started.elapsed());
         let started = Instant::now();
@@ -75,14 +77,18 @@ async fn drain_waits_for_pending_uploads() {
     let node = observed["groups"][0]["node"].to_string();
     fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["is being drained"]);
     let reason = format!("group 1 stays on node {node} while migration {} needs it", observed["id"]);
-    eventually("it is said what the drain waits for", TIMEOUT, async || {
+    eventually("`ctl nodes` explains why the drain is waiting", TIMEOUT, async || {
         let output = fixture.cluster.flotilla(&["ctl", "nodes"]).await.stdout;
         if output.contains(&reason) { Ok(()) } else { Err(output) }
     })
     .await;
-    fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["2 replicas are to go"]);
+    fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["2 replicas remaining"]);
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &[]);
-    fixture.cluster.flotilla(&["ctl", "drain", &node, "--wait"]).await.expect(0, &["safe to stop"]);
+    fixture
+        .cluster
+        .flotilla(&["ctl", "drain", &node, "--wait"])
+        .await
+        .expect(0, &["hosts no replicas", "safe to stop"]);
     fixture.wait_finished().await;
     fixture.assert_cleaned_up("drained").await;
 }

@@ -1,4 +1,4 @@
-//! The store: it dies, it is slow on purpose, and it is hidden behind a migration store.
+//! Uploads through a migration store, across an object store restart, and under rate limits.
 
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::fixture::{MigrationFixture, TIMEOUT, TestStore, is_in_state};
 
-/// What a migration store wants to be shown.
+/// The token that the migration store requires from its clients.
 pub const TOKEN: &str = "store-token-of-the-test";
 
-/// `flotilla_path migration-store`, as a process.
+/// A `flotilla migration-store` process. Dropping it kills the process.
 pub struct MigrationStore {
     pub url: String,
     log: PathBuf,
@@ -22,7 +22,7 @@ pub struct MigrationStore {
 }
 
 impl MigrationStore {
-    /// In front of the bucket. Whoever wants something needs the token, which is in the file with the keys from now on.
+    /// Starts a migration store in front of the bucket, and adds its token to the default credentials file.
     pub fn start(store: &TestStore) -> Self {
         let mut credentials = std::fs::read_to_string(store.credentials_file()).expect("reads");
         if !credentials.contains(TOKEN) {
@@ -35,17 +35,17 @@ impl MigrationStore {
         let mut command = command_with_pdeathsig(&flotilla_path());
         command.args(["migration-store", &store.url("stores"), "--listen", &address]);
         command.args(["--credentials-file", &store.credentials_file()]).stdin(Stdio::null());
-        command.stdout(file.try_clone().expect("a file can be shared")).stderr(file);
+        command.stdout(file.try_clone().expect("the log handle can be cloned")).stderr(file);
         let child = command.spawn().expect("the binary can be started");
         let started = Instant::now();
         while std::net::TcpStream::connect(&address).is_err() {
-            assert!(started.elapsed() < TIMEOUT, "the migration store does not listen");
+            assert!(started.elapsed() < TIMEOUT, "the migration store is not listening");
             std::thread::sleep(Duration::from_millis(20));
         }
         Self { url: format!("http://{address}"), log, child, _dir: dir }
     }
 
-    /// What it has said.
+    /// Returns the process's log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -58,7 +58,7 @@ impl Drop for MigrationStore {
     }
 }
 
-/// Scenario 1 once more: a whole flow through a migration store, each file in one piece, and back.
+/// A full backup and restore through a migration store, without multipart uploads.
 #[tokio::test(flavor = "multi_thread")]
 async fn dump_round_trips_via_migration_store() {
     let Some(store) = TestStore::start() else { return };
@@ -70,22 +70,21 @@ async fn dump_round_trips_via_migration_store() {
     let MigrationFixture { store, cluster } = fixture;
     drop(cluster);
     let fixture = MigrationFixture::empty(store, 3, &[(1, &[1, 2, 3])]).await;
-    fixture.restore("whole").await.expect(0, &["the cluster serves"]);
+    fixture.restore("whole").await.expect(0, &["the cluster is serving"]);
     assert_eq!(fixture.export().await, exported);
 }
 
-/// Scenario 9: the store is killed in the middle of an upload, and comes back.
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_survives_object_store_restart() {
     let Some(store) = TestStore::start_dedicated() else { return };
     let mut fixture = MigrationFixture::with_store(store).await;
-    // Slow enough that files are left when the store has been away for a while.
+    // Slow enough that the upload is still unfinished during the outage.
     fixture.start("killed", &["--codec=none", "--upload-bytes-per-second=500000"]).await;
     let before = fixture.wait_status("upload", |status| is_in_state(status, "upload")).await;
     fixture.store.kill();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let during_outage = fixture.status().await;
-    assert_eq!(during_outage["state"], "upload", "it is waited for: {during_outage}");
+    assert_eq!(during_outage["state"], "upload", "the job must wait for the store: {during_outage}");
     assert!(
         during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64(),
         "killed too late"
@@ -98,23 +97,23 @@ async fn upload_survives_object_store_restart() {
     fixture.assert_cleaned_up("killed").await;
 }
 
-/// When the record entered a state, in milliseconds.
+/// Returns the time of an event in the job's timeline, in milliseconds.
 fn event_time_ms(status: &Value, event_name: &str) -> u64 {
     let timeline = status["timeline"].as_array().expect("events");
-    let event = timeline.iter().find(|event| event["what"] == event_name);
+    let event = timeline.iter().find(|event| event["description"] == event_name);
     event.and_then(|event| event["at"].as_u64()).unwrap_or_else(|| panic!("no {event_name:?} in {status}"))
 }
 
-/// Scenario 18: the rates that were asked for hold within a tenth: never faster, and as fast as that.
+/// The dump and upload rates must be neither more than 10% above their limits nor more than 10% below.
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limits_hold_within_ten_percent() {
     const RATE: f64 = 1_500_000.0;
     let Some(store) = TestStore::start() else { return };
-    // One group, so that one node dumps and sends all.
+    // With one group, a single node dumps and uploads everything.
     let fixture = MigrationFixture::empty(store, 4, &[(1, &[1, 2, 3])]).await;
     fixture.fill(12_000).await;
     let mut attempts = Vec::new();
-    // Slower than asked for is what a machine that has no time is; three in a row, and it is the program.
+    // A busy host can make one attempt too slow. Three slow attempts in a row indicate a bug.
     for attempt in 0..3 {
         let prefix = format!("rate{attempt}");
         let limits = ["--dump-bytes-per-second=1500000", "--upload-bytes-per-second=1500000", "--codec=none"];
@@ -127,11 +126,11 @@ async fn rate_limits_hold_within_ten_percent() {
             final_status[bytes].as_f64().expect("bytes") / seconds / RATE
         };
         let rates = [rate("bytes_planned", "dump", "upload"), rate("bytes_files", "upload", "done")];
-        assert!(rates.iter().all(|rate| *rate <= 1.1), "faster than was asked for: {rates:?}");
+        assert!(rates.iter().all(|rate| *rate <= 1.1), "faster than the rate limit: {rates:?}");
         attempts.push(rates);
         if rates.iter().all(|rate| *rate >= 0.9) {
             return;
         }
     }
-    panic!("slower than was asked for, again and again: {attempts:?}");
+    panic!("every attempt was slower than the rate limit: {attempts:?}");
 }

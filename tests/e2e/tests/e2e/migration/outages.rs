@@ -15,7 +15,7 @@ async fn start_fixture(store: TestStore, env_vars: &[(&str, &str)]) -> Migration
     fixture
 }
 
-/// Starts a slow dump, and takes the store away from under it.
+/// Starts a slow dump, then makes the object store unreachable.
 async fn start_and_disconnect_store(fixture: &MigrationFixture, prefix: &str, extra_args: &[&str]) {
     let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
     fixture.store.write_credentials("keys", SECRET_KEY, &proxy.address());
@@ -24,7 +24,7 @@ async fn start_and_disconnect_store(fixture: &MigrationFixture, prefix: &str, ex
     drop(proxy);
 }
 
-/// Waits until a metric of some nodes together is as wanted.
+/// Waits until the sum of a metric over `nodes` satisfies `predicate`.
 async fn wait_metric(fixture: &MigrationFixture, nodes: &[u64], name: &str, predicate: impl Fn(u64) -> bool) {
     eventually(name, TIMEOUT, async || {
         let mut sum = 0;
@@ -43,33 +43,39 @@ async fn store_outage_does_not_prolong_the_freeze() {
     start_and_disconnect_store(&fixture, "gone", &[]).await;
     fixture.wait_writable().await;
     let status = fixture.status().await;
-    assert_eq!(status["state"], "dump", "the store is still waited for: {status}");
+    assert_eq!(status["state"], "dump", "the job must still wait for the store: {status}");
     assert_eq!(status["files_dumped"], status["files"], "{status}");
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
     assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("gone").await;
-    assert_eq!(fixture.store.manifest("gone")["sums"]["data"]["rows"], 4000, "nothing from after the thaw");
+    assert_eq!(
+        fixture.store.manifest("gone")["sums"]["data"]["rows"],
+        4000,
+        "no write after the thaw is dumped"
+    );
 }
 
-/// Whoever asked for a freeze to the end gets an end; and hears of it, although the store can never be tidied up.
+/// Even with `--freeze-until=done` the freeze is bounded. `watch` reports the failure and exits, although the
+/// cleanup of the store can never finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_until_done_times_out_during_store_outage() {
     let Some(store) = TestStore::start() else { return };
     let fixture = start_fixture(store, &[]).await;
     start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout-ms=10000"]).await;
     wait_metric(&fixture, &[1], "migration_read_only_milliseconds", |ms| ms > 0).await;
-    assert_eq!(fixture.status().await["freeze"]["read_only_ms"], Value::Null, "it is told while it lasts");
+    assert_eq!(fixture.status().await["freeze"]["read_only_ms"], Value::Null, "the freeze has not ended yet");
     let watched = tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&["migration", "watch"])).await;
-    let reason = "given up after 10000 ms, since writers wait";
+    let reason = "stopped retrying after 10000 ms because writes are blocked";
     let expected_text =
-        ["error target_unreachable in dump", reason, "retry may help", "to tidy up", "object store"];
-    watched.expect("it ends before the store's own two minutes").expect(1, &expected_text);
+        ["error target_unreachable in dump", reason, "retry` may succeed", "cleanup pending", "object store"];
+    watched.expect("the job fails before the usual 2 minutes of retries").expect(1, &expected_text);
     fixture.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
     wait_metric(&fixture, &[1, 2, 3], "migration_errors", |errors| errors == 1).await;
     wait_metric(&fixture, &[1], "migration_cleanup_pending", |pending| pending == 1).await;
 }
 
-/// The command as it is first typed, with keys in the nodes' environment; one of them is dead, and will never say that it has tidied up.
+/// The simplest form of the command, with credentials from the nodes' environment. One node is down and never
+/// confirms its cleanup, which must not block `--wait`.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     let Some(store) = TestStore::start() else { return };
@@ -84,13 +90,15 @@ async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     fixture.cluster.stop(&[3]).await;
     let args = ["migration", "start", &url, "--wait"];
     let waited = tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&args)).await;
-    waited.expect("the dead are not waited for").expect(0, &["done, 100 %", "to tidy up: node 3"]);
+    waited
+        .expect("--wait ignores the stopped node")
+        .expect(0, &["done, 100 %", "cleanup pending: delete local files on node 3"]);
     let args = ["migration", "verify", &url, "--deep"];
     run_with_env(&args, std::process::Stdio::null(), &credentials).await.expect(0, &["every byte was read"]);
     assert!(!fixture.logs().contains(SECRET_KEY));
 
     let status = fixture.status().await;
-    let number = |value: &Value| value.as_u64().filter(|number| *number > 0).expect("more than nothing");
+    let number = |value: &Value| value.as_u64().filter(|number| *number > 0).expect("a positive number");
     let read_only_ms = number(&status["freeze"]["read_only_ms"]);
     wait_metric(&fixture, &[1], "migration_read_only_milliseconds", |ms| ms == read_only_ms).await;
     wait_metric(&fixture, &[1, 2], "backup_duration_milliseconds", |ms| ms >= read_only_ms).await;

@@ -21,7 +21,7 @@ async fn wait_metric_positive(fixture: &MigrationFixture, name: &str) {
     .await;
 }
 
-/// An upload loses its store and is called off. After that shards move again.
+/// An upload loses its object store and is cancelled. Afterwards, shard moves work again.
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_and_metrics_track_an_upload_until_cancelled() {
     let Some(store) = TestStore::start() else { return };
@@ -31,33 +31,34 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
         MigrationFixture::with_cluster(store, Cluster::builder().shards(2).http(), &[(1, &[1]), (2, &[2])])
             .await;
     fixture.fill(4000).await;
-    // A file takes twenty seconds.
+    // At this rate each file takes twenty seconds.
     let slow = ["--upload-bytes-per-second=50000", "--multipart-bytes=1000", "--freeze-until=done"];
-    fixture.start("told", &slow).await;
-    fixture.wait_multipart_upload("told").await;
+    fixture.start("watched", &slow).await;
+    fixture.wait_multipart_upload("watched").await;
     wait_metric_positive(&fixture, "upload_speed_bytes_per_second").await;
 
-    // This node sends, so it knows the record.
+    // Node 1 is uploading, so it already knows about the job.
     let service = fixture
         .cluster
         .env()
         .network
         .connect(&fixture.cluster.node(1).spec().listen, ConnectionClass::Client);
     let mut grpc = MigrationServiceClient::new(service.expect("an address"));
-    let mut stream = grpc.watch(WatchRequest { id: 0 }).await.expect("it may be watched").into_inner();
-    let first = stream.message().await.expect("it is told").expect("there is a migration");
+    let mut stream = grpc.watch(WatchRequest { id: 0 }).await.expect("the watch starts").into_inner();
+    let first = stream.message().await.expect("an update").expect("there is a migration");
     assert!(!first.workers.is_empty(), "{first:?}");
 
     drop(proxy);
     wait_metric_positive(&fixture, "upload_part_retries").await;
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
-    let updates: Vec<_> = timeout(TIMEOUT, stream.try_collect()).await.expect("it ends").expect("well");
+    let updates: Vec<_> =
+        timeout(TIMEOUT, stream.try_collect()).await.expect("the stream ends").expect("no stream error");
     let jobs: Vec<_> = [first].into_iter().chain(updates).filter_map(|update| update.job).collect();
     let mut states: Vec<JobState> = jobs.iter().map(|job| job.state()).collect();
     states.dedup();
     assert_eq!(states, [JobState::Upload, JobState::Cancelled]);
-    assert!(jobs.last().is_some_and(|last| !last.has_pending_work()), "it ended before all was tidied up");
+    assert!(jobs.last().is_some_and(|last| !last.has_pending_work()), "the stream ended before the cleanup");
     wait_metric_positive(&fixture, "uploads_aborted").await;
 
     for gid in ["1", "2"] {

@@ -13,7 +13,7 @@ use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 const START: &str = "POST /api/cloud-migration";
 const GET_LATEST: &str = "GET /api/cloud-migration";
 const CANCEL: &str = "PUT /api/cloud-migration/cancel";
-/// Read-only to the end, and slow enough to be caught in dump and in upload.
+/// Keeps the freeze until the end, with rate limits low enough to observe the dump and upload states.
 const LONG_FREEZE_ARGS: &[&str] = &[
     "--skip-preflight",
     "--freeze-until=done",
@@ -24,15 +24,16 @@ const LONG_FREEZE_ARGS: &[&str] = &[
 struct RestFixture {
     fixture: MigrationFixture,
     client: Client,
-    /// Of group 1.
+    /// A key of group 1.
     key: String,
-    /// Has group 2 for itself: while it is dead, no migration gets out of its setup.
+    /// The only node of group 2. While it is down, a migration cannot leave the setup state.
     group2_node: u64,
-    /// Neither `group2_node` nor, at first, the controller's leader.
+    /// A node that is neither `group2_node` nor the initial controller leader.
     other_node: u64,
 }
 
-/// Scenarios 2 and 3, 7 in setup, and 20 over HTTP.
+/// Covers concurrent starts, cancellation in each state, an owner crash during setup, and secrets in HTTP
+/// responses.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_starts_and_cancels_via_rest() {
     let Some(api) = RestFixture::start().await else { return };
@@ -71,13 +72,14 @@ impl RestFixture {
         Some(Self { fixture, client, key, group2_node, other_node })
     }
 
-    /// An operator has the lock, so that the winner stays where it begins until everybody has asked.
+    /// Holds the migration lock, so that the winning job stays in `init` until all requests have been
+    /// answered.
     async fn assert_one_concurrent_start_wins(&self) {
         let (store, cluster) = (&self.fixture.store, &self.fixture.cluster);
         assert_eq!(cluster.http(1, GET_LATEST, "").await, (204, String::new()));
         let (admin, ttl) = (self.client.admin(), Duration::from_secs(60));
         let held = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
-        let held = held.expect("nobody has it");
+        let held = held.expect("the lock is free");
         let (url, credentials) = (store.url("many"), store.credentials_file());
         let body =
             json!({ "target": url, "credentials_file": credentials, "skip_preflight": true }).to_string();
@@ -92,10 +94,10 @@ impl RestFixture {
             "{responses:?}"
         );
         self.cancel(2, "init").await;
-        admin.unlock("cloud-migration", held.token).await.expect("its own");
+        admin.unlock("cloud-migration", held.token).await.expect("the token is current");
     }
 
-    /// Calls off what goes on, at this node. Gives how long a write waited for the thaw.
+    /// Cancels the active job through `node`. Returns how long a write then had to wait for the thaw.
     async fn cancel(&self, node: u64, state: &str) -> Duration {
         let cluster = &self.fixture.cluster;
         assert_eq!(cluster.http(node, CANCEL, "").await, (200, "1".to_owned()), "in {state}");
@@ -108,15 +110,16 @@ impl RestFixture {
         let status = self.fixture.status().await;
         let (expected_event, events) = (format!("cancelled in {state}"), status["timeline"].as_array());
         let is_in_timeline =
-            events.is_some_and(|events| events.iter().any(|event| event["what"] == expected_event));
+            events.is_some_and(|events| events.iter().any(|event| event["description"] == expected_event));
         assert!(is_in_timeline && status["state"] == "cancelled", "not {expected_event}: {status}");
         assert_eq!(cluster.http(node, CANCEL, "").await, (200, "0".to_owned()), "in {state}");
         waited
     }
 
-    /// Waits until the metrics of the node that sends group 2 say so.
+    /// Waits until the in-flight parts gauge of group 2's uploader is nonzero, or zero if `expect_in_flight`
+    /// is false.
     async fn wait_parts_in_flight(&self, expect_in_flight: bool) {
-        eventually("the gauge tells what is in flight", TIMEOUT, async || {
+        eventually("the in-flight parts gauge has the expected value", TIMEOUT, async || {
             let (_, metrics) = self.fixture.cluster.http(self.group2_node, "GET /metrics", "").await;
             if metrics.contains("upload_parts_in_flight 0\n") == expect_in_flight {
                 Err(metrics)
@@ -127,7 +130,7 @@ impl RestFixture {
         .await;
     }
 
-    /// Starts one that has frozen group 1 and waits for group 2, whose node is dead.
+    /// Starts a job and waits until it has frozen group 1. It then waits for group 2, whose node is down.
     async fn start_half_frozen(&self, prefix: &str) -> Value {
         self.fixture.start(prefix, &["--skip-preflight"]).await;
         let is_half_frozen =
@@ -135,10 +138,10 @@ impl RestFixture {
         self.fixture.wait_status("half frozen", is_half_frozen).await
     }
 
-    /// Whoever comes next goes on with the very freeze that it finds.
+    /// The next owner must continue with the existing freeze instead of starting a new one.
     async fn assert_survives_owner_crash_in_setup(&self) {
         let before = self.start_half_frozen("orphan").await;
-        let owner = before["owner"]["node"].as_u64().expect("somebody froze group 1");
+        let owner = before["owner"]["node"].as_u64().expect("the job has an owner");
         self.fixture.cluster.kill9(&[owner]);
         self.fixture.cluster.restart(&[owner, self.group2_node]);
         let final_status = self.fixture.wait_finished().await;
@@ -153,7 +156,7 @@ impl RestFixture {
             "{final_status}"
         );
         let index = |status: &Value| status["groups"][0]["frozen_index"].as_u64();
-        assert_eq!(index(&final_status), index(&before), "group 1 was frozen anew: {final_status}");
+        assert_eq!(index(&final_status), index(&before), "group 1 was frozen again: {final_status}");
         self.fixture.verify("orphan").await;
         self.fixture.assert_cleaned_up("orphan").await;
     }
@@ -163,7 +166,7 @@ impl RestFixture {
             let (_, newest) = self.fixture.cluster.http(node, GET_LATEST, "").await;
             let (_, metrics) = self.fixture.cluster.http(node, "GET /metrics", "").await;
             let served = newest + &metrics;
-            // Something that must be found, or nothing was looked through.
+            // Guard against a vacuous search: the responses must contain the job's details.
             assert!(served.contains("s3://") && served.contains("flotilla_migration_progress"), "{served}");
             for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-"] {
                 assert!(!served.contains(secret), "node {node} serves {secret}");

@@ -1,4 +1,4 @@
-//! A dump comes back, whole or not at all.
+//! Restore is atomic: a cluster serves either all of a dump or none of it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use flotilla_test_support::seaweed::SECRET_KEY;
 
 const KEYS: u64 = 12_000;
 
-/// A dump of three groups, and the cluster gone.
+/// Dumps a cluster of three groups and shuts the cluster down. Returns the store and the dumped rows.
 async fn create_dump(prefix: &str) -> Option<(TestStore, std::collections::BTreeMap<String, String>)> {
     let fixture = MigrationFixture::empty(TestStore::start()?, 8, THREE_GROUPS).await;
     fixture.fill(KEYS).await;
@@ -22,24 +22,24 @@ async fn create_dump(prefix: &str) -> Option<(TestStore, std::collections::BTree
         client.append(format!("key{i}"), "x").await.expect("appends");
         client.delete(format!("key{}", 100 + i)).await.expect("deletes");
     }
-    client.put_with_ttl("mortal", "x", Duration::from_secs(3600)).await.expect("puts");
+    client.put_with_ttl("expiring", "x", Duration::from_secs(3600)).await.expect("puts");
     let exported = fixture.export().await;
     assert_eq!(exported.len() as u64, KEYS - 50 + 1);
     fixture.try_start(prefix, FAST_ARGS).await.expect(0, &["done"]);
     Some((fixture.store, exported))
 }
 
-/// What a client sees of one key while a restore goes on, in order, without repetitions.
+/// Polls one key during a restore and returns the sequence of distinct results.
 async fn observe_key(client: Client, key: &str, should_stop: impl Fn(&[&str]) -> bool) -> Vec<&'static str> {
     let mut states = Vec::new();
     while !should_stop(&states) {
         let state = match client.get(key.to_owned()).await {
             Ok(None) => "absent",
-            Ok(Some(_)) => "there",
+            Ok(Some(_)) => "present",
             Err(ClientError::Timeout { last_error, .. }) if last_error.contains("being restored") => {
                 "refused"
             }
-            // A node was killed, or all are busy: that says nothing of the key.
+            // A killed or overloaded node gives no information about the key.
             Err(ClientError::Timeout { .. } | ClientError::Unreachable { .. }) => continue,
             Err(error) => panic!("{error}"),
         };
@@ -50,12 +50,14 @@ async fn observe_key(client: Client, key: &str, should_stop: impl Fn(&[&str]) ->
     states
 }
 
-/// Scenario 13: three groups come back as five, with other shards; a node dies meanwhile, and nothing is served before all is.
+/// Restores three groups into five with a different number of shards, and kills the driving node midway. No
+/// key is served until the whole restore is done.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_into_more_groups_is_atomic_despite_a_crash() {
     let Some((store, exported)) = create_dump("three").await else { return };
     let source = store.manifest("three")["cluster"].clone();
-    // It stands still half-way until a reader was refused and the node is dead, however fast it is.
+    // Stall the download midway until a read has been refused and the node has been killed, so that the test
+    // does not depend on timing.
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
     proxy.hold_responses_after(KEYS * 250);
     store.write_credentials("keys", SECRET_KEY, &proxy.address());
@@ -70,11 +72,11 @@ async fn restore_into_more_groups_is_atomic_despite_a_crash() {
     let restoring = async {
         let killing = async {
             let started = Instant::now();
-            while !refused.load(Ordering::Relaxed) || !fixture.logs().contains("restore begun") {
+            while !refused.load(Ordering::Relaxed) || !fixture.logs().contains("restore started") {
                 assert!(started.elapsed() < TIMEOUT, "the restore does not begin");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            // The first endpoint is asked first: it is the one that drives.
+            // The CLI tries the first endpoint first, so node 1 drives the restore.
             fixture.cluster.kill9(&[1]);
             proxy.heal();
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -85,21 +87,21 @@ async fn restore_into_more_groups_is_atomic_despite_a_crash() {
         output
     };
     let (output, states) = tokio::join!(restoring, observing);
-    let output = output.expect(0, &["restored", "the cluster serves"]);
-    assert!(output.stderr.contains("broke off"), "the node was killed too late: {}", output.stderr);
+    let output = output.expect(0, &["restored", "the cluster is serving"]);
+    assert!(output.stderr.contains("was interrupted"), "the node was killed too late: {}", output.stderr);
     let (absent, rest) = states.split_at(usize::from(states[0] == "absent"));
     assert!(absent.len() <= 1 && rest[0] == "refused", "{states:?}");
     assert!(!rest.contains(&"absent"), "an empty cluster was served after the restore had begun: {states:?}");
 
     assert_eq!(fixture.export().await, exported, "the same keys and values");
     let client = fixture.cluster.client().await;
-    assert_ne!(Value::String(client.cluster().to_string()), source, "a cluster of its own");
-    client.put("after", "x").await.expect("it is writable");
-    fixture.restore("three").await.expect(0, &["restored here before"]);
+    assert_ne!(Value::String(client.cluster().to_string()), source, "the cluster keeps its own id");
+    client.put("after", "x").await.expect("the restored cluster is writable");
+    fixture.restore("three").await.expect(0, &["already restored"]);
     assert_eq!(client.get("after").await.expect("reads").map(|found| found.value), Some("x".into()));
 }
 
-/// Files are read where their groups are led. What a node leaves unfinished, the driver finishes.
+/// The driver delegates each file to the leader of its group, and reads the file itself if that node stalls.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_driver_takes_over_files_of_a_paused_node() {
     let Some((store, exported)) = create_dump("silent").await else { return };
@@ -112,27 +114,28 @@ async fn restore_driver_takes_over_files_of_a_paused_node() {
         let reading = async || proxy.is_holding().then_some(()).ok_or("not yet".to_owned());
         eventually("a file is being read", TIMEOUT, reading).await;
         fixture.cluster.node(2).pause();
-        let is_timed_out = || fixture.cluster.node(1).log_text().contains("does not read its files");
+        let is_timed_out = || fixture.cluster.node(1).log_text().contains("delegated read failed");
         let check_timed_out = async || is_timed_out().then_some(()).ok_or("not yet".to_owned());
-        eventually("the driver misses the node", TIMEOUT, check_timed_out).await;
+        eventually("the delegated read times out", TIMEOUT, check_timed_out).await;
         fixture.cluster.node(2).resume();
         proxy.heal();
     };
     let (output, ()) = tokio::join!(fixture.restore("silent"), pausing);
-    let output = output.expect(0, &["the cluster serves"]);
-    assert!(!output.stderr.contains("broke off"), "{}", output.stderr);
+    let output = output.expect(0, &["the cluster is serving"]);
+    assert!(!output.stderr.contains("was interrupted"), "{}", output.stderr);
     assert!(files_read_by_leaders(&fixture) < 8);
     assert_eq!(fixture.export().await, exported);
 }
 
-/// Of the restore that was published.
+/// Returns the number of files that group leaders read, from the log line of the published restore.
 fn files_read_by_leaders(fixture: &MigrationFixture) -> u32 {
     let logs = fixture.logs();
     let (_, rest) = logs.split_once("files_read_by_leaders=").expect("a restore was published");
     rest.split_whitespace().next().and_then(|count| count.parse().ok()).expect("a number")
 }
 
-/// Scenario 14, and what else is refused: the file is named, and the cluster is empty and writable at once.
+/// Covers a corrupt file, a truncated file, a newer format and a missing manifest. The error names the cause,
+/// and the cluster immediately serves as empty again.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     let Some((store, exported)) = create_dump("bad").await else { return };
@@ -144,11 +147,11 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     let client = fixture.cluster.client_with_timeout(Duration::from_secs(5)).await;
     let assert_serves_empty = async || {
         let started = Instant::now();
-        assert_eq!(client.get("key7").await.expect("reads"), None, "nothing of it is seen");
-        assert!(started.elapsed() < Duration::from_secs(2), "not at once: {:?}", started.elapsed());
+        assert_eq!(client.get("key7").await.expect("reads"), None, "no partly restored data is visible");
+        assert!(started.elapsed() < Duration::from_secs(2), "the read was slow: {:?}", started.elapsed());
     };
 
-    // In the last bytes of a block's rows: everything before is restored by then.
+    // Corrupt the middle of the last file, so that other data has been restored before the error is found.
     fixture.store.modify_object("bad", &key, |bytes| {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -184,12 +187,12 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
     fixture.restore("nothing").await.expect(1, &["MANIFEST.json"]);
     assert_serves_empty().await;
 
-    // Mended, it goes into the very cluster that refused it.
-    fixture.restore("bad").await.expect(0, &["the cluster serves"]);
+    // Once repaired, the dump restores into the same cluster that rejected it.
+    fixture.restore("bad").await.expect(0, &["the cluster is serving"]);
     assert_eq!(fixture.export().await, exported);
 }
 
-/// The store goes away half-way: the operator hears that nothing is served, and how to get out of that.
+/// The object store fails midway. The error says that the cluster is not serving and how to recover.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_restore_is_reported_and_can_be_abandoned() {
     let Some((store, exported)) = create_dump("open").await else { return };
@@ -199,23 +202,23 @@ async fn interrupted_restore_is_reported_and_can_be_abandoned() {
     let fixture = MigrationFixture::empty(store, 4, &[(1, &[1, 2, 3])]).await;
     let disconnecting = async {
         let check_started =
-            async || fixture.logs().contains("restore begun").then_some(()).ok_or("not yet".to_owned());
+            async || fixture.logs().contains("restore started").then_some(()).ok_or("not yet".to_owned());
         eventually("the restore begins", TIMEOUT, check_started).await;
         drop(proxy);
     };
     let (output, ()) = tokio::join!(fixture.restore("open"), disconnecting);
-    output.expect(1, &["target_unreachable", "stays open", "--abandon", "may help later"]);
+    output.expect(1, &["target_unreachable", "stays open", "--abandon", "a retry may succeed"]);
     let client = fixture.cluster.client_with_timeout(Duration::from_secs(1)).await;
-    assert!(client.get("key7").await.is_err(), "something is served");
-    fixture.cluster.flotilla(&["migration", "restore", "--abandon"]).await.expect(0, &["given up"]);
+    assert!(client.get("key7").await.is_err(), "an open restore must not serve reads");
+    fixture.cluster.flotilla(&["migration", "restore", "--abandon"]).await.expect(0, &["restore abandoned"]);
     assert!(fixture.export().await.is_empty());
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
-    fixture.restore("open").await.expect(0, &["the cluster serves"]);
+    fixture.restore("open").await.expect(0, &["the cluster is serving"]);
     assert!(files_read_by_leaders(&fixture) > 0, "the driver read all files itself");
     assert_eq!(fixture.export().await, exported);
 }
 
-/// A cluster in use refuses a restore, and notices nothing of it.
+/// The refused restore must not disturb concurrent writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_into_non_empty_cluster_is_refused() {
     let Some(store) = TestStore::start() else { return };

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
 
-/// Scenario 7 in upload: the owner and the node that sends die at once. No more is sent again than was in flight.
+/// The job's owner and the uploading node die together. Only the part that was in flight is sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_upload_skips_completed_parts() {
     assert_upload_resumes(|store| store).await;
@@ -29,7 +29,7 @@ async fn resumed_upload_via_migration_store_skips_completed_parts() {
 async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     const PART_BYTES: u64 = 5 << 20;
     let Some(store) = TestStore::start() else { return };
-    // Nothing but a counter.
+    // The proxy injects no faults. It only counts bytes.
     let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
     store.write_credentials("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
@@ -51,30 +51,31 @@ async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     fixture.cluster.restart(&victims);
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
-    // One part was in flight. The rest is plan, manifest and the heads of requests.
+    // Allow for one part in flight, and 500 kB for the plan, the manifest and the request headers.
     let (sent, limit) = (proxy.bytes_sent(), length + PART_BYTES + 500_000);
     assert!((length..limit).contains(&sent), "{sent} bytes were sent for a file of {length}");
     let mut resumes = 0;
     for node in fixture.cluster.nodes() {
         resumes += fixture.cluster.metric(node, "upload_resumes").await;
     }
-    assert!(resumes > 0, "no node says that it took the upload up");
+    assert!(resumes > 0, "no node reports a resumed upload");
     fixture.verify("parts").await;
     fixture.assert_cleaned_up("parts").await;
 }
 
-/// The files of group 1 that are made: of each what it holds, and under which assignment it was made last.
+/// Returns the dumped files of group 1 by index, each with its metadata and the number of the assignment that
+/// last dumped it.
 async fn dumped_files(fixture: &MigrationFixture, node: u64, id: u64) -> BTreeMap<u32, (FileMeta, u32)> {
     let address = &fixture.cluster.node(node).spec().listen;
     let service =
         fixture.cluster.env().network.connect(address, ConnectionClass::Client).expect("an address");
     let request = FilesRequest { id, from: 0, limit: 0, stale: true };
-    let response = MigrationServiceClient::new(service).files(request).await.expect("answers");
+    let response = MigrationServiceClient::new(service).files(request).await.expect("a response");
     let group_files = response.into_inner().files.into_iter().filter(|file| file.gid == 1);
     group_files.filter_map(|file| Some((file.index, (file.meta?, file.dump_assignment)))).collect()
 }
 
-/// Scenario 8: the node that dumps a group dies, for good, and another replica makes its files again, byte for byte.
+/// The node that dumps a group dies and stays down. Another replica dumps the same files, byte for byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_replica_dumps_identical_files() {
     let Some(fixture) = MigrationFixture::new().await else { return };
@@ -85,14 +86,14 @@ async fn another_replica_dumps_identical_files() {
     assert!(group["files_dumped"].as_u64() < group["files"].as_u64(), "killed too late: {observed}");
     let dead = group["node"].as_u64().expect("assigned");
     fixture.cluster.kill9(&[dead]);
-    let survivor = fixture.cluster.nodes().into_iter().find(|node| *node != dead).expect("there are three");
-    let before = eventually("a replica of the controller knows of that file", TIMEOUT, async || {
+    let survivor = fixture.cluster.nodes().into_iter().find(|node| *node != dead).expect("three nodes");
+    let before = eventually("the survivor's controller replica lists the file", TIMEOUT, async || {
         let files = dumped_files(&fixture, survivor, id).await;
-        if files.is_empty() { Err(format!("node {survivor} does not")) } else { Ok(files) }
+        if files.is_empty() { Err(format!("node {survivor} lists no file")) } else { Ok(files) }
     })
     .await;
     let is_finished = |status: &Value| status["state"] == "done" || status["state"] == "error";
-    let final_status = fixture.wait_status("over", is_finished).await;
+    let final_status = fixture.wait_status("finished", is_finished).await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     assert_ne!(final_status["groups"][0]["node"], dead, "{final_status}");
     fixture.cluster.restart(&[dead]);
@@ -101,26 +102,27 @@ async fn another_replica_dumps_identical_files() {
     for (index, (dumped, assignment)) in before {
         let (redumped, later_assignment) = &after[&index];
         assert_eq!(*redumped, dumped, "file {index}");
-        assert!(*later_assignment > assignment, "file {index} was not made again");
+        assert!(*later_assignment > assignment, "file {index} was not dumped again");
     }
-    // What lies in the store is what the dead node had said.
+    // The uploaded files must match the checksums that the dead node had recorded.
     fixture.verify("again").await;
     fixture.assert_cleaned_up("again").await;
 }
 
-/// The same, of a node that had made all its files while another group is still being dumped: they go with it, and once the groups are
-/// thawed nobody could make them.
+/// A node dies after dumping all its files, while another group is still being dumped. Its files must be
+/// dumped again before the thaw, because the frozen state is gone afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_files_are_dumped_again_before_thaw() {
     let Some(store) = TestStore::start() else { return };
     // One group has two shards and takes twice as long.
     let fixture = MigrationFixture::empty(store, 3, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     fixture.fill(8000).await;
-    // Nodes dump what they do not lead. Without this one might get both groups, and be done with them at the same moment.
+    // A node dumps groups that it does not lead. Without distinct leaders, one node might dump both groups
+    // and finish them at the same moment.
     for (gid, node) in [("1", "1"), ("2", "2")] {
         fixture.cluster.flotilla(&["ctl", "transfer-leader", gid, node]).await.expect(0, &[]);
     }
-    fixture.start("made", &["--node-timeout-ms=1000", "--dump-bytes-per-second=300000"]).await;
+    fixture.start("lost", &["--node-timeout-ms=1000", "--dump-bytes-per-second=300000"]).await;
     let is_dumped =
         |group: &Value| group["files"].as_u64() > Some(0) && group["files_dumped"] == group["files"];
     let dumped_group =
@@ -130,20 +132,21 @@ async fn lost_files_are_dumped_again_before_thaw() {
     let dead = dumped_group(&observed).expect("seen")["node"].as_u64().expect("assigned");
     fixture.cluster.kill9(&[dead]);
     let is_finished = |status: &Value| status["state"] == "done" || status["state"] == "error";
-    let final_status = fixture.wait_status("over", is_finished).await;
+    let final_status = fixture.wait_status("finished", is_finished).await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     fixture.cluster.restart(&[dead]);
     fixture.wait_finished().await;
-    fixture.verify("made").await;
-    fixture.assert_cleaned_up("made").await;
+    fixture.verify("lost").await;
+    fixture.assert_cleaned_up("lost").await;
 }
 
-/// What nodes have dumped rots on their disks while it is being sent. It is made again from the frozen state, and what arrives is whole.
+/// Dump files are corrupted on the local disks during the upload. They must be dumped again, so that the
+/// uploaded backup is intact.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_local_files_are_dumped_again() {
     let Some(fixture) = MigrationFixture::new().await else { return };
-    fixture.start("rotten", &["--codec=none", "--upload-bytes-per-second=1000000"]).await;
-    let observed = fixture.wait_status("on its way", |status| status["state"] == "upload").await;
+    fixture.start("corrupt", &["--codec=none", "--upload-bytes-per-second=1000000"]).await;
+    let observed = fixture.wait_status("upload", |status| status["state"] == "upload").await;
     assert!(observed["bytes_uploaded"].as_u64() < observed["bytes_files"].as_u64(), "too late: {observed}");
     let mut corrupted = 0;
     for node in fixture.cluster.nodes() {
@@ -152,19 +155,19 @@ async fn corrupt_local_files_are_dumped_again() {
             std::fs::read_dir(fixture.cluster.node(node).data_dir().join("migration")).into_iter().flatten();
         for dir in dirs {
             let files = std::fs::read_dir(dir.expect("an entry").path()).into_iter().flatten().flatten();
-            // One may have arrived, and be gone.
+            // A file may have been uploaded and deleted in the meantime.
             corrupted += files.filter(|file| flip_bit(&file.path()).is_ok()).count();
         }
     }
-    assert!(corrupted > 0, "nothing was there any more");
+    assert!(corrupted > 0, "no local file was left to corrupt");
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     assert!(
-        fixture.logs().contains("a local file is made again"),
-        "nobody noticed that {corrupted} files were spoilt"
+        fixture.logs().contains("local dump file is corrupt"),
+        "no node detected the {corrupted} corrupt files"
     );
-    fixture.verify("rotten").await;
-    fixture.assert_cleaned_up("rotten").await;
+    fixture.verify("corrupt").await;
+    fixture.assert_cleaned_up("corrupt").await;
 }
 
 /// Flips a bit in the middle of a file.

@@ -1,4 +1,4 @@
-//! B32: a node that hosts nothing gets its share of the replicas.
+//! Replica balancing: an empty node receives its share of the replicas.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::load::Appenders;
 use flotilla_proto::ctrl_v1::Registry;
 
-/// How many replicas each of four nodes has.
+/// Returns the number of replicas on each of the four nodes.
 fn replicas_per_node(registry: &Registry) -> [usize; 4] {
     [1, 2, 3, 4].map(|node| registry.groups.iter().filter(|group| group.has_replica_on(node)).count())
 }
@@ -19,15 +19,15 @@ async fn replicas_rebalance_onto_empty_node_then_stabilize() {
     let nodes: &[u64] = &[1, 2, 3];
     cluster.join(&client, &[(1, nodes), (2, nodes), (3, nodes)]).await;
     let appenders = Appenders::start(&cluster, 3).await;
-    // With the controller there are twelve replicas.
-    eventually("every node hosts three", Duration::from_secs(60), async || {
+    // Including the controller's, there are twelve replicas.
+    eventually("every node hosts three replicas", Duration::from_secs(60), async || {
         let registry = client.admin().registry().await.map_err(|error| error.to_string())?;
         let is_stable = registry.groups.iter().all(|group| group.change.is_none());
         let hosted = replicas_per_node(&registry);
         if is_stable && hosted == [3; 4] {
             Ok(())
         } else {
-            Err(format!("they host {hosted:?}, at rest: {is_stable}"))
+            Err(format!("replicas per node: {hosted:?}, stable: {is_stable}"))
         }
     })
     .await;

@@ -1,4 +1,4 @@
-//! B29: a drained node gives up all it leads and all it hosts, and is then safe to stop; B31: leaders spread.
+//! Draining a node, after which it hosts no replicas and is safe to stop, and leader balancing.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, ClusterView, eventually, key_in_shard, shards_of};
 use flotilla_e2e::load::Appenders;
 
-/// How many groups each of these nodes leads.
+/// Returns how many of `gids` each of `nodes` leads.
 fn leaders_per_node(view: &ClusterView, gids: &[u64], nodes: &[u64]) -> Vec<usize> {
     let leaders: Vec<u64> = gids.iter().filter_map(|gid| view.leader(*gid)).map(|entry| entry.node).collect();
     nodes.iter().map(|node| leaders.iter().filter(|leader| *leader == node).count()).collect()
@@ -20,10 +20,13 @@ async fn drained_node_is_safe_to_stop() {
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5]), (3, &[3])]).await;
     let appenders = Appenders::start(&cluster, 4).await;
     appenders.wait_for_acks(20).await;
-    // Node 3 has a replica of everything, the controller's and the only one of group 3 included.
-    cluster.flotilla(&["ctl", "drain", "3", "--wait"]).await.expect(0, &["hosts nothing", "safe to stop"]);
-    // The directory says so first; the node tears down what it held as soon as it hears of it.
-    eventually("node 3 has nothing left", Duration::from_secs(10), async || {
+    // Node 3 has a replica of every group, including the controller and the only replica of group 3.
+    cluster
+        .flotilla(&["ctl", "drain", "3", "--wait"])
+        .await
+        .expect(0, &["hosts no replicas", "safe to stop"]);
+    // The registry changes first. The node tears down its replicas when it learns of the change.
+    eventually("node 3 has no replicas", Duration::from_secs(10), async || {
         let view = cluster.view().await;
         let has_replicas = [0, 1, 2, 3].iter().any(|gid| view.replicas(*gid).any(|entry| entry.node == 3));
         if has_replicas { Err(view.describe()) } else { Ok(()) }
@@ -43,7 +46,7 @@ const GIDS: [u64; 6] = [0, 1, 2, 3, 4, 5];
 const NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 8;
 
-/// Five groups and the controller, each on all three nodes.
+/// Starts five groups and the controller, each on all three nodes.
 async fn start_six_groups() -> (Cluster, Client) {
     let cluster = Cluster::builder().shards(SHARDS).setting("balance_leaders_after_ms", 1000).start().await;
     let client = cluster.client().await;
@@ -51,7 +54,7 @@ async fn start_six_groups() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Appenders that keep these groups busy and no others, so many for each.
+/// Starts `appenders_per_group` appenders for each of the `busy` groups, and none for the others.
 async fn keep_busy(
     cluster: &Cluster,
     client: &Client,
@@ -65,22 +68,23 @@ async fn keep_busy(
     Appenders::start_on_keys(cluster, keys, Duration::from_millis(3)).await
 }
 
-/// Waits until nothing is left to spread: even counts alone are not that, while one node leads two busy groups.
+/// Waits until the leaders are balanced. Equal leader counts are not enough: no node may lead two busy
+/// groups.
 async fn wait_leaders_balanced(cluster: &Cluster, busy: &[u64]) -> ClusterView {
-    eventually("every node leads two of six, and at most one busy one", Duration::from_secs(30), async || {
+    eventually("every node leads two groups, at most one busy", Duration::from_secs(30), async || {
         let view = cluster.view().await;
         let (all, busy_counts) =
             (leaders_per_node(&view, &GIDS, NODES), leaders_per_node(&view, busy, NODES));
         if all == [2, 2, 2] && busy_counts.iter().all(|count| *count <= 1) {
             Ok(view)
         } else {
-            Err(format!("they lead {all:?}, busy ones {busy_counts:?}\n{}", view.describe()))
+            Err(format!("leaders per node: {all:?}, busy: {busy_counts:?}\n{}", view.describe()))
         }
     })
     .await
 }
 
-/// Nothing swings back and forth: terms stand still, for longer than groups take to report their loads.
+/// Asserts that the balancer does not oscillate: no term changes for longer than the load reporting interval.
 async fn assert_leaders_stable(cluster: &Cluster, balanced: &ClusterView, appenders: &Appenders) {
     let terms = |view: &ClusterView| GIDS.map(|gid| view.leader(gid).map(|entry| entry.replica.term));
     appenders.wait_for_acks(50).await;
@@ -92,7 +96,7 @@ async fn assert_leaders_stable(cluster: &Cluster, balanced: &ClusterView, append
 async fn leaders_rebalance_after_restart_then_stabilize() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let (cluster, client) = start_six_groups().await;
-    // One busy group is as well off at one node as at another.
+    // With only one busy group, load gives no reason to prefer one node for its leader.
     let appenders = keep_busy(&cluster, &client, &[1], 2).await;
     wait_leaders_balanced(&cluster, &[1]).await;
     cluster.stop(&[2]).await;
@@ -108,8 +112,8 @@ async fn busy_leaders_on_one_node_are_separated_then_stabilize() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let (cluster, client) = start_six_groups().await;
     let initial = wait_leaders_balanced(&cluster, &[]).await;
-    let node_of = |gid: u64| initial.leader(gid).expect("all six are led").node;
-    let node = NODES.iter().find(|node| **node != node_of(0)).expect("there are three");
+    let node_of = |gid: u64| initial.leader(gid).expect("every group has a leader").node;
+    let node = NODES.iter().find(|node| **node != node_of(0)).expect("there are three nodes");
     let busy: Vec<u64> = GIDS.into_iter().filter(|gid| node_of(*gid) == *node).collect();
     let appenders = keep_busy(&cluster, &client, &busy, 8).await;
     let balanced = wait_leaders_balanced(&cluster, &busy).await;

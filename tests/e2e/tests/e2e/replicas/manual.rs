@@ -1,4 +1,4 @@
-//! B28: replicas and leaders by hand, under traffic.
+//! Manual replica changes and leader transfers under load, and catch-up by snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use flotilla_e2e::load::Appenders;
 use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::kv_v1::ListLeadersRequest;
 
-/// The nodes that host a group, by what the nodes say, and its voters, by what its leader says.
+/// Returns the nodes that report a replica of the group, and the voters according to its leader.
 pub fn hosts_and_voters(view: &ClusterView, gid: u64) -> (Vec<u64>, Vec<u64>) {
     let mut hosts: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
     let members = view.leader(gid).map(|leader| leader.replica.members.clone()).unwrap_or_default();
@@ -17,11 +17,11 @@ pub fn hosts_and_voters(view: &ClusterView, gid: u64) -> (Vec<u64>, Vec<u64>) {
     let learners = members.iter().filter(|member| !member.voter).count();
     hosts.sort_unstable();
     voters.sort_unstable();
-    // A learner is neither here nor there yet.
+    // A learner means that a change is in progress, so report no voters until it is done.
     if learners > 0 { (hosts, Vec::new()) } else { (hosts, voters) }
 }
 
-/// Waits until a group is on exactly these nodes, which all vote.
+/// Waits until a group's replicas are on exactly these nodes and all are voters.
 pub async fn wait_group_on_nodes(cluster: &Cluster, gid: u64, nodes: &[u64]) {
     cluster
         .wait_view(&format!("group {gid} is on {nodes:?}"), |view| {
@@ -47,9 +47,9 @@ async fn replicas_are_added_and_removed_under_load() {
         .expect(0, &["is on nodes 1, 2, 3, 4"]);
     wait_group_on_nodes(&cluster, 1, &[1, 2, 3, 4]).await;
     appenders.wait_for_acks(20).await;
-    // Asked again, it is done already; a replica cannot come twice.
+    // Repeating the request fails, because a node hosts at most one replica of a group.
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["on node 4 already"]);
-    // The leader itself goes: it hands over first.
+    // Remove the leader's own replica. It transfers leadership first.
     let leader = cluster.wait_leader(1).await;
     let remaining: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|node| *node != leader).collect();
     cluster
@@ -58,7 +58,7 @@ async fn replicas_are_added_and_removed_under_load() {
         .expect(0, &["is on nodes"]);
     wait_group_on_nodes(&cluster, 1, &remaining).await;
     appenders.wait_for_acks(20).await;
-    // And comes back to the same disk, as a new member, in exchange for another.
+    // Add that node again, as a new member on the same disk, replacing another replica.
     let removed = remaining[0].to_string();
     let run = cluster
         .flotilla(&["ctl", "remove-replica", "1", &removed, "--to", &leader.to_string(), "--wait"])
@@ -74,27 +74,28 @@ async fn replicas_are_added_and_removed_under_load() {
     cluster.finish().await;
 }
 
-/// What [`fill_and_purge_log`] writes.
+/// The number and size of the rows that [`fill_and_purge_log`] writes.
 const ROWS: usize = 100;
 const ROW_BYTES: usize = 50_000;
 
-/// Fills group 1, which has three replicas and tiny snapshots, with rows that a new replica can only get in a snapshot.
+/// Writes rows to group 1 and waits until they are purged from every Raft log, so that a new replica needs a
+/// snapshot. The group must have three replicas and tiny snapshots.
 pub async fn fill_and_purge_log(cluster: &Cluster, client: &Client) {
     fill_and_purge_log_on(3, cluster, client).await;
 }
 
-/// The same where so many of them run.
+/// Like [`fill_and_purge_log`], for a group with `running` replicas up.
 async fn fill_and_purge_log_on(running: usize, cluster: &Cluster, client: &Client) {
-    // They do not compress.
+    // Random values, so that compression does not shrink the snapshot.
     let mut data = make_rows("row-", ROWS, ROW_BYTES);
     data.values_mut().for_each(|value| rand::fill(&mut value[..]));
     put_all(client, &data).await;
     let appenders = Appenders::start(cluster, 2).await;
     let applied =
         |view: &ClusterView| view.replicas(1).map(|entry| entry.replica.applied).max().ok_or("no replica");
-    let written = cluster.wait_view("how far the log is", |view| Ok(applied(view)?)).await;
+    let written = cluster.wait_view("a replica reports its applied index", |view| Ok(applied(view)?)).await;
     cluster
-        .wait_view("no log has the rows any more", |view| {
+        .wait_view("every log has purged the rows", |view| {
             let purged: Vec<u64> = view.replicas(1).map(|entry| entry.replica.purged).collect();
             let all = purged.len() == running && purged.iter().all(|purged| *purged >= written);
             if all { Ok(()) } else { Err(format!("purged up to {purged:?} of {written}")) }
@@ -103,7 +104,7 @@ async fn fill_and_purge_log_on(running: usize, cluster: &Cluster, client: &Clien
     appenders.stop_and_verify(client).await;
 }
 
-/// Whoever restarts nodes one after the other goes on when this one is ready.
+/// A rolling restart relies on `/readyz` to decide when to proceed to the next node.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_not_ready_until_replicas_catch_up() {
     let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().http().start().await;
@@ -115,7 +116,7 @@ async fn node_is_not_ready_until_replicas_catch_up() {
     cluster.restart(&[4]);
     let wait_readyz = async |status, expected_text: &str| {
         cluster
-            .wait_view("it follows", |view| {
+            .wait_view("node 4 knows the leader", |view| {
                 let follows = view.replicas(1).any(|entry| entry.node == 4 && entry.replica.leader_node != 0);
                 follows.then_some(()).ok_or_else(|| view.describe())
             })
@@ -126,17 +127,17 @@ async fn node_is_not_ready_until_replicas_catch_up() {
         })
         .await;
     };
-    wait_readyz(503, "its replica of group 1 is getting a snapshot").await;
+    wait_readyz(503, "the replica of group 1 is receiving a snapshot").await;
     cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=default"]).await.expect(0, &[]);
     wait_readyz(200, "ready").await;
     cluster.finish().await;
 }
 
-/// Only "no faster" is asked: a busy machine makes it slower, never wrong.
+/// Asserts only a lower bound on the duration, so a busy host cannot make the test fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_transfer_respects_rate_limit() {
     const BYTES_PER_SECOND: usize = 600_000;
-    // The last chunk is not waited for.
+    // The rate limiter does not wait after the last chunk.
     const CHUNK_BYTES: usize = 512 * 1024;
     let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().start().await;
     let client = cluster.client().await;
@@ -151,7 +152,7 @@ async fn snapshot_transfer_respects_rate_limit() {
     let min_elapsed = Duration::from_secs(((ROWS * ROW_BYTES - CHUNK_BYTES) / BYTES_PER_SECOND) as u64);
     assert!(
         started.elapsed() >= min_elapsed,
-        "it took {:?}, and at that rate {min_elapsed:?} at least",
+        "the transfer took {:?}, but the rate limit requires at least {min_elapsed:?}",
         started.elapsed()
     );
     cluster.finish().await;
@@ -165,13 +166,13 @@ async fn replica_change_survives_leader_crash() {
     put_all(&client, &make_rows("row-", 200, 50)).await;
     let appenders = Appenders::start(&cluster, 2).await;
     appenders.wait_for_acks(10).await;
-    // The new replica's node is away: the change is decided and cannot be made yet.
+    // The new replica's node is down, so the change is committed but cannot be carried out yet.
     cluster.kill9(&[4]);
     client
         .admin()
         .change_replicas(1.into(), 4, 0)
         .await
-        .expect("decided; its silence has not been noticed yet");
+        .expect("the controller has not yet noticed that node 4 is down");
     let leader = cluster.wait_leader(1).await;
     cluster.kill9(&[leader]);
     cluster.restart(&[4]);
@@ -185,7 +186,7 @@ async fn replica_change_survives_leader_crash() {
 
 async fn wait_voters(cluster: &Cluster, count: usize) {
     cluster
-        .wait_view("every member votes", |view| {
+        .wait_view("every member is a voter", |view| {
             let voters = hosts_and_voters(view, 1).1;
             if voters.len() == count { Ok(()) } else { Err(format!("voters are {voters:?}")) }
         })
@@ -203,7 +204,7 @@ async fn controller_replica_can_be_moved() {
     run.expect(0, &["is on nodes"]);
     let nodes: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|node| *node != leader).collect();
     wait_group_on_nodes(&cluster, 0, &nodes).await;
-    // It works without the one that went, and after a restart of all.
+    // The controller works without the removed replica, also after all nodes restart.
     cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
     cluster.wait_settled(&client).await;
     cluster.stop(&[1, 2, 3, 4]).await;
@@ -213,11 +214,13 @@ async fn controller_replica_can_be_moved() {
     cluster.finish().await;
 }
 
-/// The nodes that answer a client whose leader is silent that they lead a group.
+/// Returns the nodes that claim to lead `gid` in `ListLeaders`, which clients call when a leader does not
+/// respond.
 async fn reported_leaders(cluster: &Cluster, gid: u64) -> Vec<u64> {
     let mut leaders = Vec::new();
     for node in cluster.nodes() {
-        let reported = cluster.kv_client(node).list_leaders(ListLeadersRequest {}).await.expect("it runs");
+        let reported =
+            cluster.kv_client(node).list_leaders(ListLeadersRequest {}).await.expect("the node is up");
         if reported.get_ref().gids.contains(&gid) {
             leaders.push(node);
         }
@@ -237,22 +240,26 @@ async fn leadership_transfers_to_the_requested_node() {
                 cluster.flotilla(&["ctl", "transfer-leader", &gid.to_string(), &node.to_string()]).await;
             run.expect(0, &[&format!("node {node} leads group {gid}")]);
             assert_eq!(cluster.wait_leader(gid).await, node);
-            eventually("it alone says so to clients", Duration::from_secs(10), async || {
+            eventually("only the new leader lists the group", Duration::from_secs(10), async || {
                 let reported = reported_leaders(&cluster, gid).await;
-                if reported == [node] { Ok(()) } else { Err(format!("{reported:?} do")) }
+                if reported == [node] { Ok(()) } else { Err(format!("nodes {reported:?} list it")) }
             })
             .await;
         }
     }
-    // Also in a group that is only beginning.
+    // In a group that is still starting up, the command must wait instead of failing immediately.
     cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
-    let run = eventually("group 2 has begun", Duration::from_secs(30), async || {
+    let run = eventually("the transfer in group 2 succeeds", Duration::from_secs(30), async || {
         let started = Instant::now();
         let run = cluster.flotilla(&["ctl", "transfer-leader", "2", "3"]).await;
         if run.exit_code == 0 {
             return Ok(run);
         }
-        assert!(started.elapsed() >= Duration::from_secs(1), "it was not waited for: {}", run.stderr);
+        assert!(
+            started.elapsed() >= Duration::from_secs(1),
+            "the command failed without waiting: {}",
+            run.stderr
+        );
         Err(run.stderr)
     })
     .await;

@@ -1,4 +1,4 @@
-//! Scenarios B28 to B32: replicas and leaders by hand, drained nodes, lost nodes, leaders and replicas that spread.
+//! Replica placement: manual changes, leader transfers, draining, repair after node loss, and balancing.
 
 mod balance;
 mod drain;

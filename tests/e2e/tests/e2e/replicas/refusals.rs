@@ -1,4 +1,4 @@
-//! B28: what cannot be is refused, with the reason and the way out, and changes nothing.
+//! Invalid or unsafe replica changes and moves are refused with a reason and a remedy, and change nothing.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1])]).await;
     let config = cluster.config(&client).await.num;
-    // That a group has settled is written down a moment after it has.
+    // The registry records that a group has settled a moment after the fact.
     eventually("all groups have reported", Duration::from_secs(30), async || {
         let registry = cluster.registry(&client).await;
         let all = registry.groups.iter().all(|group| group.gid == 0 || group.settled == config);
@@ -40,8 +40,8 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
     }
     assert_eq!(cluster.registry(&client).await, before, "a refusal changes nothing");
 
-    // No room: with node 4 drained nobody can take what node 1 has.
-    cluster.flotilla(&["ctl", "drain", "4"]).await.expect(0, &["hosts nothing", "safe to stop"]);
+    // No capacity: with node 4 drained, no node can take over the replicas of node 1.
+    cluster.flotilla(&["ctl", "drain", "4"]).await.expect(0, &["hosts no replicas", "safe to stop"]);
     cluster
         .flotilla(&["ctl", "drain", "1"])
         .await
@@ -59,40 +59,40 @@ async fn changes_that_would_lose_quorum_are_refused() {
     let config = cluster.config(&client).await;
     let shard = shards_of(&config, 1)[0];
     cluster.kill9(&[4]);
-    // Nodes 2 and 4 would be left, of which one is there.
+    // Removing node 3 would leave nodes 2 and 4, of which only one is up.
     wait_missed_heartbeats(&client, 4).await;
     let run = cluster.flotilla(&["ctl", "remove-replica", "1", "3"]).await;
-    run.expect(1, &["no majority", "node 4 has not been heard", "remove-replica 1 4"]);
+    run.expect(1, &["no quorum", "node 4 has sent no heartbeat", "remove-replica 1 4"]);
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["already"]);
-    // A group without a majority could carry out no change, and would be changing for ever.
+    // A group without a quorum cannot carry out a change, so the change would stay pending forever.
     for change in [&["add-replica", "2", "3"][..], &["remove-replica", "2", "4", "--to", "3"]] {
         let run = cluster.flotilla(&[&["ctl"], change].concat()).await;
-        run.expect(1, &["group 2 has no majority", "node 4 has not been heard", "bring it back"]);
+        run.expect(1, &["group 2 has no quorum", "node 4 has sent no heartbeat", "bring that node back"]);
     }
-    cluster.flotilla(&["ctl", "transfer-leader", "1", "4"]).await.expect(1, &["has not been heard"]);
-    cluster.flotilla(&["ctl", "join", "3=4"]).await.expect(1, &["no majority", "node 4 has not been heard"]);
-    // Nor does a shard go to a group that has none.
-    let no_quorum_text = ["group 2", "has no majority: node 4 has not been heard", "bring it back"];
+    cluster.flotilla(&["ctl", "transfer-leader", "1", "4"]).await.expect(1, &["has sent no heartbeat"]);
+    cluster.flotilla(&["ctl", "join", "3=4"]).await.expect(1, &["no quorum", "node 4 has sent no heartbeat"]);
+    // Shards are not assigned to a group without a quorum either.
+    let no_quorum_text = ["group 2", "has no quorum: node 4 has sent no heartbeat", "bring that node back"];
     cluster.flotilla(&["ctl", "move", &shard.to_string(), "2"]).await.expect(1, &no_quorum_text);
     cluster.flotilla(&["ctl", "leave", "1"]).await.expect(1, &no_quorum_text);
     let result = client.admin().move_many(config.num, vec![Move { shard, gid: 2 }]).await;
     let result = result.expect_err("group 2 is dead").to_string();
     assert!(no_quorum_text.iter().all(|expected_text| result.contains(expected_text)), "{result}");
-    // Of the controller's replicas none could go anywhere but to node 4.
+    // Only node 4 could take over the controller replica on node 1.
     let no_capacity_text = [
-        "no node that is in touch can take",
+        "no live node can take",
         "group 0 on node 1",
-        "node 4 has not been heard",
-        "bring it back, or start another node",
+        "node 4 has sent no heartbeat",
+        "bring that node back or start a new one",
     ];
     cluster.flotilla(&["ctl", "drain", "1"]).await.expect(1, &no_capacity_text);
-    // The way out that it names.
+    // The remedy that the first refusal suggested works.
     cluster.flotilla(&["ctl", "remove-replica", "1", "4", "--wait"]).await.expect(0, &["is on nodes 2, 3"]);
-    client.put(key_in_shard(shard, 2, 0), "value").await.expect("two of two");
+    client.put(key_in_shard(shard, 2, 0), "value").await.expect("both remaining replicas are up");
     cluster.restart(&[4]);
-    // Its node learns that it has been done without, and lets go.
+    // The restarted node learns that its replica was removed, and deletes it.
     cluster
-        .wait_view("node 4 has let go of group 1", |view| {
+        .wait_view("node 4 has removed its replica of group 1", |view| {
             let remaining: Vec<u64> = view.replicas(1).map(|entry| entry.node).collect();
             if remaining == [2, 3] { Ok(()) } else { Err(format!("group 1 is on {remaining:?}")) }
         })
@@ -101,7 +101,7 @@ async fn changes_that_would_lose_quorum_are_refused() {
 }
 
 async fn wait_missed_heartbeats(client: &Client, node: u64) {
-    eventually("the silence is noticed", Duration::from_secs(30), async || {
+    eventually("the controller notices the missed heartbeats", Duration::from_secs(30), async || {
         let scheduler_status = client.admin().scheduler_status().await.map_err(|error| error.to_string())?;
         let silent = scheduler_status.nodes.iter().any(|entry| entry.node == node && entry.silent_ms > 5500);
         silent.then_some(()).ok_or_else(|| format!("{:?}", scheduler_status.nodes))
@@ -109,7 +109,8 @@ async fn wait_missed_heartbeats(client: &Client, node: u64) {
     .await;
 }
 
-/// Group 1 on nodes 1 to 3, group 2 on nodes 3 to 5; and a shard of the first, as the command line takes it.
+/// Starts group 1 on nodes 1 to 3 and group 2 on nodes 3 to 5. Also returns a shard of group 1, formatted as
+/// a CLI argument.
 async fn start_two_groups() -> (Cluster, Client, String) {
     let cluster = Cluster::builder().nodes(5).shards(2).start().await;
     let client = cluster.client().await;
@@ -130,7 +131,10 @@ async fn join_that_assigns_shards_to_a_dead_group_is_refused() {
     cluster.kill9(&[4]);
     wait_missed_heartbeats(&client, 4).await;
     let run = cluster.flotilla(&["ctl", "join", "3=1,2,3"]).await;
-    run.expect(1, &["group 2 would get shards", "node 4 has not been heard", "let it leave first"]);
+    run.expect(
+        1,
+        &["group 2 would also receive shards", "node 4 has sent no heartbeat", "make the group leave first"],
+    );
     cluster.flotilla(&["ctl", "leave", "2"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "join", "3=1,2,3"]).await.expect(0, &[]);
     cluster.restart(&[4]);
@@ -150,14 +154,14 @@ async fn move_to_group_with_wiped_disks_is_refused() {
     cluster.kill9(&[4, 5]);
     [4, 5].into_iter().for_each(|node| cluster.node(node).wipe());
     cluster.restart(&[4, 5]);
-    eventually("both disks are known to be gone", Duration::from_secs(30), async || {
+    eventually("the registry records both lost disks", Duration::from_secs(30), async || {
         let registry = cluster.registry(&client).await;
         let lost = registry.group(2).map_or(0, |group| group.removing_replicas().len());
         (lost == 2).then_some(()).ok_or_else(|| format!("{registry:?}"))
     })
     .await;
     let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;
-    run.expect(1, &["group 2 has no majority", "has lost its disk", "name another group"]);
+    run.expect(1, &["group 2 has no quorum", "has lost its disk", "choose another group"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,36 +169,38 @@ async fn move_to_group_with_stopped_replicas_is_refused() {
     let (cluster, client, shard) = start_two_groups().await;
     let hosts =
         |view: &ClusterView| (view.replicas(2).count() == 3).then_some(()).ok_or_else(|| view.describe());
-    cluster.wait_view("all have their replicas", hosts).await;
+    cluster.wait_view("group 2 has three replicas", hosts).await;
     cluster.kill9(&[4, 5]);
     [4, 5].into_iter().for_each(|node| corrupt_databases(&cluster.node(node).data_dir().join("data")));
     cluster.restart(&[4, 5]);
     let stopped =
         |view: &ClusterView| view.replicas(2).filter(|entry| entry.replica.role == "stopped").count() == 2;
     cluster
-        .wait_view("both have stopped", |view| stopped(view).then_some(()).ok_or_else(|| view.describe()))
+        .wait_view("both replicas have stopped", |view| {
+            stopped(view).then_some(()).ok_or_else(|| view.describe())
+        })
         .await;
     let since = Instant::now();
-    eventually("both have said so", Duration::from_secs(30), async || {
+    eventually("both nodes have reported it", Duration::from_secs(30), async || {
         let elapsed = since.elapsed();
         let scheduler_status = client.admin().scheduler_status().await.map_err(|error| error.to_string())?;
-        // A beat that arrived first may have been made before.
+        // Allow a margin: a heartbeat received just after the replicas stopped may have been built before.
         let all_reported =
             scheduler_status.nodes.iter().all(|node| Duration::from_millis(node.silent_ms + 1500) < elapsed);
         all_reported.then_some(()).ok_or_else(|| format!("{:?}", scheduler_status.nodes))
     })
     .await;
     let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;
-    run.expect(1, &["group 2 has no majority", "on node 4 has stopped", "name another group"]);
+    run.expect(1, &["group 2 has no quorum", "on node 4 has stopped", "choose another group"]);
 }
 
-/// No database below this directory can be opened any more.
+/// Overwrites the `CURRENT` file of every RocksDB database under `dir`, so that none can be opened.
 pub fn corrupt_databases(dir: &Path) {
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         if entry.path().is_dir() {
             corrupt_databases(&entry.path());
         } else if entry.file_name() == "CURRENT" {
-            std::fs::write(entry.path(), "rot").expect("it can be written");
+            std::fs::write(entry.path(), "bad").expect("the file is writable");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! B12 and B13: any bytes, and sizes up to the limits and past them.
+//! Arbitrary bytes in keys and values, and sizes at and beyond the limits.
 
 use bytes::Bytes;
 use flotilla_client::{ClientError, ErrorKind};
@@ -21,7 +21,7 @@ async fn binary_keys_and_values_survive_moves_and_restart() {
     let rows = edge_case_rows();
     put_all(&client, &rows).await;
     assert_get_all(&client, &rows).await;
-    // Through moves, a scan and a restart as well.
+    // The rows also survive moves and a restart, and appear in a scan.
     cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
     cluster.kill9(CONTROLLER_NODES);
     cluster.restart(CONTROLLER_NODES);
@@ -52,7 +52,7 @@ async fn concurrent_large_values_are_stored_intact() {
         result.unwrap_or_else(|error| panic!("a large put: {error}"));
     }
     for index in 0..CLIENTS {
-        let found = client.get(format!("large-{index}")).await.unwrap().expect("it was put");
+        let found = client.get(format!("large-{index}")).await.unwrap().expect("the key exists");
         assert!(
             found.value.len() == 1_000_000 && found.value.iter().all(|byte| *byte == index as u8),
             "large-{index}"
@@ -73,10 +73,10 @@ async fn oversized_requests_are_refused_naming_the_limit() {
     let key = |bytes: usize| Bytes::from(vec![b'k'; bytes]);
     let value = |bytes: usize| Bytes::from(vec![b'v'; bytes]);
     client.put(key(KEY_BYTES_MAX), value(VALUE_BYTES_MAX)).await.expect("exactly at both limits");
-    let found = client.get(key(KEY_BYTES_MAX)).await.unwrap().expect("it was put");
+    let found = client.get(key(KEY_BYTES_MAX)).await.unwrap().expect("the key exists");
     assert_eq!(found.value.len(), VALUE_BYTES_MAX);
 
-    // Straight to a node, whatever the library thinks of it.
+    // Send directly to a node, bypassing the client library's own checks.
     let long_key = put(write_id(1, 1), key(KEY_BYTES_MAX + 1), "x");
     let long_value = put(write_id(2, 1), "key", value(VALUE_BYTES_MAX + 1));
     for (command, field, limit) in [(long_key, "key", KEY_BYTES_MAX), (long_value, "value", VALUE_BYTES_MAX)]
@@ -93,7 +93,7 @@ async fn oversized_requests_are_refused_naming_the_limit() {
     let grown = client.append(key(KEY_BYTES_MAX), "x").await.expect_err("the value is full");
     assert_eq!(grown.kind(), ErrorKind::Refused(Code::TooLarge), "{grown}");
 
-    // And through the library.
+    // The client library reports the limits too.
     for error in [
         client.put(key(KEY_BYTES_MAX + 1), "x").await.expect_err("a long key"),
         client.put("key", value(VALUE_BYTES_MAX + 1)).await.expect_err("a long value"),

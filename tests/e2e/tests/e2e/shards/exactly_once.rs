@@ -1,4 +1,4 @@
-//! B11 and B26: a write acts once however often it is sent, and what is forgotten is refused.
+//! Exactly-once writes: a retry is never applied twice, and one too old to deduplicate is refused.
 
 use flotilla_e2e::cluster::{Cluster, key_in_shard};
 use flotilla_e2e::raw::{append, get, now_ms, put, write_id};
@@ -10,7 +10,7 @@ use super::CONTROLLER_NODES;
 const SHARDS: u32 = 4;
 const KEY: &str = "retried";
 
-/// What must be the same in every answer to one write.
+/// Returns the fields that must be equal in every reply to the same write.
 fn code_and_version(reply: &Reply) -> (Code, u64) {
     (reply.code(), reply.version)
 }
@@ -33,7 +33,7 @@ async fn retry_applies_once_across_failover_move_snapshot_and_restart() {
     let write = append(write_id(77, 1), KEY, "once");
     let first = cluster.command(&[1, 2], &write).await;
     assert_eq!(first.code(), Code::Ok, "{first:?}");
-    assert_retry_deduplicated(&cluster, &write, &first, "at once").await;
+    assert_retry_deduplicated(&cluster, &write, &first, "immediately").await;
 
     let leader = cluster.wait_leader(1).await;
     cluster.kill9(&[leader]);
@@ -71,7 +71,8 @@ async fn retry_of_expired_session_is_refused() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
     client.put(KEY, "once").await.unwrap();
-    // Sent first before the window, or so it says: if it was applied then, its row has left.
+    // This write claims to have been issued before the session window. If it was applied back then, its
+    // session row is gone, so the group cannot deduplicate it.
     let mut id = write_id(78, 1);
     id.issued_at_ms = now_ms() - 2 * 60 * 60 * 1000;
     for _ in 0..2 {
@@ -81,7 +82,7 @@ async fn retry_of_expired_session_is_refused() {
     }
     let found = cluster.command(&[1], &get(KEY)).await;
     assert_eq!(found.value.as_deref(), Some(&b"once"[..]), "the late retry was applied");
-    // And one overtaken by a newer write of its lane.
+    // A write that was overtaken by a newer write on the same lane is refused too.
     let (old, new) = (write_id(79, 1), write_id(79, 2));
     assert_eq!(cluster.command(&[1], &put(new, KEY, "newer")).await.code(), Code::Ok);
     assert_eq!(cluster.command(&[1], &put(old, KEY, "older")).await.code(), Code::SessionExpired);

@@ -1,4 +1,4 @@
-//! B1 to B6 and B14: groups come, go, stop and start, and the data stays what it was.
+//! Data stays intact while groups join, leave, crash and restart.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn each_group_serves_only_its_own_shards() {
 
     cluster.restart(OTHER_NODES);
     for key in &keys {
-        let found = client.get(key.clone()).await.unwrap().expect("it was put");
+        let found = client.get(key.clone()).await.unwrap().expect("the key exists");
         assert_eq!(found.value, format!("value of {key}"));
     }
     cluster.finish().await;
@@ -72,7 +72,7 @@ async fn data_survives_frequent_snapshots_and_restart() {
     cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
     let data = make_rows("row-", 600, 50);
     for (key, value) in data.iter().take(100) {
-        // One at a time: many entries, many snapshots.
+        // Sequential writes get one log entry each, which triggers many snapshots.
         client.put(key.clone(), value.clone()).await.unwrap();
     }
     put_all(&client, &data).await;
@@ -80,7 +80,8 @@ async fn data_survives_frequent_snapshots_and_restart() {
     cluster.leave(&client, &[1]).await;
     cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
     assert_get_all(&client, &data).await;
-    // How many entries these changes took is chance: reports and pieces may share them. These are enough for a snapshot by themselves.
+    // The number of entries so far varies, because reports and chunks can be batched. These writes alone are
+    // enough to trigger a snapshot in group 2 and in the controller.
     let key = key_in_shard(shards_of(&cluster.config(&client).await, 2)[0], SHARDS, 0);
     for entry in 1..=TINY_SNAPSHOT_ENTRIES {
         client.admin().configure("moves-max", &entry.to_string()).await.unwrap();
@@ -114,11 +115,11 @@ async fn replica_catches_up_on_missed_configs() {
         cluster.move_no_wait(&client, shard, 1).await;
         cluster.move_no_wait(&client, shard, 2).await;
     }
-    // On the nodes that are awake: a group that begins while one of its nodes sleeps.
+    // Group 3 bootstraps while one of its nodes is down.
     cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
     cluster.leave(&client, &[1]).await;
     let latest = cluster.config(&client).await.num;
-    assert!(latest >= 6, "the sleeper misses several configurations, not {latest}");
+    assert!(latest >= 6, "node 3 must miss several configs, but the latest is {latest}");
 
     cluster.restart(&[3]);
     for gid in [2, 3] {
@@ -129,7 +130,7 @@ async fn replica_catches_up_on_missed_configs() {
     cluster.finish().await;
 }
 
-/// Stops whoever leads a group until `node` does.
+/// Restarts the leader of a group repeatedly until `node` is elected.
 async fn force_leader(cluster: &Cluster, gid: u64, node: u64) {
     for _ in 0..20 {
         let leader = cluster.wait_leader(gid).await;
@@ -140,7 +141,7 @@ async fn force_leader(cluster: &Cluster, gid: u64, node: u64) {
         cluster.wait_leader_other_than(gid, leader).await;
         cluster.restart(&[leader]);
         cluster
-            .wait_view("the one that was stopped has caught up", |view| {
+            .wait_view("the restarted replica is up", |view| {
                 let behind = |entry: &flotilla_e2e::cluster::NodeReplica<'_>| entry.replica.applied == 0;
                 let all = view.replicas(gid).count() == CONTROLLER_NODES.len()
                     && !view.replicas(gid).any(|entry| behind(&entry));
@@ -182,8 +183,8 @@ async fn appends_apply_once_across_reconfiguration_and_crashes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_is_linearizable_on_unreliable_network() {
-    // Each piece may hold many messages, and a cut loses all that are under way, so fewer cuts than a tenth of the
-    // pieces lose more than a tenth of the messages.
+    // A chunk can hold many messages and a cut loses everything in flight, so cutting on 1.5% of the chunks
+    // loses more than 10% of the messages.
     let _permit = limiter::acquire(Weight::Medium).await;
     let link_faults = LinkFaults { delay_max: Duration::from_millis(26), cut_per_mille: 15 };
     let cluster = Cluster::builder()
@@ -210,7 +211,7 @@ async fn history_is_linearizable_on_unreliable_network() {
     let history = random_clients.join().await;
 
     let cuts: u64 = cluster.nodes().into_iter().map(|node| cluster.proxy(node).cuts()).sum();
-    assert!(cuts > 50, "only {cuts} connections were cut: the network was good");
+    assert!(cuts > 50, "only {cuts} connections were cut, too few for this test");
     cluster.nodes().into_iter().for_each(|node| cluster.proxy(node).heal());
     appenders.stop_and_verify(&client).await;
     let counted = history.iter().filter(|op| !matches!(op.outcome, OpOutcome::Fail { .. })).count();
@@ -221,7 +222,7 @@ async fn history_is_linearizable_on_unreliable_network() {
     let violations: Vec<_> = verdicts.violations().map(|violation| &violation.message[..]).collect();
     assert!(violations.is_empty(), "{}", violations.join("\n"));
     assert!(
-        verdicts.per_checker.iter().any(|verdict| verdict.checker == "B" && verdict.keys > 0),
+        verdicts.per_checker.iter().any(|verdict| verdict.checker == "wgl" && verdict.keys > 0),
         "{:?}",
         verdicts.per_checker
     );
@@ -247,7 +248,7 @@ async fn scale_out_and_in_preserves_all_keys() {
     assert_scan(&client, "row-", &data).await;
     let held =
         cluster.view().await.group(1).map(|group| group.shards.iter().map(|shard| shard.keys).sum::<u64>());
-    assert_eq!(held, Some(KEYS as u64 + 4), "rows, and a key for each appender, are all that there is");
+    assert_eq!(held, Some(KEYS as u64 + 4), "expected only the rows and one key per appender");
     cluster.wait_torn_down(&client, 2).await;
     cluster.wait_torn_down(&client, 3).await;
     cluster.finish().await;

@@ -1,7 +1,7 @@
-//! B10, B15 and B20: what shards leave behind, a move of many bytes, a long life.
+//! Large data: disk space after a move, moves of big shards, and disk usage under many overwrites.
 //!
-//! Values are noise: no compression makes them smaller, so what is gone from a disk was deleted. How fast all this goes is for
-//! `flotilla-lab bench` to say; `flotilla-lab bench move --shard-bytes 1000000000` is B15 in full.
+//! Values are random and do not compress, so a drop in disk usage means that data was deleted. Speed is
+//! measured by `flotilla-lab bench`, for example `flotilla-lab bench move --shard-bytes 1000000000`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,34 +33,37 @@ fn random_rows(prefix: &str, count: usize, bytes: usize) -> Rows {
     (0..count).map(row).collect()
 }
 
-/// The files below a directory with their sizes, by inode: a table that a snapshot shares with the live rows takes its space once.
+/// Returns the files under `dir` with their sizes, keyed by inode, so that an SST hard-linked into a snapshot
+/// counts once.
 fn file_sizes(dir: &Path) -> BTreeMap<u64, (PathBuf, u64)> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => found.extend(file_sizes(&entry.path())),
             Ok(metadata) => drop(found.insert(metadata.ino(), (entry.path(), metadata.len()))),
-            // It went away meanwhile.
+            // The file was deleted in the meantime.
             Err(_) => {}
         }
     }
     found
 }
 
-/// The size of a group's tables on a node, its snapshot's included, and whether a key with this prefix stands in one.
+/// Returns the total size of a group's SSTs on a node, including its snapshot, and whether any contains
+/// `prefix`.
 fn inspect_ssts(cluster: &Cluster, node: u64, gid: u64, prefix: &str) -> Result<(u64, bool), String> {
     let (data, replica) = (cluster.node(node).data_dir().join("data"), format!("g{gid}-"));
     let (mut size, mut found) = (0, false);
     for (path, bytes) in file_sizes(&data).into_values() {
-        let relative = path.strip_prefix(&data).expect("it was found there");
-        // One that is about to go has a second name.
+        let relative = path.strip_prefix(&data).expect("the path is under the data directory");
+        // An SST that is waiting for deletion has a hard link with the extension `obsolete`.
         let is_sst = relative.extension().is_some_and(|end| end == "sst" || end == "obsolete");
         if !is_sst || !relative.to_string_lossy().starts_with(&replica) {
             continue;
         }
         size += bytes;
         if !found {
-            // One that is gone by now may have been merged into another, which was not listed: all is to be looked at again.
+            // A file that has disappeared may have been compacted into one that was not listed. Fail, so that
+            // the caller lists the files again.
             let contents = fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             found = contents.windows(prefix.len()).any(|window| window == prefix.as_bytes());
         }
@@ -68,13 +71,13 @@ fn inspect_ssts(cluster: &Cluster, node: u64, gid: u64, prefix: &str) -> Result<
     Ok((size, found))
 }
 
-/// Waits until this is so of a group's [`inspect_ssts`] on every node.
+/// Waits until the result of [`inspect_ssts`] satisfies `predicate` on every node.
 async fn wait_ssts(cluster: &Cluster, gid: u64, prefix: &str, predicate: impl Fn(u64, bool) -> bool) {
     let check_node = |node: &u64| match inspect_ssts(cluster, *node, gid, prefix)? {
         (size, found) if predicate(size, found) => Ok(()),
-        found => Err(format!("node {node} (size, whether there are rows): {found:?}")),
+        found => Err(format!("node {node} (SST bytes, contains rows): {found:?}")),
     };
-    eventually(&format!("the tables of group {gid}"), WAIT_TIMEOUT, async || {
+    eventually(&format!("the SSTs of group {gid} are as expected"), WAIT_TIMEOUT, async || {
         CONTROLLER_NODES.iter().try_for_each(check_node)
     })
     .await;
@@ -82,7 +85,7 @@ async fn wait_ssts(cluster: &Cluster, gid: u64, prefix: &str, predicate: impl Fn
 
 #[tokio::test(flavor = "multi_thread")]
 async fn source_reclaims_disk_space_after_move() {
-    // A node gives back space once 16 MiB of it are dead. Frequent snapshots bring the rows from memory into tables.
+    // A node reclaims space once 16 MiB is garbage. Frequent snapshots flush the rows from memtables to SSTs.
     const ROWS: usize = 4000;
     const BYTES: u64 = 32_000_000;
     let _permit = limiter::acquire(Weight::Medium).await;
@@ -94,13 +97,14 @@ async fn source_reclaims_disk_space_after_move() {
     let data = random_rows(&prefix, ROWS, 8000);
     put_all(&client, &data).await;
     for (from, to) in [(1, 2), (2, 1), (1, 2)] {
-        // The search finds rows where there are some.
+        // First make sure that the search finds the rows while they exist.
         wait_ssts(&cluster, from, &prefix, |size, found| found && size > BYTES * 3 / 4).await;
         cluster.move_no_wait(&client, shard, to).await;
         cluster.wait_settled(&client).await;
-        // Only what the group notes about itself remains.
+        // Only the group's own metadata remains.
         wait_ssts(&cluster, from, &prefix, |size, found| !found && size < BYTES / 100).await;
-        // The live rows, and those of a snapshot from before they were merged: two copies at most. (The log is B20's matter.)
+        // At most two copies: the live SSTs, and those of a snapshot taken before they were compacted. The
+        // Raft log is covered by `disk_usage_stays_bounded_under_overwrites`.
         wait_ssts(&cluster, to, &prefix, |size, found| found && size < BYTES * 5 / 2).await;
     }
     assert_get_all(&client, &data).await;
@@ -128,19 +132,19 @@ async fn large_shard_moves_without_blocking_writes() {
     cluster.move_no_wait(&client, big, 2).await;
     let before: Vec<u64> = traffic.iter().map(Appenders::acked).collect();
     cluster
-        .wait_view("half of it has been copied", |view| {
-            let status = view.shard(2, big).ok_or("it has not begun")?;
+        .wait_view("half of the shard has been copied", |view| {
+            let status = view.shard(2, big).ok_or("the move has not started")?;
             let copied = status.moving.as_ref().map_or(0, |moving| moving.bytes_done);
             let is_early = status.phase() == ShardPhase::Pulling && copied < BYTES / 2;
-            if is_early { Err(format!("{copied} bytes have been")) } else { Ok(()) }
+            if is_early { Err(format!("only {copied} bytes copied")) } else { Ok(()) }
         })
         .await;
-    // The first rows are there already, and must travel again.
+    // Overwrite the first rows, which have been copied already and must be copied again.
     let rewritten = random_rows(&prefix, 500, 8000);
     put_all(&client, &rewritten).await;
     data.extend(rewritten);
     cluster.wait_settled(&client).await;
-    // Had a shard waited for the move, one append to it would have got through at the end.
+    // If the move had blocked a shard, only one append to it would have completed, at the end.
     let during: Vec<u64> =
         traffic.iter().zip(before).map(|(appenders, before)| appenders.acked() - before).collect();
     assert!(during.iter().all(|appends| *appends >= 10), "appends to each shard during the move: {during:?}");
@@ -151,7 +155,6 @@ async fn large_shard_moves_without_blocking_writes() {
     cluster.finish().await;
 }
 
-/// F19.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: run by make test-long"]
 async fn shard_with_a_million_keys_moves() {
@@ -168,17 +171,17 @@ async fn shard_with_a_million_keys_moves() {
         client.batch(batch).await.expect("a batch is written");
     }
     cluster.flotilla(&["ctl", "move", &shard.to_string(), "2", "--wait"]).await.expect(0, &[]);
-    let next = client.put(format!("next{prefix}"), "one more").await.expect("it is served");
+    let next = client.put(format!("next{prefix}"), "one more").await.expect("the shard is served");
     assert_eq!(next.gid, 2, "--wait did not wait");
     assert_scan(&client, &prefix, &data).await;
     cluster.finish().await;
 }
 
-/// They write 100 000 times, ten rows in a batch.
+/// Together, the writers make 100 000 writes in batches of ten rows.
 const WRITERS: usize = 16;
 const BATCHES: usize = 625;
 
-/// Writes its ten rows again and again; gives what they hold in the end.
+/// Overwrites the writer's ten rows repeatedly and returns their final values.
 async fn rewrite_rows(client: Client, writer: usize) -> Rows {
     let mut rows = Rows::new();
     for _ in 0..BATCHES {
@@ -202,7 +205,7 @@ async fn disk_usage_stays_bounded_under_overwrites() {
         writers.spawn(rewrite_rows(client.clone(), writer));
     }
     let rows: Rows = writers.join_all().await.into_iter().flatten().collect();
-    // Long enough for every round that a node makes by itself: the rarest ones, reports of loads, come every five seconds.
+    // Six seconds cover every periodic task of a node. The least frequent, the load report, runs every five.
     let mut last = (Vec::new(), Instant::now());
     cluster
         .wait_view("no log grows for six seconds", |view| {
@@ -225,10 +228,11 @@ async fn disk_usage_stays_bounded_under_overwrites() {
             |part| file_sizes(&cluster.node(*node).data_dir().join(part)).values().map(|file| file.1).sum();
         let (log, data): (u64, u64) = (size("log"), size("data"));
         println!("node {node}: {written} bytes written, {log} in the log, {data} in rows");
-        // A log is half a dozen files of 16 MiB, used in turn, and tables of what was not purged by then. If nothing were purged, these
-        // would hold all that was written, and the files would come on top.
+        // The log store has about six recycled WAL files of 16 MiB, plus SSTs with the entries not yet
+        // purged. Without purging, those SSTs alone would hold everything that was written.
         assert!((1..written).contains(&log), "node {node}: {log} bytes of log after {written} were written");
-        // 160 rows of 4 KiB. Each snapshot writes them out as a table, and up to eight of these wait to be merged.
+        // There are 160 rows of 4 KiB. Each snapshot flushes them to an SST, and up to eight such SSTs wait
+        // for compaction.
         assert!((1..written / 20).contains(&data), "node {node}: {data} bytes for {} rows", rows.len());
     }
     assert_get_all(&client, &rows).await;

@@ -1,4 +1,5 @@
-//! B18, B21 to B25 and B27: moves that are watched, disturbed, undone, crossed and raced.
+//! Corner cases of shard moves: a paused source, status accuracy, stale requests, deletes, reversal and
+//! cycles.
 
 use std::time::Duration;
 
@@ -29,10 +30,11 @@ async fn move_completes_with_source_leader_paused() {
     fixture.finish().await;
 }
 
-/// What a look before and a look after an answer allow: a group that served in both looks, at the same configuration.
+/// Returns the config number that group `gid` would put in a reply for `shard`, or `None` if it does not
+/// serve the shard.
 fn serving_config(view: &ClusterView, gid: u64, shard: u32) -> Option<u64> {
     let status = view.shard(gid, shard)?;
-    // BePulling answers for the configuration before.
+    // A `BePulling` shard is still served, but as of the previous config.
     match status.phase() {
         ShardPhase::Serving | ShardPhase::Gcing => Some(status.config),
         ShardPhase::BePulling => Some(status.config - 1),
@@ -45,14 +47,14 @@ fn assert_read_matches_status(before: &ClusterView, after: &ClusterView, shard: 
         [SOURCE, TARGET].map(|gid| serving_config(view, gid, shard).map(|config| (gid, config)))
     };
     if serving(before) != serving(after) {
-        // Something changed between the looks: either may be right.
+        // Ownership changed between the two views, so the read may match either.
         return;
     }
     let reported: Vec<_> = serving(before).into_iter().flatten().collect();
     let served_by = (response.gid, response.config);
     assert!(
         reported.contains(&served_by),
-        "{served_by:?} (gid, config) answered; the status says {reported:?}\n{}",
+        "(gid, config) {served_by:?} served the read, but the status reports {reported:?}\n{}",
         before.describe()
     );
 }
@@ -69,7 +71,7 @@ async fn status_matches_reads_throughout_a_move() {
     loop {
         let before = fixture.cluster.view().await;
         verify::check_single_owner(&before).unwrap_or_else(|reason| panic!("{reason}"));
-        // A sealed shard makes a read wait; the looks around it then differ.
+        // A read of a sealed shard waits for the cutover, in which case the two views differ.
         let response = fixture.client.read(key.clone()).await.unwrap();
         assert_read_matches_status(&before, &fixture.cluster.view().await, shard, &response);
         let phase = (before.phase(SOURCE, shard), before.phase(TARGET, shard));
@@ -85,7 +87,7 @@ async fn status_matches_reads_throughout_a_move() {
             break;
         }
     }
-    println!("phases (source, target): {phases:?}; {} looks at its progress", bytes.len());
+    println!("phases (source, target): {phases:?}; {} progress samples", bytes.len());
     assert!(phases.contains(&(ShardPhase::BePulling, ShardPhase::Pulling)), "{phases:?}");
     assert!(bytes.is_sorted() && bytes.first() < bytes.last(), "progress only grows: {bytes:?}");
 
@@ -113,10 +115,10 @@ async fn shard_returning_during_range_gc_keeps_its_data() {
             cluster
                 .wait_view("the shard has arrived", |view| match view.phase(gid, shard) {
                     ShardPhase::Serving | ShardPhase::Gcing => Ok(()),
-                    phase => Err(format!("it is {phase:?}")),
+                    phase => Err(format!("the phase is {phase:?}")),
                 })
                 .await;
-            // New rows with old keys, while the rows of earlier lives are being swept.
+            // Overwrite old keys while range GC is deleting the shard's earlier copies.
             let rewritten = make_rows(&tag, 100 * (round + 1), 100 + round);
             put_all(&client, &rewritten).await;
             data.extend(rewritten);
@@ -135,20 +137,20 @@ async fn shard_returning_during_range_gc_keeps_its_data() {
     cluster.finish().await;
 }
 
-/// Tells a group, as the new owner would, to delete a shard that moved at `config`.
+/// Sends `DeleteShardsData` to a group, as the target of the move at `config` would.
 async fn request_delete(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> DeleteShardsDataResponse {
     let leader = cluster.wait_leader(gid).await;
     let request = DeleteShardsDataRequest { gid, shard, config };
-    cluster.kv_client(leader).delete_shards_data(request).await.expect("an answer").into_inner()
+    cluster.kv_client(leader).delete_shards_data(request).await.expect("a response").into_inner()
 }
 
-/// Asks a group, as the new owner would, for the rest of a shard that moved at `config`, and to stop serving it.
+/// Sends `GetShardsData` with `seal` set to a group, as the target of the move at `config` would.
 async fn request_seal(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> GetShardsDataResponse {
     let leader = cluster.wait_leader(gid).await;
     let request = GetShardsDataRequest { gid, shard, config, seal: true, ..GetShardsDataRequest::default() };
     let mut responses =
-        cluster.kv_client(leader).get_shards_data(request).await.expect("an answer").into_inner();
-    responses.message().await.expect("a piece").expect("at least one")
+        cluster.kv_client(leader).get_shards_data(request).await.expect("a response").into_inner();
+    responses.message().await.expect("a chunk").expect("at least one")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,14 +167,14 @@ async fn stale_move_requests_have_no_effect() {
     cluster.wait_settled(&client).await;
 
     for _ in 0..2 {
-        // Both moves are over: whoever asks again is told that it is done, and nothing happens.
+        // Both moves have finished. Late requests for them get a reply that says so and have no effect.
         for (gid, config) in [(1, outbound_config), (2, return_config)] {
             let deleted = request_delete(&cluster, gid, shard, config).await;
             assert_eq!(deleted.code(), Code::Ok, "group {gid}, config {config}: {deleted:?}");
             let sealed = request_seal(&cluster, gid, shard, config).await;
             assert_eq!(sealed.code(), Code::OutDated, "group {gid}, config {config}: {}", sealed.message);
         }
-        // And of what is not yet, nobody may say that it is done.
+        // Requests for a future config must not be reported as done.
         let early = request_delete(&cluster, 1, shard, return_config + 5).await;
         assert_eq!(early.code(), Code::NotReady, "{early:?}");
         let early = request_seal(&cluster, 1, shard, return_config + 5).await;
@@ -189,28 +191,24 @@ async fn key_deleted_during_move_stays_deleted() {
     let mut fixture = MoveFixture::prepare().await;
     let client = fixture.client.clone();
     let (deleted, expiring, recreated) =
-        (fixture.early_key("deleted"), fixture.early_key("mortal"), fixture.early_key("reborn"));
+        (fixture.early_key("deleted"), fixture.early_key("expiring"), fixture.early_key("recreated"));
     for key in [&deleted, &recreated] {
         client.put(key.clone(), "copied early").await.unwrap();
     }
     client.put_with_ttl(expiring.clone(), "for a while", Duration::from_secs(2)).await.unwrap();
-    assert!(client.get(expiring.clone()).await.unwrap().is_some(), "it lives for two seconds");
+    assert!(client.get(expiring.clone()).await.unwrap().is_some(), "the TTL is two seconds");
     fixture.move_to_mid_copy().await;
-    // These keys stand before all rows, so they have been copied.
-    assert!(client.delete(deleted.clone()).await.unwrap().is_some(), "it was there");
-    assert!(client.delete(recreated.clone()).await.unwrap().is_some(), "it was there");
+    // These keys sort before all rows, so they have already been copied.
+    assert!(client.delete(deleted.clone()).await.unwrap().is_some(), "the key existed");
+    assert!(client.delete(recreated.clone()).await.unwrap().is_some(), "the key existed");
     client.put(recreated.clone(), "again").await.unwrap();
     fixture.rewrite_rows().await;
     fixture.wait_settled().await;
     sleep(Duration::from_secs(1)).await;
     for _ in 0..2 {
         assert_eq!(client.get(deleted.clone()).await.unwrap(), None, "deleted before the seal");
-        assert_eq!(client.get(expiring.clone()).await.unwrap(), None, "its time is over");
-        assert_eq!(
-            client.delete(expiring.clone()).await.unwrap(),
-            None,
-            "what has expired cannot be deleted"
-        );
+        assert_eq!(client.get(expiring.clone()).await.unwrap(), None, "the TTL has passed");
+        assert_eq!(client.delete(expiring.clone()).await.unwrap(), None, "an expired key cannot be deleted");
         let found = client.get(recreated.clone()).await.unwrap().expect("deleted and written again");
         assert_eq!(found.value, "again");
     }
@@ -220,16 +218,16 @@ async fn key_deleted_during_move_stays_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_can_be_reversed_before_and_after_seal() {
     let mut fixture = MoveFixture::prepare().await;
-    // Before the seal: the source simply serves on, or the shard makes a round trip.
+    // Before the seal: either the source keeps serving, or the shard makes a round trip.
     fixture.move_to_mid_copy().await;
     let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
     fixture.rewrite_rows().await;
     fixture.wait_for_appends(5).await;
     fixture.wait_settled().await;
-    let key = fixture.early_key("taken-back");
+    let key = fixture.early_key("reversed");
     let written = fixture.client.put(key, "x").await.unwrap();
     assert_eq!((written.gid, written.config), (SOURCE, return_config));
-    // After it: the move finishes first, and the shard comes back.
+    // After the seal: the move finishes first, and then the shard moves back.
     fixture.move_to_mid_copy().await;
     fixture.rewrite_rows().await;
     fixture.wait_sealed().await;
@@ -243,13 +241,13 @@ async fn cyclic_moves_do_not_deadlock() {
     let cluster =
         Cluster::builder().nodes(6).shards(SHARDS).slow_moves(100_000).setting("moves_max", 1).start().await;
     let client = cluster.client().await;
-    // Two groups whose nodes are apart, and one on some of both.
+    // Two groups on disjoint nodes, and a third that overlaps both.
     cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES), (3, &[2, 4, 5])]).await;
     let data = make_rows("row-", 200, 200);
     put_all(&client, &data).await;
     let appenders = Appenders::start(&cluster, 3).await;
     let initial = cluster.config(&client).await;
-    // Every shard goes round, and round again, before anything has arrived.
+    // Rotate every shard to the next group twice, without waiting for any move.
     for round in 1..=2 {
         for shard in 0..SHARDS {
             let owner = initial.shards[shard as usize];
@@ -259,7 +257,7 @@ async fn cyclic_moves_do_not_deadlock() {
     let view = cluster.view().await;
     let moving = (1..=3).filter_map(|gid| view.group(gid)).flat_map(|group| &group.shards);
     let moving = moving.filter(|shard| shard.phase() != ShardPhase::Serving).count();
-    assert!(moving > 0, "everything has arrived already: nothing waited\n{}", view.describe());
+    assert!(moving > 0, "all moves have already finished, so none was queued\n{}", view.describe());
     let settled = cluster.wait_settled(&client).await;
     assert_eq!(settled.num, initial.num + 2 * u64::from(SHARDS));
     assert_scan(&client, "row-", &data).await;

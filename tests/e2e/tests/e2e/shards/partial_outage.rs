@@ -1,4 +1,4 @@
-//! B7 to B9: a group that is dead or slow holds up its own shards only.
+//! A dead or busy group affects only its own shards.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use flotilla_proto::ctrl_v1::ShardConfig;
 use super::{CONTROLLER_NODES, OTHER_NODES};
 
 const SHARDS: u32 = 12;
-/// How long an operation on a shard may take that has nothing to do with what is dead.
+/// The latency bound for a shard that the outage should not affect.
 const LATENCY_MAX: Duration = Duration::from_secs(2);
 
-/// Reads and writes a key of each of these shards, each promptly, and each answered by this group.
+/// Asserts that group `gid` serves a write and a read on each of `shards` within [`LATENCY_MAX`].
 async fn assert_served(client: &Client, shards: &[u32], gid: u64) {
     let short_timeout_client = client.with_timeout(LATENCY_MAX);
     for shard in shards {
@@ -32,14 +32,14 @@ async fn assert_served(client: &Client, shards: &[u32], gid: u64) {
     }
 }
 
-/// No key of these shards can be read.
+/// Asserts that a read of each of `shards` fails.
 async fn assert_unserved(client: &Client, shards: &[u32]) {
     let short_timeout_client = client.with_timeout(Duration::from_secs(1));
     let reads = shards
         .iter()
         .map(async |shard| (shard, short_timeout_client.get(key_in_shard(*shard, SHARDS, 1)).await));
     for (shard, read) in futures::future::join_all(reads).await {
-        assert!(read.is_err(), "shard {shard} of a dead group answered {read:?}");
+        assert!(read.is_err(), "shard {shard} of a dead group returned {read:?}");
     }
 }
 
@@ -55,9 +55,9 @@ async fn dead_group_affects_only_its_own_shards() {
     cluster.kill9(OTHER_NODES);
     cluster.leave_no_wait(&client, &[2]).await;
     cluster
-        .wait_view("group 1 knows that it is to have everything", |view| {
+        .wait_view("group 1 has applied the config that gives it all shards", |view| {
             let group = view.group(1).ok_or("no leader")?;
-            if group.config > before.num { Ok(()) } else { Err(format!("it is at {}", group.config)) }
+            if group.config > before.num { Ok(()) } else { Err(format!("at config {}", group.config)) }
         })
         .await;
     assert_served(&client, &shards_of(&before, 1), 1).await;
@@ -87,7 +87,7 @@ async fn shards_from_live_groups_are_served_while_another_source_is_dead() {
         (shards_moved_from(&before, &after, 1), shards_moved_from(&before, &after, 2));
     assert!(
         !from_live_group.is_empty() && !from_dead_group.is_empty(),
-        "group 3 gets shards of both: {from_live_group:?}, {from_dead_group:?}"
+        "group 3 must get shards from both groups: {from_live_group:?}, {from_dead_group:?}"
     );
     for shard in &from_live_group {
         cluster.wait_phase(3, *shard, flotilla_proto::kv_v1::ShardPhase::Serving).await;
@@ -103,7 +103,7 @@ async fn shards_from_live_groups_are_served_while_another_source_is_dead() {
     cluster.finish().await;
 }
 
-/// The shards that go from `from` to group 3.
+/// Returns the shards that move from group `from` to group 3.
 fn shards_moved_from(before: &ShardConfig, after: &ShardConfig, from: u64) -> Vec<u32> {
     let had: BTreeSet<u32> = shards_of(before, from).into_iter().collect();
     shards_of(after, 3).into_iter().filter(|shard| had.contains(shard)).collect()
@@ -121,7 +121,7 @@ async fn live_groups_serve_while_half_the_groups_are_dead() {
     for gid in [1, 2] {
         assert_served(&client, &shards_of(&config, gid), gid).await;
     }
-    // Also for somebody who comes only now, and knows nothing.
+    // The same holds for a new client with no cached routes.
     let new_client = cluster.client_with_timeout(LATENCY_MAX).await;
     for gid in [1, 2] {
         assert_served(&new_client, &shards_of(&config, gid), gid).await;
@@ -158,16 +158,16 @@ async fn group_churn_does_not_slow_unmoved_shards() {
         configs.iter().all(|config| config.shards[*shard as usize] == configs[0].shards[*shard as usize])
     };
     let unmoved: Vec<u32> = (0..SHARDS).filter(is_unmoved).collect();
-    assert!(!unmoved.is_empty() && unmoved.len() < SHARDS as usize, "some move, some do not: {unmoved:?}");
+    assert!(!unmoved.is_empty() && unmoved.len() < SHARDS as usize, "only some shards may move: {unmoved:?}");
     for shard in unmoved {
         let slowest = slowest[shard as usize];
         assert!(slowest < LATENCY_MAX, "an operation on shard {shard}, which never moved, took {slowest:?}");
-        assert!(!slowest.is_zero(), "nobody asked shard {shard}");
+        assert!(!slowest.is_zero(), "shard {shard} got no requests");
     }
     cluster.finish().await;
 }
 
-/// The longest that an append to each shard took.
+/// Writes to every shard in a loop and returns the highest put latency of each.
 async fn max_latencies(client: Client, stop: tokio_util::sync::CancellationToken) -> Vec<Duration> {
     let mut slowest = vec![Duration::ZERO; SHARDS as usize];
     while !stop.is_cancelled() {

@@ -1,4 +1,4 @@
-//! B19: groups of one and of five replicas, and a replica whose disk is lost.
+//! Groups of one and of five replicas, and replicas that lose their disk.
 
 use flotilla_e2e::cluster::{Cluster, ClusterView, binary};
 use flotilla_e2e::load::Appenders;
@@ -14,18 +14,19 @@ async fn groups_of_one_and_five_replicas_survive_crashes() {
     let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     cluster.join(&client, &[(5, ALL_NODES)]).await;
-    // Three of them are enough to settle.
-    let has_five_replicas =
-        |view: &ClusterView| (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "fewer".to_owned());
+    // A quorum of three is enough to settle, so wait for the other two replicas as well.
+    let has_five_replicas = |view: &ClusterView| {
+        (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "not yet".to_owned())
+    };
     cluster.wait_view("group 5 has five replicas", has_five_replicas).await;
     assert_get_all(&client, &data).await;
     let appenders = Appenders::start(&cluster, 4).await;
     appenders.wait_for_acks(20).await;
-    // The only replica of a group, and one that five can spare.
+    // Node 4 hosts the only replica of group 1, and one of the five of group 5.
     cluster.kill9(&[4]);
     cluster.restart(&[4]);
     appenders.wait_for_acks(20).await;
-    // Of five, two may be gone.
+    // A group of five tolerates two failures.
     cluster.kill9(&[5, 3]);
     appenders.wait_for_acks(20).await;
     cluster.restart(&[5, 3]);
@@ -35,8 +36,9 @@ async fn groups_of_one_and_five_replicas_survive_crashes() {
     cluster.finish().await;
 }
 
-/// The member that a group has on a node, and whether it votes, as its leader says. While a member is being replaced,
-/// there are two of them for a moment, the old one and a learner: then none.
+/// Returns the member id of a group's replica on `node` and whether it is a voter, according to the leader.
+/// Returns `None` while the member is being replaced, when the node briefly has both the old member and a
+/// learner.
 fn member_on(view: &ClusterView, gid: u64, node: u64) -> Option<(u64, bool)> {
     let leader = view.leader(gid)?;
     let mut members = leader.replica.members.iter().filter(|member| member.node == node);
@@ -52,17 +54,17 @@ async fn wiped_replica_rejoins_with_new_member_id() {
     let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     for (key, value) in data.iter().take(60) {
-        // One at a time: an entry each.
+        // Sequential writes get one log entry each.
         client.put(key.clone(), value.clone()).await.unwrap();
     }
-    // A snapshot is built and the log before it dropped a moment after the writes that call for it.
+    // The snapshot and the log purge happen shortly after the writes that trigger them.
     cluster
-        .wait_view("the log is compacted: only a snapshot can help", |view| {
-            let purged = view.leader(1).ok_or("nobody leads")?.replica.purged;
+        .wait_view("the log is purged, so that catching up needs a snapshot", |view| {
+            let purged = view.leader(1).ok_or("no leader")?.replica.purged;
             if purged > 0 { Ok(()) } else { Err("nothing is purged".to_owned()) }
         })
         .await;
-    // A node without the controller that does not lead.
+    // Pick a node that has no controller replica and does not lead the group.
     let leader = cluster.wait_leader(1).await;
     let victim = if leader == 5 { 4 } else { 5 };
     let before = cluster.view().await;
@@ -76,9 +78,9 @@ async fn wiped_replica_rejoins_with_new_member_id() {
     cluster.restart(&[victim]);
     let new = cluster
         .wait_view("the wiped replica is a voter again, under another id, and has caught up", |view| {
-            let (member, voter) = member_on(view, 1, victim).ok_or("it is no member, or two")?;
+            let (member, voter) = member_on(view, 1, victim).ok_or("not exactly one member")?;
             let replica =
-                view.replicas(1).find(|entry| entry.node == victim).ok_or("it is not there")?.replica;
+                view.replicas(1).find(|entry| entry.node == victim).ok_or("no replica yet")?.replica;
             let caught_up =
                 replica.snapshot > 0 && replica.applied >= before.leader(1).map_or(0, |l| l.replica.applied);
             if member != old && voter && replica.member == member && caught_up {
@@ -88,9 +90,9 @@ async fn wiped_replica_rejoins_with_new_member_id() {
             }
         })
         .await;
-    assert!(new > old, "ids are never used again");
+    assert!(new > old, "member ids must not be reused");
     let after = cluster.view().await;
-    assert_eq!(after.leader(1).expect("a leader").replica.term, term, "the term rose");
+    assert_eq!(after.leader(1).expect("a leader").replica.term, term, "the term changed");
     appenders.wait_for_acks(20).await;
     appenders.stop_and_verify(&client).await;
     assert_get_all(&client, &data).await;
@@ -107,14 +109,14 @@ async fn wiped_controller_rejoins_with_new_member_id() {
     let (old, _) = member_on(&cluster.view().await, 0, victim).expect("a member on each node");
     cluster.kill9(&[victim]);
     cluster.node(victim).wipe();
-    // To be born again would mean to forget what it promised.
+    // Bootstrapping again would reuse the old member id without its votes and log, so it is refused.
     let run = binary::run(&cluster.node(victim).arguments(true)).await;
     run.expect(1, &["--bootstrap", "disk"]);
 
     cluster.restart(&[victim]);
     cluster
         .wait_view("the wiped controller is a voter again, under another id", |view| {
-            let (member, voter) = member_on(view, 0, victim).ok_or("it is no member, or two")?;
+            let (member, voter) = member_on(view, 0, victim).ok_or("not exactly one member")?;
             let is_hosted =
                 view.replicas(0).any(|entry| entry.node == victim && entry.replica.member == member);
             if member != old && voter && is_hosted {
@@ -124,7 +126,7 @@ async fn wiped_controller_rejoins_with_new_member_id() {
             }
         })
         .await;
-    // It counts: with it and one other there is a majority.
+    // The new member counts toward the quorum: the controller works with it and only one other node.
     let other = cluster.nodes().into_iter().find(|node| *node != victim).expect("three nodes");
     cluster.kill9(&[other]);
     cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;

@@ -1,4 +1,4 @@
-//! How long a cancellation takes, at several moments.
+//! Measures how long it takes to cancel a migration in each of its states.
 
 use std::time::{Duration, Instant};
 
@@ -10,31 +10,33 @@ use serde::Serialize;
 
 use super::testbed::{Testbed, event_time_ms};
 
-/// About how long dump and upload are made to last at least, so that they are met.
+/// The approximate time to which rate limits stretch the dump or upload, so that the cancellation arrives
+/// during it.
 const PHASE_SECONDS_MIN: u64 = 3;
-/// How long writers may take to be acknowledged again.
+/// The time within which writes must succeed again after a cancellation.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One migration that was called off.
+/// The timings of one cancellation, in milliseconds since the cancel request was sent.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct CancelResult {
-    /// In which state.
+    /// The state in which the job was cancelled.
     pub state: String,
-    /// Until the command was answered.
+    /// The time until the response to the cancel request.
     pub response_ms: f64,
-    /// Until every writer was acknowledged again.
+    /// The time until every writer had received an acknowledgement again.
     pub writable_ms: f64,
-    /// Until everything was undone: files on the nodes, uploads and objects at the store.
+    /// The time until the job had removed its local files, uploads and objects.
     pub cleanup_ms: f64,
 }
 
-/// Calls off three migrations, each of which keeps the cluster read-only until its end.
+/// Cancels one migration each in the setup, dump and upload states. The jobs keep the cluster frozen until
+/// they end, so writes resume only because of the cancellation.
 pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> Result<Vec<CancelResult>> {
     let mut results = Vec::new();
     for state in [JobState::Setup, JobState::Dump, JobState::Upload] {
         let cancelled = measure_one(testbed, gaps, &format!("cancel-{number}-{state}"), state).await?;
         testbed.println(format_args!(
-            "called off in {}: answered after {:.0} ms, writers were acknowledged after {:.0} ms, tidied up after {:.0} ms",
+            "cancelled in {}: response after {:.0} ms, writable after {:.0} ms, cleaned up after {:.0} ms",
             cancelled.state, cancelled.response_ms, cancelled.writable_ms, cancelled.cleanup_ms
         ));
         results.push(cancelled);
@@ -52,7 +54,7 @@ async fn measure_one(
     let options = JobOptions {
         freeze_until: FreezeUntil::Done.into(),
         dump_bytes_per_second: if state == JobState::Dump { rate.max(1) } else { 0 },
-        // What is sent has shrunk to half.
+        // The uploaded files are compressed to half the size of the data.
         upload_bytes_per_second: if state == JobState::Upload { (rate / 2).max(1) } else { 0 },
         ..testbed.options()
     };
@@ -64,7 +66,7 @@ async fn measure_one(
     let response_ms = ms();
     let writing = async {
         let all = gaps.wait_all_acknowledged(WRITABLE_TIMEOUT).await;
-        all.then(ms).context("not every writer was acknowledged within a minute of the cancellation")
+        all.then(ms).context("some writers were still blocked a minute after the cancellation")
     };
     let cleanup = async {
         let job = testbed.wait_until_finished(id).await?;
@@ -74,7 +76,7 @@ async fn measure_one(
     Ok(CancelResult { state: cancelled_in_state(&job), response_ms, writable_ms, cleanup_ms })
 }
 
-/// In the middle of it, as far as a record shows that.
+/// Returns whether `job` is in `state` or past it. Setup counts only once a group is frozen.
 fn has_reached(job: &Job, state: JobState) -> bool {
     let frozen = job.groups.iter().any(|group| group.ack.is_some());
     match state {
@@ -84,10 +86,10 @@ fn has_reached(job: &Job, state: JobState) -> bool {
     }
 }
 
-/// The state that it was called off in.
+/// Returns the state in which `job` was cancelled, or its final state if the cancellation came too late.
 fn cancelled_in_state(job: &Job) -> String {
     if job.state() != JobState::Cancelled {
-        return format!("{}: too late", job.state());
+        return format!("{} (cancelled too late)", job.state());
     }
     let states = [JobState::Upload, JobState::Dump, JobState::Setup];
     let last = states.into_iter().find(|state| event_time_ms(job, &state.to_string()) > 0);

@@ -1,4 +1,4 @@
-//! How long nobody can write: from pin to thaw as the record says, and as writers see it.
+//! Measures the write outage caused by a freeze, both from the job's timestamps and as writers experience it.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use serde::Serialize;
 
 use super::testbed::Testbed;
 
-/// How long nothing happens before each, for comparison.
+/// The length of the baseline window before each freeze.
 const BASELINE_DURATION: Duration = Duration::from_secs(1);
 
-/// One freeze that ended when every group was pinned.
+/// The timings of one freeze that ends as soon as every group holds a checkpoint.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct FreezeResult {
-    /// How many groups.
+    /// The number of frozen groups.
     pub groups: usize,
-    /// From the pin until every group had acknowledged that it is read-only.
+    /// The time from the start of the freeze until every group had acknowledged it.
     pub barrier_ms: f64,
-    /// From the pin until every group was writable again.
+    /// The time from the start of the freeze until every group was thawed.
     pub read_only_ms: f64,
     /// The longest time that any writer went without an acknowledgement.
     pub client_gap_ms: f64,
-    /// The same in a second before.
+    /// The longest such gap in the baseline window.
     pub baseline_gap_ms: f64,
 }
 
-/// Freezes the cluster once.
+/// Starts a migration, measures its freeze, and cancels it after the thaw.
 pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> Result<FreezeResult> {
     gaps.reset_window();
     tokio::time::sleep(BASELINE_DURATION).await;
@@ -42,11 +42,11 @@ pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> R
     let job = testbed.wait_for(id, thawed).await?;
     gaps.wait_all_acknowledged(BASELINE_DURATION).await;
     let during = gaps.stats();
-    // Nothing is to be cancelled if it was over before: then there was little to carry.
+    // With little data the job may already be done, in which case there is nothing to cancel.
     testbed.cancel(id).await?;
     testbed.wait_until_finished(id).await?;
     testbed.remove(&format!("freeze-{number}")).await?;
-    let freeze = job.freeze.context("it was just there")?;
+    let freeze = job.freeze.context("the thawed job has no freeze record")?;
     let since = |at: u64| at.saturating_sub(freeze.started_ms) as f64;
     let result = FreezeResult {
         groups: job.groups.len(),
@@ -56,7 +56,7 @@ pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> R
         baseline_gap_ms: baseline.gap_ms,
     };
     testbed.println(format_args!(
-        "freeze {number}: all read-only after {:.0} ms, writable after {:.0} ms; writers waited {:.0} ms ({:.0} ms without)",
+        "freeze {number}: frozen after {:.0} ms, thawed after {:.0} ms; longest write gap {:.0} ms (baseline {:.0} ms)",
         result.barrier_ms, result.read_only_ms, result.client_gap_ms, result.baseline_gap_ms
     ));
     Ok(result)

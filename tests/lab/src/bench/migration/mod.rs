@@ -1,13 +1,17 @@
-//! What a cloud migration costs, and what clients see of it.
+//! `flotilla-lab bench migration`: measures the speed and cost of a cloud migration and its effect on
+//! clients.
 //!
-//! ```text
-//!   fill --> writers in a loop:  freezes    read-only until pinned, then called off, some times     (freeze)
-//!                                cancels    in setup, dump and upload                               (cancel)
-//!        --> nobody writes:      carries    a whole one; then a plain client sends as many bytes    (carry)
-//!        --> another cluster:    restore    until every replica has all of it                       (restore)
-//! ```
+//! The benchmark prefills the cluster and then runs these steps in order:
 //!
-//! All of it goes to a folder of its own below the target, which is removed in the end.
+//! | module | client load | measures |
+//! |---|---|---|
+//! | [`freeze`] | closed-loop writers | the write outage of the shortest possible freeze |
+//! | [`cancel`] | closed-loop writers | the time to cancel a job during setup, dump and upload |
+//! | [`upload`] | none | a full backup, compared with a plain S3 client that uploads as many bytes |
+//! | [`restore`] | none | a restore into another cluster, until every replica has applied it |
+//!
+//! All objects are written under a random prefix below `--to`, which is deleted after a successful run unless
+//! `--keep` is given.
 
 mod cancel;
 mod freeze;
@@ -22,79 +26,82 @@ use anyhow::Result;
 use clap::Args;
 use flotilla_bench::{FillSpec, HostInfo, ValueContent, fill};
 use flotilla_cli::endpoints::{self, Endpoints};
-use flotilla_cli::{GlobalArgs, connect_many, exit, output};
+use flotilla_cli::{GlobalArgs, connect_many, exit, output, units};
 
 use super::to_exit_error;
 use report::MigrationReport;
 use testbed::Testbed;
 
-/// What keys begin with.
+/// The prefix of the prefilled keys.
 const KEY_PREFIX: &str = "bench-migration:";
-/// So many writes of the filling at a time.
+/// The number of concurrent writes while prefilling.
 const FILL_IN_FLIGHT: usize = 32;
 
-/// What `bench migration` takes.
+/// The flags of `bench migration`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The cluster must be one for measuring: it is filled, frozen and thawed. Credentials are taken as `flotilla migration start` takes \
-them: by the nodes from their environment or --credentials-file, and by this command from its own environment or the same file.\n\
-Processor time and memory are those of all nodes, from /proc, so nodes on other machines are not measured."
+    after_help = "Use a dedicated cluster: this command fills it with data and freezes it repeatedly.\n\n\
+    As with `flotilla backup`, the nodes and this command each read credentials from their own environment or \
+    from --credentials-file.\n\n\
+    CPU and memory statistics come from /proc, so they are reported only if all nodes run on this host."
 )]
 pub struct MigrationBenchArgs {
-    /// Where to: s3://bucket/prefix
+    /// Destination of the dumps, as `s3://bucket/prefix`
     #[arg(long, value_name = "URL")]
     to: String,
-    /// A file with the credentials, on every node and here; without it they come from the environment
+    /// Credentials file, which must exist on this host and on every node [default: use the environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// How much the cluster is filled with, in bytes of values
-    #[arg(long, value_name = "BYTES", default_value_t = 1_000_000_000, value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
+    /// Total size of the values to prefill
+    #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = units::size_in::<u64>(1..=1 << 40))]
     bytes: u64,
-    /// Length of these values: hexadecimal digits, which shrink to half
-    #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
+    /// Size of each value. Values are random hexadecimal digits, which compress to half their size
+    #[arg(long, value_name = "SIZE", default_value = "4KiB", value_parser = units::size_in::<u32>(16..=1 << 20))]
     value_size: u32,
-    /// Values are random bytes, twice: they shrink to half as well, with far less work for zstd
+    /// Use values of random bytes written twice, which also compress to half but cost zstd far less CPU
     #[arg(long)]
     repeated: bool,
-    /// The cluster is filled from an earlier run with the same --bytes and --value-size
+    /// Skip prefilling, because an earlier run with the same --bytes and --value-size wrote the data
     #[arg(long)]
     prefilled: bool,
-    /// Writers in a loop for each group, while it is frozen and called off
+    /// Number of closed-loop writers per group during freezes and cancellations
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1000))]
     writers: u32,
-    /// How often the cluster is frozen until it is pinned
+    /// Number of freezes to measure; each ends as soon as every group holds a checkpoint
     #[arg(long, value_name = "N", default_value_t = 5)]
     freezes: u32,
-    /// How often a migration is called off in each of setup, dump and upload
+    /// Number of cancellations to measure in each of the setup, dump and upload states
     #[arg(long, value_name = "N", default_value_t = 1)]
     cancels: u32,
-    /// How often all of it is carried, a plain client after each
+    /// Number of full backups to measure; each is followed by a baseline upload with a plain S3 client
     #[arg(long, value_name = "N", default_value_t = 1)]
     rounds: u32,
-    /// Parts that each node sends at a time; the plain client as many as all nodes together
+    /// Number of parts that each node uploads concurrently; the baseline client uses the total of all
+    /// uploading nodes
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     parallel_parts: u32,
-    /// The length of a part
-    #[arg(long, value_name = "BYTES", default_value_t = 16 << 20)]
+    /// Size of each part of a multipart upload
+    #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = units::parse_size::<u64>)]
     part_bytes: u64,
-    /// Files larger than this go in parts
-    #[arg(long, value_name = "BYTES", default_value_t = 100_000_000)]
+    /// Use multipart upload for files larger than this
+    #[arg(long, value_name = "SIZE", default_value = "100MB", value_parser = units::parse_size::<u64>)]
     multipart_bytes: u64,
-    /// An empty cluster that the last dump is brought back into: all of its nodes
+    /// Also restore the last dump into the empty cluster with these endpoints; list all of its nodes
     #[arg(long, value_name = "ENDPOINTS", value_parser = endpoints::parse)]
     restore_into: Option<Endpoints>,
-    /// Leave the last dump where it is
+    /// Keep the last dump instead of deleting it
     #[arg(long)]
     keep: bool,
 }
 
-/// `flotilla-lab bench migration`.
+/// Runs `flotilla-lab bench migration`.
 pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
     let measuring = Box::pin(measure(common, &args));
     let report = tokio::select! {
         report = measuring => report?,
         _ = tokio::signal::ctrl_c() => return Err(exit::failure(
-            "stopped before the end: there is no figure; see flotilla migration status and flotilla migration cancel",
+            "interrupted: no results; a job may still be running, so check `flotilla migration status` and \
+             stop it with `flotilla migration cancel`",
         )),
     };
     if common.json {
@@ -105,7 +112,7 @@ pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
     match report.violations.first() {
         Some(first) => {
             let count = report.violations.len();
-            Err(exit::failure(format!("{count} keys are not as acknowledged: {first}")))
+            Err(exit::failure(format!("{count} keys failed verification; first violation: {first}")))
         }
         None => Ok(()),
     }

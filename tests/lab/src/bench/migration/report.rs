@@ -1,4 +1,4 @@
-//! All figures of a run.
+//! The results of `bench migration` and their text output.
 
 use anyhow::Result;
 use flotilla_bench::{HostInfo, median};
@@ -11,36 +11,36 @@ use super::restore::RestoreResult;
 use super::upload::BackupResult;
 use crate::bench::format_memory;
 
-/// All figures of a run.
+/// The results of `bench migration`. This is also its JSON output.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct MigrationReport {
-    /// How many nodes the cluster has.
+    /// The number of nodes in the cluster.
     pub nodes: usize,
-    /// Freezes with `freeze_until` at `pinned`.
+    /// The measured freezes, all with `freeze_until` set to `pinned`.
     pub freezes: Vec<FreezeResult>,
-    /// Cancellations.
+    /// The measured cancellations.
     pub cancels: Vec<CancelResult>,
-    /// Whole migrations.
+    /// The measured full backups.
     pub backups: Vec<BackupResult>,
-    /// The way back; none: it was not asked for.
+    /// The measured restore, or `None` without `--restore-into`.
     pub restore: Option<RestoreResult>,
-    /// Writes acknowledged.
+    /// The number of acknowledged writes during freezes and cancellations.
     pub writes: u64,
-    /// Writes refused, because of a freeze, or failed.
+    /// The number of writes that failed or were refused because of a freeze.
     pub refused: u64,
-    /// Keys that were not as acknowledged.
+    /// A description of each key that failed verification.
     pub violations: Vec<String>,
-    /// What it was measured on.
+    /// The host on which the benchmark ran.
     pub host: Option<HostInfo>,
 }
 
 impl MigrationReport {
-    /// For people.
+    /// Prints the results as text.
     pub fn show(&self) -> Result<()> {
         self.show_freezes()?;
         for result in &self.cancels {
             output::line(format_args!(
-                "called off in {:<8} answered after {:.0} ms, writable after {:.0} ms, tidied up after {:.0} ms",
+                "cancelled in {:<8} response after {:.0} ms, writable after {:.0} ms, cleaned up after {:.0} ms",
                 result.state, result.response_ms, result.writable_ms, result.cleanup_ms
             ))?;
         }
@@ -48,7 +48,8 @@ impl MigrationReport {
         if let Some(restored) = &self.restore {
             let RestoreResult { groups, served_s, replicated_s, mib_per_s, .. } = restored;
             output::line(format_args!(
-                "restored into {groups} groups: served after {served_s:.1} s, on every replica after {replicated_s:.1} s: {mib_per_s:.0} MiB/s{}{}",
+                "restored into {groups} groups: serving after {served_s:.1} s, fully replicated after \
+                 {replicated_s:.1} s, {mib_per_s:.0} MiB/s{}{}",
                 format_cores(restored.cores),
                 format_memory(restored.memory_mib)
             ))?;
@@ -71,25 +72,25 @@ impl MigrationReport {
             format!("{:.0} ms (p50), {worst:.0} ms (worst)", median(all))
         };
         let (count, groups) = (self.freezes.len(), first.groups);
-        output::line(format_args!("{count} freezes of {groups} groups, until pinned"))?;
-        output::line(format_args!("  all read-only after   {}", summarize(|result| result.barrier_ms)))?;
-        output::line(format_args!("  writable after        {}", summarize(|result| result.read_only_ms)))?;
-        output::line(format_args!("  writers waited        {}", summarize(|result| result.client_gap_ms)))?;
-        output::line(format_args!("  without a freeze      {}", summarize(|result| result.baseline_gap_ms)))
+        output::line(format_args!("{count} freezes of {groups} groups (--freeze-until pinned)"))?;
+        output::line(format_args!("  all frozen after      {}", summarize(|result| result.barrier_ms)))?;
+        output::line(format_args!("  all thawed after      {}", summarize(|result| result.read_only_ms)))?;
+        output::line(format_args!("  longest write gap     {}", summarize(|result| result.client_gap_ms)))?;
+        output::line(format_args!("  baseline gap          {}", summarize(|result| result.baseline_gap_ms)))
     }
 
     fn show_backups(&self) -> Result<()> {
         for result in &self.backups {
             let core = result
                 .dump_mib_per_core_s
-                .map_or(String::new(), |metric| format!(", {metric:.0} MiB/s a core"));
+                .map_or(String::new(), |metric| format!(", {metric:.0} MiB/s per core"));
             output::line(format_args!(
                 "dump    {:>6.0} MiB/s of keys and values{core}{}",
                 result.dump_mib_per_s,
                 format_cores(result.dump_cores)
             ))?;
             output::line(format_args!(
-                "upload  {:>6.0} MiB/s of files{}; a plain client {:.0} MiB/s: ratio {:.2}",
+                "upload  {:>6.0} MiB/s of files{}; baseline S3 client {:.0} MiB/s, ratio {:.2}",
                 result.upload_mib_per_s,
                 format_cores(result.upload_cores),
                 result.baseline_mib_per_s,
@@ -117,8 +118,8 @@ mod tests {
 
     #[test]
     fn empty_report_serializes_and_prints() {
-        let text = serde_json::to_value(MigrationReport::default()).expect("it is plain");
+        let text = serde_json::to_value(MigrationReport::default()).expect("the report serializes");
         assert_eq!(text["writes"], 0);
-        MigrationReport::default().show().expect("stdout takes it");
+        MigrationReport::default().show().expect("the report prints");
     }
 }

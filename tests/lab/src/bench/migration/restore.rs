@@ -1,4 +1,4 @@
-//! How fast a dump comes back into another cluster, until each of its replicas has all of it.
+//! Measures the restore of a dump into another cluster, until every replica has applied all of it.
 
 use std::time::{Duration, Instant};
 
@@ -12,35 +12,35 @@ use serde::Serialize;
 use super::testbed::Testbed;
 use super::upload;
 
-/// How long replicas may take to catch up after the cluster serves.
+/// The time that replicas get to catch up after the cluster starts serving.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often they are looked at.
+/// The interval at which the replicas' applied indexes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A restore.
+/// The results of one restore.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct RestoreResult {
-    /// Keys.
+    /// The number of restored keys.
     pub keys: u64,
-    /// Files that were read.
+    /// The number of dump files read.
     pub files: u64,
-    /// How many nodes and groups took them.
+    /// The number of nodes in the destination cluster.
     pub nodes: usize,
-    /// The groups.
+    /// The number of groups in the destination cluster.
     pub groups: usize,
-    /// Until the cluster served, counted and published.
+    /// The seconds until the restore had finished and the cluster was serving.
     pub served_s: f64,
-    /// Until every replica had all of it as well, in its log and applied.
+    /// The seconds until every replica had also applied the restored data.
     pub replicated_s: f64,
-    /// MiB of rows a second until then.
+    /// The uncompressed size of the dump in MiB, divided by `replicated_s`.
     pub mib_per_s: f64,
-    /// How many cores all nodes used meanwhile.
+    /// The average number of CPU cores that all nodes used together, or `None` if they are not on this host.
     pub cores: Option<f64>,
-    /// By how much the memory of any node grew at most, in MiB.
+    /// The largest growth of any node's memory in MiB, or `None` if the nodes are not on this host.
     pub memory_mib: Option<f64>,
 }
 
-/// Brings the dump of a round back.
+/// Restores the dump of backup number `round` into the cluster at `endpoints`.
 pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) -> Result<RestoreResult> {
     testbed.wait_until_idle().await;
     let location = testbed.location(&upload::dump_name(round));
@@ -74,14 +74,15 @@ pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) ->
         memory_mib: usage.map(|usage| usage.memory_mib()),
     };
     testbed.println(format_args!(
-        "restored {} keys: served after {:.1} s, on every replica after {:.1} s, {:.0} MiB/s",
+        "restored {} keys: serving after {:.1} s, fully replicated after {:.1} s, {:.0} MiB/s",
         restored.keys, restored.served_s, restored.replicated_s, restored.mib_per_s
     ));
     Ok(restored)
 }
 
-/// Waits until every replica has applied what its leader had committed, and answers how many groups there are. What is applied stands
-/// in the replica's log, which is synced before it is acknowledged.
+/// Waits until every replica has applied its leader's current commit index, and returns the number of groups.
+/// A replica fsyncs log entries before acknowledging them, so this includes the cost of making the data
+/// durable.
 async fn wait_for_catch_up(endpoints: &[String], timeout: Duration) -> Result<usize> {
     let first = probe::cluster_view(endpoints, timeout).await?;
     let live: Vec<_> = first
@@ -106,7 +107,7 @@ async fn wait_for_catch_up(endpoints: &[String], timeout: Duration) -> Result<us
         }
         if started.elapsed() > CATCH_UP_TIMEOUT {
             return Err(exit::unreachable(
-                "a replica of the restored cluster does not catch up: see flotilla status",
+                "a replica of the restored cluster did not catch up within 5 minutes: see `flotilla status`",
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

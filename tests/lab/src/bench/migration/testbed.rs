@@ -1,4 +1,5 @@
-//! What every measurement uses: migrations that are started, watched and called off, and the servers that are looked at.
+//! The code that all steps share: starting, polling and cancelling jobs, sampling the nodes, and cleaning up
+//! the bucket.
 
 use std::time::{Duration, Instant};
 
@@ -11,23 +12,24 @@ use flotilla_proto::migration_v1::{CancelRequest, GetRequest, Job, JobOptions, J
 use super::super::to_exit_error;
 use super::MigrationBenchArgs;
 
-/// How long one thing may take.
+/// The longest wait for a job to reach an expected state.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How often a record is looked at.
+/// The default interval at which a job is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Nodes are at rest after so many seconds in a row, in which each took less than so much of a processor.
+/// The nodes count as idle after this many consecutive seconds in which they averaged less than
+/// `IDLE_CPU_MAX` of CPU time each.
 const IDLE_SECONDS: u32 = 2;
 const IDLE_CPU_MAX: Duration = Duration::from_millis(30);
-/// How long that is waited for.
+/// The longest wait for the nodes to become idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The cluster that is measured.
+/// The cluster under test and the bucket that receives its dumps.
 pub struct Testbed<'a> {
-    /// How it was asked for.
+    /// The command-line flags.
     pub args: &'a MigrationBenchArgs,
-    /// Its nodes' addresses.
+    /// The addresses of the nodes.
     pub nodes: Vec<String>,
-    /// Looks at them, if they are on this machine.
+    /// The sampler of the nodes' CPU and memory, or `None` if they are not all on this host.
     pub sampler: Option<ResourceSampler>,
     common: &'a GlobalArgs,
     client: MigrationClient,
@@ -35,21 +37,22 @@ pub struct Testbed<'a> {
     run_id: u32,
 }
 
-/// A moment of a record's timeline, as the controller's leader saw it; 0: it never was.
+/// Returns the time of the event `name` in the job's timeline, by the controller leader's clock, or 0 if
+/// there is no such event.
 pub fn event_time_ms(job: &Job, name: &str) -> u64 {
     job.timeline.iter().find(|event| event.description == name).map_or(0, |event| event.at_ms)
 }
 
-/// Seconds between two of them.
+/// Returns the seconds between two events in the job's timeline.
 pub fn seconds_between(job: &Job, from: &str, to: &str) -> f64 {
     event_time_ms(job, to).saturating_sub(event_time_ms(job, from)) as f64 / 1000.0
 }
 
 impl<'a> Testbed<'a> {
-    /// Looks at the cluster. Nothing is changed yet.
+    /// Validates the destination and discovers the cluster's nodes, without changing anything.
     pub async fn new(common: &'a GlobalArgs, args: &'a MigrationBenchArgs) -> Result<Self> {
         if !args.to.starts_with("s3://") {
-            return Err(exit::usage_error("--to names a bucket, as in s3://bucket/prefix"));
+            return Err(exit::usage_error("--to must have the form s3://bucket/prefix"));
         }
         let view = probe::cluster_view(&common.endpoints.0, common.timeout).await?;
         let nodes: Vec<String> = view.nodes.iter().map(|probed| probed.address.clone()).collect();
@@ -58,44 +61,45 @@ impl<'a> Testbed<'a> {
         let testbed = Self { args, nodes, sampler, common, client, progress, run_id: rand::random() };
         testbed.target()?;
         if testbed.sampler.is_none() {
-            testbed.println("not all nodes are processes of this machine that may be looked at: no processor time, no memory");
+            testbed
+                .println("some nodes are remote or cannot be inspected, so CPU and memory are not reported");
         }
         Ok(testbed)
     }
 
-    /// Says what is going on.
+    /// Sets the text next to the spinner.
     pub fn set_label(&self, message: &str) {
         self.progress.set_label(message);
     }
 
-    /// Says something that stays.
+    /// Prints a permanent line above the spinner.
     pub fn println(&self, message: impl std::fmt::Display) {
         self.progress.println(message);
     }
 
-    /// The bar.
+    /// Returns the spinner.
     pub fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    /// How to ask another cluster.
+    /// Returns the migration client, which can also call other clusters.
     pub fn client(&self) -> &MigrationClient {
         &self.client
     }
 
-    /// The deadline of one question.
+    /// Returns the timeout of one request.
     pub fn timeout(&self) -> Duration {
         self.common.timeout
     }
 
-    /// Waits until the nodes have merged what was written before, which would be taken for the cost of what comes next.
+    /// Waits for compactions of earlier writes to finish, so that they are not attributed to the next step.
     pub async fn wait_until_idle(&self) {
         let Some(sampler) = &self.sampler else { return };
-        self.set_label("waiting until the nodes are at rest");
+        self.set_label("waiting for the nodes to become idle");
         let (started, mut idle_seconds) = (Instant::now(), 0);
         while idle_seconds < IDLE_SECONDS {
             if started.elapsed() > IDLE_WAIT_TIMEOUT {
-                return self.println("the nodes do not come to rest: the figures include their other work");
+                return self.println("the nodes are still busy, so the results include background work");
             }
             let base = sampler.reset();
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -107,7 +111,7 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// Writers in a loop, some for each group.
+    /// Starts `--writers` closed-loop writers per group.
     pub async fn start_writers(&self) -> Result<GapMonitor> {
         let per_group = self.args.writers;
         let started =
@@ -115,7 +119,7 @@ impl<'a> Testbed<'a> {
         started.map_err(to_exit_error)
     }
 
-    /// Where one migration goes.
+    /// Returns the location of the dump `name`, below this run's prefix.
     pub fn location(&self, name: &str) -> Location {
         Location {
             url: format!("{}/{}/{name}", self.args.to.trim_end_matches('/'), self.run_prefix()),
@@ -124,7 +128,7 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// How much was dumped in a round: keys and values, in MiB.
+    /// Returns the uncompressed size in MiB of the dump of backup number `round`.
     pub async fn raw_mib(&self, round: u32) -> Result<f64> {
         let target =
             Target::open(&self.location(&super::upload::dump_name(round)), RequestOptions::default());
@@ -143,21 +147,21 @@ impl<'a> Testbed<'a> {
             .map_err(|error| store_error(&error))
     }
 
-    /// Removes everything of this run from the store.
+    /// Deletes all objects of this run.
     pub async fn clean(&self) -> Result<()> {
-        self.set_label("tidying up");
+        self.set_label("cleaning up");
         self.target()?.delete_objects(&self.run_prefix()).await.map_err(|error| store_error(&error))?;
         Ok(())
     }
 
-    /// Removes what stands below one name.
+    /// Deletes the objects of the dump `name`.
     pub async fn remove(&self, name: &str) -> Result<()> {
         let prefix = format!("{}/{name}", self.run_prefix());
         self.target()?.delete_objects(&prefix).await.map_err(|error| store_error(&error))?;
         Ok(())
     }
 
-    /// The options of a migration, as far as the command line says them.
+    /// Returns the job options that the flags specify, with defaults for the rest.
     pub fn options(&self) -> JobOptions {
         JobOptions {
             parallel_parts: self.args.parallel_parts,
@@ -167,7 +171,7 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// Starts a migration.
+    /// Starts a migration to the dump `name` and returns its job id.
     pub async fn start(&self, name: &str, options: JobOptions) -> Result<u64> {
         let file = self.args.credentials_file.as_ref().map(|file| file.display().to_string());
         let target = flotilla_proto::migration_v1::JobTarget {
@@ -187,19 +191,20 @@ impl<'a> Testbed<'a> {
         Ok(ensure_accepted(self.client.call_leader(call).await?)?.id)
     }
 
-    /// Calls it off.
+    /// Cancels the job `id`.
     pub async fn cancel(&self, id: u64) -> Result<()> {
         let call =
             |mut grpc: flotilla_cli::MigrationGrpc| async move { grpc.cancel(CancelRequest { id }).await };
         ensure_accepted(self.client.call_leader(call).await?).map(drop)
     }
 
-    /// The record as soon as this is so. One that has failed is an error.
+    /// Polls the job until `condition` holds, and returns it. Fails if the job fails first or [`JOB_TIMEOUT`]
+    /// passes.
     pub async fn wait_for(&self, id: u64, condition: impl Fn(&Job) -> bool) -> Result<Job> {
         self.poll_until(id, POLL_INTERVAL, condition, |_| ()).await
     }
 
-    /// The same, looked for this often; whatever the record is meanwhile is shown to `each`.
+    /// Like [`Self::wait_for`], but polls every `interval` and passes each result to `on_poll`.
     pub async fn poll_until(
         &self,
         id: u64,
@@ -211,7 +216,7 @@ impl<'a> Testbed<'a> {
         let request = GetRequest { id, stale: false };
         loop {
             let response = self.client.call_leader(|mut grpc| async move { grpc.get(request).await }).await?;
-            let job = response.job.with_context(|| format!("migration {id} was forgotten"))?;
+            let job = response.job.with_context(|| format!("migration {id} no longer exists"))?;
             on_poll(&job);
             if condition(&job) {
                 return Ok(job);
@@ -224,14 +229,14 @@ impl<'a> Testbed<'a> {
             }
             if started.elapsed() > JOB_TIMEOUT {
                 return Err(exit::unreachable(format!(
-                    "migration {id} does not move: see flotilla migration status"
+                    "migration {id} timed out after an hour: see `flotilla migration status`"
                 )));
             }
             tokio::time::sleep(interval).await;
         }
     }
 
-    /// The record when it is over and tidied up.
+    /// Waits until the job has ended and finished its cleanup, and returns it.
     pub async fn wait_until_finished(&self, id: u64) -> Result<Job> {
         self.wait_for(id, |job| !job.has_pending_work()).await
     }

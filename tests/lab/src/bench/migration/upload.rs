@@ -1,4 +1,5 @@
-//! A whole migration, testbed by testbed, and a plain client that sends as many bytes to the same place right after it.
+//! Measures the dump and upload of a full backup. A plain S3 client then uploads as many bytes to the same
+//! bucket, as a baseline.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,39 +13,40 @@ use serde::Serialize;
 
 use super::testbed::{Testbed, seconds_between};
 
-/// How often the record is looked at: seldom enough to cost the nodes nothing, often enough to tell their stages apart.
+/// The interval at which the job is polled: long enough not to load the nodes, and short enough to attribute
+/// CPU time to the right state.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Bytes in a MiB.
 const MIB: f64 = (1 << 20) as f64;
 
-/// One migration from begin to end.
+/// The results of one full backup. The optional fields are `None` if the nodes are not on this host.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct BackupResult {
-    /// Keys and values, in MiB.
+    /// The uncompressed size of the keys and values, in MiB.
     pub raw_mib: f64,
-    /// What came of it, in MiB.
+    /// The size of the compressed dump files, in MiB.
     pub files_mib: f64,
-    /// How many files that was.
+    /// The number of dump files.
     pub files: u32,
-    /// MiB of keys and values dumped in a second, by all nodes together.
+    /// The dump throughput of all nodes together, in uncompressed MiB/s.
     pub dump_mib_per_s: f64,
-    /// How many cores all nodes used meanwhile.
+    /// The average number of CPU cores that all nodes used during the dump.
     pub dump_cores: Option<f64>,
-    /// MiB of keys and values for each second of a core.
+    /// The uncompressed MiB dumped per second of CPU time.
     pub dump_mib_per_core_s: Option<f64>,
-    /// MiB of files sent in a second, by all nodes together, until the dump was complete at the store.
+    /// The upload throughput of all nodes together, in compressed MiB/s, measured until the job was done.
     pub upload_mib_per_s: f64,
-    /// How many cores all nodes used meanwhile.
+    /// The average number of CPU cores that all nodes used during the upload.
     pub upload_cores: Option<f64>,
-    /// MiB a second of a plain client: objects of the same lengths, as many requests at a time, parts of the same length.
+    /// The throughput of a plain S3 client with the same object sizes, part size and concurrency, in MiB/s.
     pub baseline_mib_per_s: f64,
-    /// The upload's speed by the plain client's.
+    /// `upload_mib_per_s` divided by `baseline_mib_per_s`.
     pub upload_ratio: f64,
-    /// By how much the memory of any node grew at most, in MiB.
+    /// The largest growth of any node's memory, in MiB.
     pub memory_mib: Option<f64>,
 }
 
-/// What nodes had used when a state was first seen.
+/// The CPU time that the nodes had used since `base` when the job was first seen in each state.
 #[derive(Default)]
 struct CpuSamples {
     base: Option<UsageBaseline>,
@@ -53,15 +55,15 @@ struct CpuSamples {
     end: Option<Duration>,
 }
 
-/// The name of a round's dump.
+/// Returns the name of the dump of backup number `number`.
 pub fn dump_name(number: u32) -> String {
-    format!("carry-{number}")
+    format!("backup-{number}")
 }
 
-/// Carries everything once.
+/// Runs one full backup and its baseline upload. Only the dump of the last round is kept.
 pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<BackupResult> {
     testbed.wait_until_idle().await;
-    testbed.set_label("carrying");
+    testbed.set_label("backing up");
     let mut samples =
         CpuSamples { base: testbed.sampler.as_ref().map(ResourceSampler::reset), ..CpuSamples::default() };
     let id = testbed.start(&dump_name(number), testbed.options()).await?;
@@ -72,16 +74,16 @@ pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<BackupResult>
     let baseline_seconds = time_baseline_upload(testbed, &job, number).await?;
     let mut result = BackupResult::new(&job, &samples, baseline_seconds);
     result.memory_mib = memory.map(|usage| usage.memory_mib());
-    testbed.println(format_args!("{number}: {}", result.summary()));
+    testbed.println(format_args!("backup {number}: {}", result.summary()));
     if number < testbed.args.rounds {
         testbed.remove(&dump_name(number)).await?;
     }
     Ok(result)
 }
 
-/// Seconds of a plain client for objects as long as the migration's.
+/// Returns the seconds that a plain S3 client needs to upload objects of the same sizes as the dump's files.
 async fn time_baseline_upload(testbed: &Testbed<'_>, job: &Job, number: u32) -> Result<f64> {
-    testbed.set_label("sending as a plain client");
+    testbed.set_label("uploading with the baseline S3 client");
     let failed = |error| store_error(&error);
     let target =
         Target::open(&testbed.location(&dump_name(number)), RequestOptions::default()).map_err(failed)?;
@@ -95,7 +97,7 @@ async fn time_baseline_upload(testbed: &Testbed<'_>, job: &Job, number: u32) -> 
         parallel_parts: senders.len().max(1) * args.parallel_parts as usize,
         ..UploadLimits::default()
     };
-    let baseline_name = format!("plain-{number}");
+    let baseline_name = format!("baseline-{number}");
     let client = BaselineClient::open(&testbed.location(&baseline_name)).map_err(failed)?;
     let elapsed = client.send("objects", &lengths, &limits).await.map_err(failed)?;
     testbed.remove(&baseline_name).await?;
@@ -126,7 +128,7 @@ impl BackupResult {
         let cores = |from: Option<Duration>, to: Option<Duration>, seconds: f64| {
             Some(to?.saturating_sub(from?).as_secs_f64() / seconds)
         };
-        // A testbed of less than a millisecond has no speed.
+        // Timestamps have millisecond resolution, so avoid dividing by zero.
         let dump = seconds_between(job, "dump", "upload").max(0.001);
         let upload = seconds_between(job, "upload", "done").max(0.001);
         let (dump_cores, upload_cores) =
@@ -147,12 +149,12 @@ impl BackupResult {
         }
     }
 
-    /// In one line.
+    /// Returns a one-line summary.
     pub fn summary(&self) -> String {
         let format_optional =
             |value: Option<f64>, unit: &str| value.map_or("?".to_owned(), |f| format!("{f:.0}{unit}"));
         format!(
-            "dump {:.0} MiB/s ({} a core), upload {:.0} MiB/s, plain client {:.0} MiB/s, ratio {:.2}; {} more memory",
+            "dump {:.0} MiB/s ({} per core), upload {:.0} MiB/s, baseline {:.0} MiB/s, ratio {:.2}; memory growth {}",
             self.dump_mib_per_s,
             format_optional(self.dump_mib_per_core_s, " MiB/s"),
             self.upload_mib_per_s,

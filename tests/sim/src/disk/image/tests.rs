@@ -1,4 +1,4 @@
-//! What a power cut keeps.
+//! Tests of which data survives a power cut.
 
 use super::*;
 
@@ -6,7 +6,8 @@ fn path(text: &str) -> &Path {
     Path::new(text)
 }
 
-/// An image with a synced file `/a` of "old" and unsynced writes "new" over it and "tail" behind it.
+/// Returns an image whose file `/a` holds a synced "old", an unsynced overwrite "new" and an unsynced append
+/// "tail".
 fn image() -> (DiskImage, Inode) {
     let mut image = DiskImage::default();
     let file = image.create_file(path("/a")).expect("create");
@@ -32,7 +33,10 @@ fn power_cut_keeps_synced_data_and_prefix_of_unsynced() {
     let torn = |bytes: &Vec<u8>| ![&b"old"[..], b"new", b"newtail"].contains(&&bytes[..]);
     assert!(outcomes.iter().any(torn), "some writes are torn");
     let reordered = |bytes: &Vec<u8>| bytes.starts_with(b"old") && bytes.len() > 3;
-    assert!(!outcomes.iter().any(reordered), "no write is kept whose predecessor is lost: {outcomes:?}");
+    assert!(
+        !outcomes.iter().any(reordered),
+        "a write survived although an earlier one was lost: {outcomes:?}"
+    );
 }
 
 #[test]

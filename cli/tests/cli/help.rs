@@ -1,0 +1,143 @@
+//! Reads the `--help` output of every command, and checks the flags that it lists.
+
+use flotilla_cli::units::Unit;
+use flotilla_node::NodeSettings;
+use flotilla_proto::migration_v1::JobOptions;
+
+use crate::{EXIT_SUCCESS, decode_output, flotilla};
+
+/// Flags that take a value and have no default, because they are required or their absence needs no explanation.
+const FLAGS_WITHOUT_DEFAULT: [&str; 8] = [
+    "node --node",
+    "node --cluster",
+    "node --dir",
+    "node --listen",
+    "node --controllers",
+    "node --settings",
+    "ctl remove-replica --to",
+    "restore --external-id",
+];
+
+/// One flag of a help text.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Flag {
+    /// The long name, without the leading `--`.
+    pub name: String,
+    pub takes_value: bool,
+    /// The description and clap's bracketed annotations, on one line.
+    pub text: String,
+}
+
+impl Flag {
+    /// Returns the value of an annotation such as `[default: 4]`.
+    pub fn annotation(&self, key: &str) -> Option<&str> {
+        let (_, rest) = self.text.split_once(&format!("[{key}: "))?;
+        Some(rest.split_once(']')?.0)
+    }
+}
+
+/// Returns the long help of `command`, such as `"ctl join"`, independent of the terminal and the environment.
+pub fn help(command: &str) -> String {
+    let mut process = flotilla();
+    process.args(command.split_whitespace()).arg("--help");
+    process.env("COLUMNS", "110").env("NO_COLOR", "1").env_remove("CLICOLOR_FORCE");
+    let result = decode_output(process.output().expect("the binary runs"));
+    assert_eq!(result.code, EXIT_SUCCESS, "{command}: {}", result.err);
+    result.out.trim_end().lines().map(|line| line.trim_end().to_owned() + "\n").collect()
+}
+
+/// Returns every visible command with its help, parents first. The top-level command is the empty string.
+pub fn all_commands() -> Vec<(String, String)> {
+    let (mut commands, mut pending) = (Vec::new(), vec![String::new()]);
+    while let Some(command) = pending.pop() {
+        let text = help(&command);
+        let section = text.lines().skip_while(|line| *line != "Commands:").skip(1);
+        let names: Vec<&str> = section
+            .take_while(|line| !line.is_empty())
+            .filter(|line| !line.starts_with("   "))
+            .filter_map(|line| line.split_whitespace().next())
+            .filter(|name| *name != "help")
+            .collect();
+        pending.extend(names.iter().rev().map(|name| format!("{command} {name}").trim_start().to_owned()));
+        commands.push((command, text));
+    }
+    commands
+}
+
+/// Parses the flags of a help text. Clap indents a flag by at most 6 columns, and its description by more.
+pub fn flags(help: &str) -> Vec<Flag> {
+    let mut entries: Vec<Vec<&str>> = Vec::new();
+    let mut is_in_flag = false;
+    for line in help.lines().filter(|line| !line.is_empty()) {
+        let indent = line.len() - line.trim_start().len();
+        if indent <= 6 {
+            is_in_flag = indent >= 2 && line.trim_start().starts_with('-');
+            entries.extend(is_in_flag.then(Vec::new));
+        }
+        if let Some(words) = entries.last_mut().filter(|_| is_in_flag) {
+            words.extend(line.split_whitespace());
+        }
+    }
+    let parse = |words: &Vec<&str>| {
+        let at = words.iter().position(|word| word.starts_with("--")).expect("every flag has a long name");
+        let takes_value =
+            words.get(at + 1).is_some_and(|word| word.starts_with('<') || word.starts_with("[<"));
+        let text = words[at + 1 + usize::from(takes_value)..].join(" ");
+        Flag { name: words[at][2..].to_owned(), takes_value, text }
+    };
+    entries.iter().map(parse).collect()
+}
+
+/// Returns the flags of `flotilla node` that are node settings.
+pub fn node_setting_flags() -> Vec<Flag> {
+    let defaults = toml::Table::try_from(NodeSettings::default()).expect("the defaults are valid TOML");
+    let mut found = flags(&help("node"));
+    found.retain(|flag| defaults.contains_key(&flag.name.replace('-', "_")));
+    assert_eq!(found.len(), defaults.len(), "every node setting has a flag");
+    found
+}
+
+#[test]
+fn every_flag_with_a_value_shows_its_default() {
+    let mut checked = 0;
+    for (command, text) in all_commands() {
+        for flag in flags(&text).iter().filter(|flag| flag.takes_value) {
+            let name = format!("{} --{}", command.trim_start_matches("migration "), flag.name);
+            let has_default = !FLAGS_WITHOUT_DEFAULT.contains(&name.as_str());
+            assert_eq!(flag.annotation("default").is_some(), has_default, "{name}: {}", flag.text);
+            checked += 1;
+        }
+    }
+    assert!(checked > 100, "found only {checked} flags");
+}
+
+#[test]
+fn node_help_shows_the_real_defaults() {
+    let defaults = toml::Table::try_from(NodeSettings::default()).expect("the defaults are valid TOML");
+    for flag in node_setting_flags() {
+        let shown = flag.annotation("default").expect("the flag shows a default");
+        let shown = match shown.parse::<bool>() {
+            Ok(value) => toml::Value::Boolean(value),
+            Err(_) => toml::Value::Integer(Unit::of(&flag.name).parse(shown).unwrap().try_into().unwrap()),
+        };
+        assert_eq!(shown, defaults[flag.name.replace('-', "_").as_str()], "{}", flag.name);
+    }
+}
+
+#[test]
+fn backup_help_shows_the_real_defaults() {
+    let flags = flags(&help("backup"));
+    for (field, default, ..) in JobOptions::default().with_defaults().bounds() {
+        let flag = flags.iter().find(|flag| flag.name == field.replace('_', "-")).expect(field);
+        assert_eq!(flag.annotation("default"), Some(Unit::of(field).format(default).as_str()), "{field}");
+    }
+}
+
+#[test]
+fn backup_and_restore_have_the_flags_of_the_migration_commands() {
+    for (command, equivalent) in [("backup", "migration start"), ("restore", "migration restore")] {
+        let found = flags(&help(command));
+        assert!(found.iter().any(|flag| flag.name == "credentials-file"), "{found:?}");
+        assert_eq!(found, flags(&help(equivalent)));
+    }
+}

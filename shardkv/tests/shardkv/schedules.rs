@@ -1,0 +1,132 @@
+//! Model-based tests with random schedules on three groups and two shards.
+//!
+//! Clients retry at any group, messages are lost, delayed and duplicated, replicas lag and restart, and
+//! configs change at any time. Every reply must match the reference model. That shows that writes are applied
+//! exactly once, that none is lost, and that versions only grow, across any number of moves.
+//!
+//! Concurrency is not covered, because commands are atomic here. Session expiry is covered by the golden
+//! stories.
+
+use std::cell::Cell;
+
+use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
+use flotilla_shardkv_testkit::cluster;
+use flotilla_shardkv_testkit::run::ScheduleRunner;
+use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, key_of, same_shard_batch, shard_of};
+use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
+
+fn key() -> impl Strategy<Value = usize> {
+    0..KEYS.len()
+}
+
+fn single_op() -> impl Strategy<Value = OpKind> {
+    let value = prop::collection::vec(any::<u8>(), 0..4);
+    prop_oneof![
+        4 => (key(), value.clone()).prop_map(|(key, value)| cluster::append(KEYS[key], &value)),
+        3 => (key(), value.clone(), prop_oneof![3 => Just(0), 1 => 1u64..50])
+            .prop_map(|(key, value, ttl)| cluster::put(KEYS[key], &value, ttl)),
+        2 => key().prop_map(|key| cluster::delete(KEYS[key])),
+        2 => (key(), prop::option::of(value.clone())).prop_map(|(key, new)| cluster::cas(KEYS[key], None, new.as_deref())),
+        1 => (key(), 0u64..20).prop_map(|(key, version)| cluster::cas(KEYS[key], Some(Expected::Version(version)), Some(b"v"))),
+        1 => (key(), value).prop_map(|(key, old)| {
+            cluster::cas(KEYS[key], Some(Expected::Value(cluster::to_bytes(&old))), None)
+        }),
+        1 => key().prop_map(|key| cluster::get(KEYS[key])),
+    ]
+}
+
+fn op() -> impl Strategy<Value = OpKind> {
+    prop_oneof![
+        5 => single_op(),
+        1 => prop::collection::vec(single_op(), 1..4).prop_map(same_shard_batch),
+    ]
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let gid = 1..=GROUPS;
+    // Group 0 stands for the group that serves the shard.
+    let at = prop_oneof![4 => Just(0), 1 => 1..=GROUPS].boxed();
+    prop_oneof![
+        12 => (0u64..3, at.clone(), op()).prop_map(|(client, gid, op)| Step::Write { client, gid, op }),
+        10 => (0u64..3, at, 0u64..3).prop_map(|(client, gid, age)| Step::Retry { client, gid, age }),
+        2 => (gid.clone(), key()).prop_map(|(gid, key)| Step::Read { gid, key }),
+        1 => (0u64..40).prop_map(|ms| Step::AdvanceTime { ms }),
+        3 => prop::collection::vec(1..=GROUPS, SHARDS as usize).prop_map(|owners| Step::Config { owners }),
+        8 => (0..=GROUPS).prop_map(|gid| Step::Reconfigure { gid }),
+        2 => (gid.clone(), 0..SHARDS, any::<bool>()).prop_map(|(gid, shard, lagging)| Step::Pull { gid, shard, lagging }),
+        6 => any::<usize>().prop_map(|message| Step::Deliver { message }),
+        2 => (gid.clone(), 0..SHARDS).prop_map(|(gid, shard)| Step::Seal { gid, shard }),
+        2 => (gid.clone(), any::<bool>()).prop_map(|(gid, acknowledged)| Step::Delete { gid, acknowledged }),
+        2 => any::<usize>().prop_map(|index| Step::LateDelete { index }),
+        2 => any::<usize>().prop_map(|index| Step::LateSeal { index }),
+        2 => any::<usize>().prop_map(|index| Step::LateAcknowledge { index }),
+        2 => any::<usize>().prop_map(|index| Step::LateAbandon { index }),
+        1 => gid.clone().prop_map(|gid| Step::Restart { gid }),
+        2 => gid.clone().prop_map(|gid| Step::Lag { gid }),
+        1 => gid.clone().prop_map(|gid| Step::CollectGarbage { gid }),
+        2 => (gid.clone(), 0u64..3).prop_map(|(gid, age)| Step::Freeze { gid, age }),
+        4 => (gid.clone(), 1u64..3).prop_map(|(gid, age)| Step::Thaw { gid, age }),
+        1 => (gid, 0..SHARDS).prop_map(|(gid, shard)| Step::Expire { gid, shard }),
+        24 => any::<usize>().prop_map(|index| Step::Progress { index }),
+    ]
+}
+
+fn config(cases: u32) -> ProptestConfig {
+    ProptestConfig { cases, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default() }
+}
+
+#[test]
+fn moving_shards_match_reference_model() {
+    let steps = prop::collection::vec(step(), 1..350);
+    let chunk_bytes = prop_oneof![Just(1usize), Just(80), Just(1 << 20)];
+    let seal_threshold_bytes = prop_oneof![Just(0u64), Just(100), Just(1 << 16)];
+    let (completed, rolled_back, frozen, sideloaded) =
+        (Cell::new(0), Cell::new(0), Cell::new(0), Cell::new(0));
+    let result = TestRunner::new(config(64)).run(
+        &(steps, chunk_bytes, seal_threshold_bytes),
+        |(steps, chunk, seal)| {
+            let mut run = ScheduleRunner::new(chunk, seal);
+            run.step(Step::Reconfigure { gid: 0 });
+            steps.into_iter().for_each(|step| run.step(step));
+            completed.set(completed.get() + run.completed_moves);
+            rolled_back.set(rolled_back.get() + run.rolled_back_moves);
+            frozen.set(frozen.get() + run.freezes_started);
+            sideloaded.set(sideloaded.get() + run.sideloaded_count());
+            run.heal();
+            Ok(())
+        },
+    );
+    if let Err(failure) = result {
+        panic!("{failure}");
+    }
+    assert!(
+        completed.get() >= 64,
+        "only {} moves completed: the schedules cover too little",
+        completed.get()
+    );
+    assert!(rolled_back.get() >= 16, "only {} moves were rolled back", rolled_back.get());
+    assert!(sideloaded.get() >= 16, "only {} chunks were sideloaded", sideloaded.get());
+    assert!(frozen.get() >= 32, "only {} freezes started", frozen.get());
+}
+
+proptest! {
+    #![proptest_config(config(64))]
+
+    // A differential test of the operations alone, without moves.
+    #[test]
+    fn stationary_shards_match_reference_model(
+        writes in prop::collection::vec((0u64..3, op(), 0u64..10), 1..200),
+    ) {
+        let mut run = ScheduleRunner::new(1 << 20, 0);
+        run.step(Step::Reconfigure { gid: 0 });
+        for (client, op, ms) in writes {
+            let gid = u64::from(shard_of(&op).get()) + 1;
+            run.step(Step::AdvanceTime { ms });
+            run.step(Step::Write { client, gid, op: op.clone() });
+            run.step(Step::Retry { client, gid, age: 0 });
+            run.read(gid, &key_of(&op));
+        }
+        run.heal();
+    }
+}

@@ -1,0 +1,129 @@
+//! Runs the terminal sessions in the README and the tutorial, and compares their output with the page.
+//!
+//! A session is a `console` code block. A line that starts with `$ ` is a command, which must exit with 0,
+//! and the lines after it are its output. In the output, `...` stands for any text within a line, or for
+//! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
+//!
+//! All commands of a page run in one shell, in an empty directory. `make` runs the real Makefile, but with
+//! the binary under test instead of a release build, and on free ports.
+
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+use flotilla_e2e::cluster::binary::{DownGuard, flotilla_path, inherited_setting_vars};
+use flotilla_e2e::cluster::limiter::{self, Weight};
+use flotilla_test_support::ports;
+use tokio::process::Command;
+
+const WILDCARD: &str = "...";
+/// The shell prints this after each command, followed by the command's exit code.
+const SEPARATOR: &str = "@@exit ";
+
+const PRELUDE: &str = r#"
+exec 2>&1
+PATH=$(dirname "$BINARY"):$PATH
+make() {
+    local flags=
+    [ "$1" != up ] || flags="--base-port $BASE_PORT"
+    command make --no-print-directory -f "$MAKEFILE" --old-file build FLOTILLA="$BINARY" FLAGS="$flags" "$@"
+}
+"#;
+
+struct Step<'a> {
+    command: &'a str,
+    output: Vec<&'a str>,
+}
+
+fn repository_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn parse_steps(page: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    let mut in_session = false;
+    for line in page.lines() {
+        if line.starts_with("```") {
+            in_session = line == "```console";
+        } else if !in_session {
+            assert!(!line.trim_start().starts_with("flotilla "), "put this into a console block: {line}");
+        } else if let Some(command) = line.strip_prefix("$ ") {
+            steps.push(Step { command, output: Vec::new() });
+        } else if !line.is_empty() {
+            steps.last_mut().expect("a session starts with a command").output.push(line);
+        }
+    }
+    steps
+}
+
+fn line_matches(pattern: &str, line: &str) -> bool {
+    let Some((head, tail)) = pattern.split_once(WILDCARD) else { return pattern == line };
+    let Some(rest) = line.strip_prefix(head) else { return false };
+    (0..=rest.len()).filter_map(|start| rest.get(start..)).any(|rest| line_matches(tail, rest))
+}
+
+fn output_matches(patterns: &[&str], lines: &[&str]) -> bool {
+    let squeeze = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    match (patterns, lines) {
+        ([WILDCARD, rest @ ..], _) => (0..=lines.len()).any(|start| output_matches(rest, &lines[start..])),
+        ([pattern, patterns @ ..], [line, lines @ ..]) => {
+            line_matches(&squeeze(pattern), &squeeze(line)) && output_matches(patterns, lines)
+        }
+        _ => patterns.is_empty() && lines.is_empty(),
+    }
+}
+
+async fn run_page(path: &str) {
+    let page = std::fs::read_to_string(repository_root().join(path)).expect("the page exists");
+    let steps = parse_steps(&page);
+    assert!(steps.len() >= 5, "{path} has only {} commands", steps.len());
+    let mut script = PRELUDE.to_owned();
+    for step in &steps {
+        writeln!(script, "{}\necho \"{SEPARATOR}$?\"", step.command).expect("writing to a string succeeds");
+    }
+
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let dir = tempfile::tempdir().expect("a temporary directory can be created");
+    let cluster_dir = dir.path().join(".flotilla");
+    let _guard = DownGuard(&cluster_dir);
+    let base_port = ports::allocate_with_offsets(104, &[1, 2, 3, 101, 102, 103]);
+    let mut shell = Command::new("bash");
+    for name in inherited_setting_vars() {
+        shell.env_remove(name);
+    }
+    shell.env_remove("MAKEFLAGS").env("BINARY", flotilla_path()).env("BASE_PORT", base_port.to_string());
+    shell.env("MAKEFILE", repository_root().join("Makefile"));
+    shell
+        .env("FLOTILLA_ENDPOINTS", [1, 2, 3].map(|node| format!("127.0.0.1:{}", base_port + node)).join(","));
+    let output = shell.current_dir(dir.path()).args(["-c", &script]).output().await.expect("bash runs");
+
+    let transcript = String::from_utf8_lossy(&output.stdout);
+    let mut rest = transcript.as_ref();
+    for Step { command, output: expected } in &steps {
+        let (printed, after) = rest.split_once(SEPARATOR).unwrap_or_else(|| panic!("$ {command}\n{rest}"));
+        let (exit_code, after) = after.split_once('\n').expect("the exit code ends its line");
+        assert_eq!(exit_code, "0", "{path}: $ {command}\n{printed}");
+        let lines: Vec<_> = printed.lines().filter(|line| !line.is_empty()).collect();
+        let shown = expected.join("\n");
+        assert!(output_matches(expected, &lines), "{path}: $ {command}\n{printed}\nThe page shows:\n{shown}");
+        rest = after;
+    }
+}
+
+#[tokio::test]
+async fn readme_session_runs_as_written() {
+    run_page("README.md").await;
+}
+
+#[tokio::test]
+async fn getting_started_runs_as_written() {
+    run_page("wiki/Getting-started.md").await;
+}
+
+#[test]
+fn differing_output_is_detected() {
+    assert!(output_matches(&["a ... c", "...", "e"], &["a  b  c", "d", "d", "e"]));
+    assert!(!output_matches(&["a ... c"], &["a b d"]));
+    assert!(!output_matches(&["a"], &["a", "b"]));
+    assert!(!output_matches(&["...", "a"], &["b"]));
+    assert!(!output_matches(&[], &["error"]));
+}
