@@ -1,10 +1,11 @@
 # `make up` and `make test` work on a bare Debian host that has Rust, make and a C++ compiler.
 #
-# `up`, `lab` and `soak` use the release profile. Tests, lints, `sim` and `mutants` use the dev profile, which has debug
-# assertions on. RocksDB is shared by both (scripts/rocksdb.sh). After any target has run, plain cargo uses it too.
+# `up`, `lab` and `soak` use the release profile. Tests, lints, `sim` and `mutants` use the dev profile, which
+# has debug assertions on. Both profiles share one RocksDB library (scripts/rocksdb.sh). Once a target has
+# built anything, plain cargo uses that library too.
 #
-# CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to every cargo command. FLAGS go to the program
-# that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
+# CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to the cargo commands that compile.
+# FLAGS go to the program that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -23,12 +24,12 @@ FUZZ_SECONDS ?= 10
 SIM_MINUTES ?= 5
 SOAK_MINUTES ?= 480
 
-# Every dev build selects the whole workspace. Cargo chooses the features of dependencies by the selected packages,
-# so a narrower selection would compile them again.
+# Every dev build selects the whole workspace. Cargo chooses the features of dependencies by the selected
+# packages, so a narrower selection would compile the dependencies again.
 TEST := cargo test --workspace $(CARGO_FLAGS)
 
-.PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs deny fuzz \
-	sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
+.PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs \
+	deny fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
@@ -38,7 +39,8 @@ up: build ## build, start a three-node cluster on this host, and print some comm
 	@$(FLOTILLA) up --detach $(FLAGS)
 
 down: ## stop that cluster gracefully; its data is kept
-	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
+	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else \
+		echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
 
 build: bootstrap ## build the flotilla binary
 	@cargo build --release -p flotilla-cli $(CARGO_FLAGS)
@@ -50,14 +52,16 @@ test-fast: bootstrap-lab ## test the state machines, the storage layer and a few
 	@$(TEST) --test shardkv --test shardctrler --test raft_store
 	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact random_seeds_pass
 
-test: bootstrap-tests ## run the whole test suite
+test: bootstrap-tests ## run all tests except those of test-long and test-large
 	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)
 
-test-long: bootstrap-tests ## run the slow tests that `test` skips: larger models, a million keys, every chaos fault
-	@$(TEST) --no-fail-fast --test model --test e2e --test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
+test-long: bootstrap-tests ## run the slow tests: larger models, a million keys, every chaos fault
+	@$(TEST) --no-fail-fast --test model --test e2e --test cli --test lab \
+		-- --ignored --skip two_gigabytes --test-threads 1
 
-test-large: bootstrap-tests ## dump 2 GB under load to a real S3 server and restore it into another cluster (long)
-	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes -- --ignored --nocapture --test-threads 1
+test-large: bootstrap-tests ## dump 2 GB under load to an S3 server and restore it (long)
+	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes \
+		-- --ignored --nocapture --test-threads 1
 
 check: fmt-check clippy docs deny ## check formatting, lints, documentation, licences and advisories
 	@echo "check: all passed"
@@ -78,21 +82,22 @@ docs: bootstrap-lab
 
 deny:
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; else \
-		echo "deny: cargo-deny is not installed, so licences and advisories were NOT checked (cargo install --locked cargo-deny)"; fi
+		echo "deny: cargo-deny is not installed, so licences and advisories were NOT checked" \
+			"(cargo install --locked cargo-deny)"; fi
 
 fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10); needs cargo-fuzz
 	@scripts/fuzz.sh $(FUZZ_SECONDS)
 
 # Selecting the simulator's test builds its binary with the same features as `make test`.
-sim: bootstrap-lab ## simulate clusters with debug assertions on: for a minute, or FLAGS="--seed N", "--minutes M"
+sim: bootstrap-lab ## run the simulator for a minute, or with FLAGS="--seed N", "--minutes M"
 	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-mutants: bootstrap-lab ## inject each known bug and count the seeds that the simulator needs to detect it (long)
+mutants: bootstrap-lab ## inject each known bug and count the seeds needed to detect it (long)
 	@cargo build --workspace --test sim --features flotilla-sim/mutants $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
-soak: bootstrap ## simulate mutants, TCP, RocksDB and faults at each move step, then random seeds for SOAK_MINUTES (480)
+soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds for SOAK_MINUTES (480)
 	@scripts/soak-build.sh $(TARGET) $(CARGO_FLAGS)
 	@$(SOAK) --mutants --tries 3 --first-seed $$(date +%s)
 	@$(SOAK) --tcp --seeds 300
@@ -100,10 +105,10 @@ soak: bootstrap ## simulate mutants, TCP, RocksDB and faults at each move step, 
 	@$(SOAK) --matrix --from $$(date +%s)
 	@$(SOAK) --minutes $(SOAK_MINUTES) $(FLAGS)
 
-chaos: lab ## inject faults into real processes, as root in network namespaces; FLAGS go to `flotilla-lab chaos`
+chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: ## compare with etcd and Redis and update wiki/Performance.md; compiles RocksDB; options: scripts/bench.sh
+bench: ## compare with etcd and Redis into wiki/Performance.md; compiles RocksDB; see scripts/bench.sh
 	@FLOTILLA_ROCKSDB=source $(MAKE) --no-print-directory lab
 	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --bench
 	@scripts/bench.sh $(FLOTILLA)

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Benchmarks Flotilla against etcd and Redis. All servers run on this host, use the same disk and fsync every write.
+# Benchmarks Flotilla against etcd and Redis. All servers run on this host, use the same disk and fsync every
+# write.
 #
-# Part 1 compares the default Flotilla cluster (three nodes, two Raft groups) with a three-member etcd cluster and a
-# single Redis server. It writes the results into wiki/Performance.md and a plot next to it. Part 2 starts a fresh
-# Flotilla cluster with nine groups, and prints its startup time, its idle resource usage and the results of
-# `flotilla-lab bench move`. On exit, the script stops all servers and deletes their data.
+# Part 1 compares the default Flotilla cluster (three nodes, two shard groups) with a three-member etcd
+# cluster and a single Redis server. It writes the results into wiki/Performance.md and a plot next to it.
+# Part 2 starts a fresh Flotilla cluster with nine groups, and prints its startup time, its idle resource
+# usage and the results of `flotilla-lab bench move`. On exit, the script stops all servers and deletes their
+# data.
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
@@ -12,10 +14,10 @@
 #   BENCH_ROUNDS        runs per target and workload; the median is reported (default: 1)
 #   BENCH_OPS           workloads (default: put,get)
 #   BENCH_CLIENTS       client counts (default: 1,16,64,256)
-#   BENCH_GROUPS        Raft groups of the Flotilla cluster in part 1 (default: 2, as for `flotilla up`)
+#   BENCH_GROUPS        shard groups of the Flotilla cluster in part 1 (default: 2, as for `flotilla up`)
 #   BENCH_PEERS         systems to compare with; "" for none (default: "etcd redis")
 #   BENCH_PAGE          Markdown file to update; "" for none (default: wiki/Performance.md)
-#   BENCH_DIR           parent directory for data and results; must not be tmpfs (default: cargo's target directory)
+#   BENCH_DIR           directory for data and results; not on tmpfs (default: cargo's target directory)
 #   BENCH_BASE_PORT     start of the port range to use (default: 17100)
 #   BENCH_MOVES         shard moves in part 2; 0 skips part 2 (default: 4)
 #   BENCH_SHARD_BYTES   size of the moving shard (default: 100MB)
@@ -30,7 +32,8 @@ readonly OPS=${BENCH_OPS:-put,get} CLIENTS=${BENCH_CLIENTS:-1,16,64,256}
 readonly GROUP_COUNT=${BENCH_GROUPS:-2}
 readonly PEERS=${BENCH_PEERS-etcd redis}
 readonly PAGE=${BENCH_PAGE-wiki/Performance.md}
-readonly MOVES=${BENCH_MOVES:-4} SHARD_BYTES=${BENCH_SHARD_BYTES:-100MB} IDLE_SECONDS=${BENCH_IDLE_SECONDS:-10}
+readonly MOVES=${BENCH_MOVES:-4} SHARD_BYTES=${BENCH_SHARD_BYTES:-100MB}
+readonly IDLE_SECONDS=${BENCH_IDLE_SECONDS:-10}
 readonly BASE=${BENCH_BASE_PORT:-17100}
 readonly PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 
@@ -40,11 +43,13 @@ fail() {
     exit 1
 }
 
-[ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] || fail "$FLOTILLA or $FLOTILLA-lab is missing; build them with: make lab"
+[ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
+    fail "$FLOTILLA or $FLOTILLA-lab is missing; build them with: make lab"
 mkdir -p "$PARENT"
 dir=$(mktemp -d "$PARENT/bench.XXXXXX")
 case $(stat -f -c %T "$dir") in
-    tmpfs | ramfs) fail "$dir is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
+    tmpfs | ramfs)
+        fail "$dir is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
 esac
 
 pids=()
@@ -76,7 +81,8 @@ start_etcd() {
     for member in 1 2 3; do peers+=${peers:+,}m$member=http://127.0.0.1:$((BASE + 410 + member)); done
     for member in 1 2 3; do
         name=m$member
-        etcd --name "$name" --data-dir "$dir/etcd-$name" --initial-cluster "$peers" --initial-cluster-state new \
+        etcd --name "$name" --data-dir "$dir/etcd-$name" \
+            --initial-cluster "$peers" --initial-cluster-state new \
             --listen-peer-urls "http://127.0.0.1:$((BASE + 410 + member))" \
             --initial-advertise-peer-urls "http://127.0.0.1:$((BASE + 410 + member))" \
             --listen-client-urls "http://127.0.0.1:$((BASE + 400 + member))" \
@@ -87,8 +93,8 @@ start_etcd() {
 
 start_redis() {
     mkdir -p "$dir/redis"
-    redis-server --bind 127.0.0.1 --port $((BASE + 421)) --dir "$dir/redis" --appendonly yes --appendfsync always --save "" \
-        --daemonize no >"$dir/redis.log" 2>&1 &
+    redis-server --bind 127.0.0.1 --port $((BASE + 421)) --dir "$dir/redis" --appendonly yes \
+        --appendfsync always --save "" --daemonize no >"$dir/redis.log" 2>&1 &
     pids+=($!)
 }
 
@@ -96,8 +102,8 @@ start_redis() {
 wait_until_ready() {
     local try
     for try in $(seq 50); do
-        "$FLOTILLA-lab" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
-            --clients 1 --keys 1 --warm-up 0 --duration 50ms >"$dir/probe" 2>&1 && return
+        "$FLOTILLA-lab" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" \
+            --disk "$dir" --clients 1 --keys 1 --warm-up 0 --duration 50ms >"$dir/probe" 2>&1 && return
         sleep 0.2
     done
     cat "$dir/probe" >&2
@@ -106,8 +112,8 @@ wait_until_ready() {
 }
 
 targets=flotilla
-descriptions=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes with default node settings; Raft groups: \
-$GROUP_COUNT, each with 3 replicas; a quorum fsyncs every write before it is acknowledged")
+descriptions=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes with default node settings; \
+Raft groups: $GROUP_COUNT, each with 3 replicas; a quorum fsyncs every write before it is acknowledged")
 for peer in $PEERS; do
     case $peer in
         etcd) program=etcd package=etcd-server ;;
@@ -123,12 +129,12 @@ for peer in $PEERS; do
     targets+=,$peer
     case $peer in
         etcd)
-            descriptions+=(--describe "etcd=$(etcd --version | head -n 1); one Raft group of 3 members with default \
-settings; clients use the etcd-client crate and connect to the leader")
+            descriptions+=(--describe "etcd=$(etcd --version | head -n 1); one Raft group of 3 members \
+with default settings; clients use the etcd-client crate and connect to the leader")
             ;;
         redis)
-            descriptions+=(--describe "redis=$(redis-server --version | sed 's/ sha=.*//'); a single server with \
-**no replication** and appendfsync always; clients use the redis crate")
+            descriptions+=(--describe "redis=$(redis-server --version | sed 's/ sha=.*//'); a single server \
+with **no replication** and appendfsync always; clients use the redis crate")
             ;;
     esac
 done
@@ -138,7 +144,8 @@ arguments=()
 if [ -n "$PAGE" ]; then
     arguments+=(--page "$PAGE" --plot "$(dirname "$PAGE")/performance.svg")
 fi
-"$FLOTILLA-lab" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
+"$FLOTILLA-lab" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" \
+    --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
     --ops "$OPS" --clients "$CLIENTS" --duration "$SECONDS_EACH" --warm-up 1s --rounds "$ROUNDS" \
     --results "$PARENT/bench-results.json" "${descriptions[@]}" "${arguments[@]}"
 log "wrote all results to $PARENT/bench-results.json${PAGE:+ and the table to $PAGE}"
@@ -156,7 +163,9 @@ per_node() {
     local node
     for node in "$dir"/flotilla-standalone/node-*; do "$1" "$(cat "$node/pid")" "$node"; done | tr '\n' ' '
 }
-cpu_ms() { awk -v hz="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); print ($12 + $13) * 1000 / hz }' "/proc/$1/stat"; }
+cpu_ms() {
+    awk -v hz="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); print ($12 + $13) * 1000 / hz }' "/proc/$1/stat"
+}
 resident_kb() { awk '/^VmRSS/ { print $2 }' "/proc/$1/status"; }
 written_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
 disk_kb() { du -sk "$2" | cut -f1; }

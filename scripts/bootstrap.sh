@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Prepares a bare Debian host for building Flotilla. Checks each required tool, installs missing ones if it has the
-# privileges, and otherwise prints how to install them. The Makefile runs it before every build; if nothing is missing,
-# it takes well under a second.
+# Prepares a bare Debian host for building Flotilla. Checks each required tool, installs missing ones if it
+# has the privileges, and otherwise prints how to install them. The Makefile runs it before every build; if
+# nothing is missing, it takes well under a second.
 #
-#   scripts/bootstrap.sh            the flotilla binary's prerequisites: Rust, g++, libclang, RocksDB (rocksdb.sh)
-#   scripts/bootstrap.sh --lab      also protoc, which only the etcd client of flotilla-lab needs
-#   scripts/bootstrap.sh --tests    also a word list, chromium, iproute2, iptables, eatmydata, strace and datefudge
-#   scripts/bootstrap.sh --bench    also the systems that benchmarks compare with: etcd-server and redis-server
+#   scripts/bootstrap.sh          the flotilla binary's prerequisites: Rust, g++, libclang, RocksDB
+#   scripts/bootstrap.sh --lab    also protoc, which only the etcd client of flotilla-lab needs
+#   scripts/bootstrap.sh --tests  as --lab, plus a word list, chromium and the fault injection tools
+#   scripts/bootstrap.sh --bench  as --lab, plus etcd-server and redis-server
 #
-# Host-specific cargo settings are written to .tools/cargo.toml, which .cargo/config.toml includes. Apart from .tools/
-# and the RocksDB cache, the host is modified only through apt-get and rustup.
+# Host-specific cargo settings are written to .tools/cargo.toml, which .cargo/config.toml includes. Apart from
+# .tools/ and the RocksDB cache (see rocksdb.sh), the host is modified only through apt-get and rustup.
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -34,7 +34,7 @@ problems=0
 cargo_env=()
 rpath=
 
-# set_cargo_env NAME VALUE: sets a variable for every cargo command in this clone, unless the caller has set it.
+# set_cargo_env NAME VALUE: sets a variable for every cargo command in this clone, unless it is already set.
 set_cargo_env() {
     cargo_env+=("$1 = '$2'")
     [ -n "${!1-}" ] || export "$1=$2"
@@ -56,7 +56,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # version_at_least FOUND WANTED
 version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
 
-# Prints the command prefix that runs apt-get non-interactively as root. Fails without apt-get or the privileges.
+# Prints the command prefix that runs apt-get non-interactively as root. Fails without apt-get or root access.
 apt_prefix() {
     have apt-get || return 1
     if [ "$(id -u)" = 0 ]; then
@@ -75,7 +75,8 @@ apt_install() {
     prefix=$(apt_prefix) || return 1
     log "installing Debian package $1 (apt-get)"
     if ! $apt_updated; then
-        $prefix apt-get update -qq </dev/null >&2 || log "apt-get update failed; using the cached package lists"
+        $prefix apt-get update -qq </dev/null >&2 ||
+            log "apt-get update failed; using the cached package lists"
         apt_updated=true
     fi
     $prefix apt-get install -y -qq --no-install-recommends "$1" </dev/null >&2 || {
@@ -119,13 +120,15 @@ check_rust() {
     fi
     version=$(echo "$version" | cut -d' ' -f2)
     version_at_least "$version" "$RUST_MIN" ||
-        report_missing "Rust $RUST_MIN (found cargo $version)" "install rustup (https://rustup.rs); it reads rust-toolchain.toml"
+        report_missing "Rust $RUST_MIN (found cargo $version)" \
+            "install rustup (https://rustup.rs); it reads rust-toolchain.toml"
 }
 
-# Installs the toolchain that rust-toolchain.toml pins. Called when cargo exists (as a rustup proxy) but cannot run.
+# Installs the toolchain that rust-toolchain.toml pins, for when cargo is a rustup proxy that cannot run.
 install_toolchain() {
     log "installing Rust $RUST_MIN, which rust-toolchain.toml pins (rustup)"
-    if have rustup && rustup toolchain install "$RUST_MIN" --no-self-update --profile minimal -c rustfmt -c clippy </dev/null >&2; then
+    if have rustup && rustup toolchain install "$RUST_MIN" --no-self-update \
+        --profile minimal -c rustfmt -c clippy </dev/null >&2; then
         return
     fi
     report_missing "Rust $RUST_MIN (pinned by rust-toolchain.toml; cargo cannot run here without it)" \
@@ -133,14 +136,15 @@ install_toolchain() {
     return 1
 }
 
-# Prints the directory of libclang. Like bindgen, searches LIBCLANG_PATH, the dynamic linker's cache, and the usual LLVM
-# and system library directories.
+# Prints the directory of libclang. Like bindgen, searches LIBCLANG_PATH, the dynamic linker's cache, and the
+# usual LLVM and system library directories.
 find_libclang() {
     local dir
     if [ -n "${LIBCLANG_PATH-}" ]; then
         { [ -f "$LIBCLANG_PATH" ] || has_libclang "$LIBCLANG_PATH"; } && echo "$LIBCLANG_PATH" && return
     fi
-    for dir in $(linker_dirs) /usr/lib/llvm-*/lib /usr/local/llvm*/lib /usr/lib /usr/lib64 /usr/lib/*-linux-gnu /usr/local/lib; do
+    for dir in $(linker_dirs) /usr/lib/llvm-*/lib /usr/local/llvm*/lib \
+        /usr/lib /usr/lib64 /usr/lib/*-linux-gnu /usr/local/lib; do
         has_libclang "$dir" && echo "$dir" && return
     done
     return 1
@@ -160,7 +164,7 @@ has_libclang() {
     return 1
 }
 
-# Succeeds if clang's builtin headers (stddef.h, stdbool.h) are installed. Otherwise libclang must use those of g++.
+# Succeeds if clang's builtin headers (such as stdbool.h) are installed. Otherwise libclang uses those of g++.
 has_clang_headers() {
     local dir
     for dir in /usr/lib/llvm-*/lib/clang/*/include /usr/lib/clang/*/include /usr/local/lib/clang/*/include; do
@@ -199,7 +203,8 @@ install_libclang_wheel() {
     for pip in "python3 -m pip" pip3 pip; do
         $pip --version >/dev/null 2>&1 || continue
         log "cannot use apt-get: downloading $LIBCLANG_WHEEL from PyPI into .tools/libclang ($pip)"
-        $pip install --quiet --no-deps --upgrade --target .tools/libclang "$LIBCLANG_WHEEL" </dev/null >&2 && return
+        $pip install --quiet --no-deps --upgrade --target .tools/libclang "$LIBCLANG_WHEEL" </dev/null >&2 &&
+            return
     done
     return 1
 }
@@ -232,7 +237,8 @@ check_protoc() {
     if [ -x "$PROTOX_ROOT/bin/protox" ] || protoc_works; then return; fi
     apt_install protobuf-compiler && apt_install libprotobuf-dev && protoc_works && return
     log "protoc is missing: building protox $PROTOX as a replacement, into $PROTOX_ROOT (cargo)"
-    have cargo && CARGO_TARGET_DIR="$PROTOX_ROOT/target" cargo install --quiet --locked protox --version "$PROTOX" \
+    have cargo && CARGO_TARGET_DIR="$PROTOX_ROOT/target" cargo install --quiet --locked protox \
+        --version "$PROTOX" \
         --features bin --root "$PROTOX_ROOT" </dev/null >&2 && rm -rf "$PROTOX_ROOT/target" && return
     report_missing "protoc (needed to build the etcd client)" \
         "install it as root:  apt-get install -y protobuf-compiler libprotobuf-dev"
@@ -248,7 +254,8 @@ provide_rocksdb() {
     set_cargo_env ROCKSDB_LIB_DIR "$dir"
     if [ -e "$dir/librocksdb.so" ]; then rpath=$dir; else set_cargo_env ROCKSDB_STATIC 1; fi
     if [ -n "${RUSTFLAGS+set}" ] && [[ $RUSTFLAGS != *"$rpath"* ]]; then
-        log "RUSTFLAGS is set, so cargo ignores the configured flags and binaries would not find librocksdb.so."
+        log "RUSTFLAGS is set, so cargo ignores the configured flags" \
+            "and binaries would not find librocksdb.so."
         log "Unset it, or add: --cfg tokio_unstable -C link-arg=-Wl,-rpath,$rpath"
         exit 1
     fi
@@ -256,20 +263,22 @@ provide_rocksdb() {
 
 check_disk() {
     local target="${CARGO_TARGET_DIR:-target}" existing_dir free_gb
-# Skip the check after the first build, which takes most of the space.
+    # Skip the check after the first build, which takes most of the space.
     if [ -d "$target/release" ] || [ -d "$target/debug" ]; then return; fi
     existing_dir=$target
     while [ ! -d "$existing_dir" ]; do existing_dir=$(dirname "$existing_dir"); done
     free_gb=$(($(df -Pk "$existing_dir" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
     [ "$free_gb" -ge "$DISK_FREE_GB_MIN" ] ||
-        report_missing "disk space: $free_gb GB free under $existing_dir, a first build needs $DISK_FREE_GB_MIN GB" \
+        report_missing \
+            "disk space: $free_gb GB free under $existing_dir, a first build needs $DISK_FREE_GB_MIN GB" \
             "free some space, or build on another disk:  export CARGO_TARGET_DIR=/path/on/a/larger/disk"
 }
 
 check_words() {
     [ -r "$WORDS" ] && return
     apt_install wamerican && [ -r "$WORDS" ] && return
-    report_missing "$WORDS (the word list that a test imports)" "install it as root:  apt-get install -y wamerican"
+    report_missing "$WORDS (the word list that a test imports)" \
+        "install it as root:  apt-get install -y wamerican"
 }
 
 # Optional. Without chromium, the tests that open HTML reports are skipped.
@@ -278,10 +287,11 @@ check_chromium() {
         || log "chromium is missing: the tests that open HTML reports will be skipped"
 }
 
-# Optional. Without these tools, the tests that inject network partitions, disk faults and clock skew are skipped.
+# Optional. Without these tools, the tests that inject partitions, disk faults and clock skew are skipped.
 check_fault_tools() {
     local tool
-    have ip || [ -x /usr/sbin/ip ] || apt_install iproute2 || log "ip is missing: some fault tests will be skipped"
+    have ip || [ -x /usr/sbin/ip ] || apt_install iproute2 ||
+        log "ip is missing: some fault tests will be skipped"
     for tool in iptables eatmydata strace datefudge; do
         have "$tool" || [ -x "/usr/sbin/$tool" ] || apt_install "$tool" ||
             log "$tool is missing: some fault tests will be skipped"
@@ -292,7 +302,8 @@ check_fault_tools() {
 check_peers() {
     local peer
     for peer in etcd redis-server; do
-        have "$peer" || apt_install "${peer%-server}-server" || log "$peer is missing: the benchmark will skip it"
+        have "$peer" || apt_install "${peer%-server}-server" ||
+            log "$peer is missing: the benchmark will skip it"
     done
 }
 

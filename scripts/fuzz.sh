@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs libFuzzer on the decoders and state machines in tests/fuzz. Each target starts from the checked-in corpus and the
-# inputs of earlier runs. `make test` only replays the checked-in corpus, and does not need this script.
+# Runs libFuzzer on the decoders and state machines in tests/fuzz. Each target starts from the checked-in
+# corpus and the inputs of earlier runs. `make test` only replays the checked-in corpus, without this script.
 #
 #   scripts/fuzz.sh [seconds for each target, default 10] [target ...]
 #
@@ -26,8 +26,8 @@ fi
 
 root=$PWD
 target=${CARGO_TARGET_DIR:-$root/target}
-# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which makes
-# cargo ignore the rustflags of that file, so its linker arguments are passed on here.
+# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which
+# makes cargo ignore the rustflags of that file, so its linker arguments are passed on here.
 if [ -f .tools/cargo.toml ]; then
     for flag in $(grep -o 'link-arg=[^"]*' .tools/cargo.toml || true); do
         export RUSTFLAGS="${RUSTFLAGS-} -C $flag"
@@ -38,7 +38,7 @@ fi
 
 export CARGO_TARGET_DIR=$target/fuzz
 fuzz_dir=$root/tests/fuzz/libfuzzer
-# Start from the versions that the product is built with; cargo adds libfuzzer-sys.
+# Start from the dependency versions that the product is built with; cargo adds libfuzzer-sys.
 cp Cargo.lock "$fuzz_dir/Cargo.lock"
 cd tests/fuzz
 cargo fuzz build --fuzz-dir "$fuzz_dir" -s none
@@ -48,10 +48,11 @@ cargo fuzz build --fuzz-dir "$fuzz_dir" -s none
 failed=()
 for name in "$@"; do
     mkdir -p "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name"
-    # libFuzzer writes new inputs to the first corpus directory only, so the checked-in corpus is not modified.
     log=$CARGO_TARGET_DIR/$name.log
-    if cargo fuzz run --fuzz-dir "$fuzz_dir" -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" -- \
-        -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 >"$log" 2>&1; then
+    # libFuzzer writes new inputs only to the first corpus directory, so the checked-in corpus is unchanged.
+    if cargo fuzz run --fuzz-dir "$fuzz_dir" -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" \
+        -- -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 \
+        >"$log" 2>&1; then
         echo "fuzz: $name: $(grep -ao 'Done [0-9]* runs' "$log" | tail -n 1 || true), no failures"
     else
         failed+=("$name")
@@ -59,7 +60,8 @@ for name in "$@"; do
     fi
 done
 if [ ${#failed[@]} -gt 0 ]; then
-    echo "fuzz: FAILED: ${failed[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts, the logs in $CARGO_TARGET_DIR" >&2
+    echo "fuzz: FAILED: ${failed[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts," \
+        "the logs in $CARGO_TARGET_DIR" >&2
     exit 1
 fi
 echo "fuzz: $# targets, no failures"

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Provides the RocksDB library, once per host for all clones and build profiles. Prints the directory that holds
-# it on stdout, and where it came from on stderr. scripts/bootstrap.sh passes the directory on to cargo.
+# Provides the RocksDB library, once per host for all clones and build profiles. Prints the library's
+# directory on stdout, and its origin on stderr. scripts/bootstrap.sh passes the directory on to cargo.
 #
 # FLOTILLA_ROCKSDB chooses the origin:
-#   auto    conda if it is cached, or if micromamba, mamba or conda can install it; otherwise source (the default)
-#   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and binaries
-#           find it through an rpath, so they do not run on other hosts
-#   source  the sources bundled with librocksdb-sys, compiled into a static library; for packages and benchmarks
+#   auto    (default) conda if it is cached or micromamba, mamba or conda can install it; otherwise source
+#   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and
+#           binaries find it through an rpath, so they do not run on other hosts
+#   source  a static library compiled from the sources in librocksdb-sys; for packages and benchmarks
 #
 # Both are kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# The library must be the version that the bindings were generated for: librocksdb-sys 0.19.0+11.8.1 wraps 11.8.1.
+# The library's version must match the bindings: librocksdb-sys 0.19.0+11.8.1 wraps RocksDB 11.8.1.
 VERSION=$(sed -n '/^name = "librocksdb-sys"$/ { n; s/.*+\(.*\)"/\1/p; }' Cargo.lock)
 CACHE=$(realpath -m "${FLOTILLA_CACHE:-$HOME/.cache/flotilla}")
 readonly VERSION CACHE
@@ -31,11 +31,11 @@ install_from_conda() {
     tool=$(conda_tool) || { log "none of micromamba, mamba and conda is on the PATH" && return 1; }
     log "installing $VERSION from conda-forge with ${tool##*/}"
     rm -rf "$CONDA"
-    "$tool" create --quiet --yes --prefix "$CONDA" --override-channels --channel conda-forge "rocksdb==$VERSION" \
-        </dev/null >&2 && [ -e "$CONDA/lib/librocksdb.so" ] && touch "$CONDA/.complete"
+    "$tool" create --quiet --yes --prefix "$CONDA" --override-channels --channel conda-forge \
+        "rocksdb==$VERSION" </dev/null >&2 && [ -e "$CONDA/lib/librocksdb.so" ] && touch "$CONDA/.complete"
 }
 
-# Cargo shows the whole C++ build as one silent line, so count the object files.
+# Logs the number of compiled object files periodically, because cargo prints nothing during the C++ build.
 report_progress() {
     local started=$SECONDS tick=0
     while sleep 1 && kill -0 $$ 2>/dev/null; do
@@ -45,7 +45,7 @@ report_progress() {
     done
 }
 
-# Lets librocksdb-sys compile the library with its own flags in a scratch directory, and keeps only the archive.
+# Builds librocksdb-sys in a scratch directory, so that its own compiler flags apply. Keeps only the archive.
 compile_from_source() {
     [ ! -e "$SOURCE/lib/librocksdb.a" ] || return 0
     local build="$SOURCE/build" status=0 reporter
@@ -90,7 +90,8 @@ case "${FLOTILLA_ROCKSDB:-auto}" in
         ;;
     conda)
         lock conda
-        install_from_conda || { log "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
+        install_from_conda ||
+            { log "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
         use_conda
         ;;
     source)

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Builds the simulator for long runs into TARGET/soak/flotilla-sim, with LTO and profile-guided optimisation, which
-# roughly double the seeds per minute. The mutants (injected bugs) are compiled in but disabled, so that a soak run can
-# first show that the simulator detects them.
+# Builds the simulator for long runs into TARGET/soak/flotilla-sim, with LTO and profile-guided optimisation,
+# which roughly double the seeds per minute. The mutants (injected bugs) are compiled in but disabled, so that
+# a soak run can first show that the simulator detects them.
 #
 #   scripts/soak-build.sh TARGET [CARGO_FLAGS...]
 #
-# Profiling needs an llvm-profdata that matches rustc's LLVM: the one that LLVM_PROFDATA names, or else rustup's, which
-# is installed if necessary. The profile is kept in TARGET/soak/seeds.profdata and reused after code changes; delete it
-# to generate a new one. The script fails if a training seed fails.
+# Profiling needs an llvm-profdata that matches rustc's LLVM: the one that LLVM_PROFDATA names, or else
+# rustup's, which is installed if necessary. The profile is kept in TARGET/soak/seeds.profdata and reused
+# after code changes; delete it to generate a new one. The script fails if a training seed fails.
 
 set -euo pipefail
 
@@ -25,10 +25,12 @@ export CARGO_TARGET_DIR="$SOAK"
 export CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 export CARGO_PROFILE_RELEASE_DEBUG=false
 
-# build [FLAG [FINAL_FLAGS...]]: passes FLAG to rustc for every crate, and FINAL_FLAGS only for the binary, where LTO
-# generates all machine code. The explicit --target keeps FLAG away from build scripts and procedural macros.
+# build [FLAG [FINAL_FLAGS...]]: passes FLAG to rustc for every crate, and FINAL_FLAGS only for the binary,
+# where LTO generates all machine code. The explicit --target keeps FLAG away from build scripts and
+# procedural macros.
 build() {
-    cargo rustc --release -p flotilla-sim --bin flotilla-sim --features mutants --target "$HOST" "${CARGO_FLAGS[@]}" \
+    cargo rustc --release -p flotilla-sim --bin flotilla-sim --features mutants \
+        --target "$HOST" "${CARGO_FLAGS[@]}" \
         --config "target.$HOST.rustflags=['--cfg=tokio_unstable'${1:+, '$1'}]" -- "${@:2}"
 }
 
@@ -39,13 +41,15 @@ has_profdata() {
 if [ ! -f "$PROFILE" ] && { has_profdata || { rustup component add llvm-tools && has_profdata; }; }; then
     build "-Cprofile-generate=$SOAK/counts"
     rm -rf "$SOAK/counts"
-    # Filter out LLVM's warning that it cannot count all indirect call targets. The frequent targets are enough.
-    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink --pages "$SOAK/counts/pages" 2>&1 | sed '/Running out of static counters/d'
+    # Filter out LLVM's warning that it cannot count all indirect call targets. The frequent ones suffice.
+    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink --pages "$SOAK/counts/pages" 2>&1 |
+        sed '/Running out of static counters/d'
     "$PROFDATA" merge --output "$PROFILE.new" "$SOAK"/counts/*.profraw && mv "$PROFILE.new" "$PROFILE"
 fi
 if [ -f "$PROFILE" ]; then
     # Split hot code from cold code and lay it out contiguously, for instruction cache locality.
-    build "-Cprofile-use=$PROFILE" -Cllvm-args=-enable-split-machine-functions -Cllvm-args=-enable-ext-tsp-block-placement \
+    build "-Cprofile-use=$PROFILE" -Cllvm-args=-enable-split-machine-functions \
+        -Cllvm-args=-enable-ext-tsp-block-placement \
         -Clink-arg=-Wl,-z,keep-text-section-prefix
 else
     echo "soak: $PROFDATA is unavailable, so the simulator is built without a profile and will be slower;" \

@@ -28,8 +28,8 @@ Exit codes:
   2  invalid command line, setting or input
   3  cluster unreachable or timeout; the error message says if a write may have been applied
 
-Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit that \
-the flag's name states. If the name states none, a duration is in seconds.
+Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit \
+that the flag's name states. If the name states none, a duration is in seconds.
 
 With --json, keys and values that are valid UTF-8 are printed as \"key\" and \"value\", and others as \
 \"key_hex\" and \"value_hex\" in lowercase hexadecimal.
@@ -50,8 +50,7 @@ pub fn with_default(help: impl Display, default: impl Display) -> String {
 #[derive(clap::Args, Clone, Debug)]
 pub struct GlobalArgs {
     /// Comma-separated gRPC addresses of cluster nodes. A bare port uses the preceding host. One reachable
-    /// node is
-    /// enough
+    /// node is enough
     #[arg(long, global = true, env = "FLOTILLA_ENDPOINTS", help_heading = GLOBAL_HEADING)]
     #[arg(default_value = DEFAULT_ENDPOINTS, value_parser = endpoints::parse)]
     pub endpoints: Endpoints,

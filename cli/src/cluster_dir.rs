@@ -180,7 +180,8 @@ pub fn ensure_empty(path: &Path) -> Result<()> {
         // An interrupted `up` can leave these files behind.
         if name != "lock" && name != "cluster.toml.tmp" {
             return Err(exit::failure(format!(
-                "{} is not empty (it contains {}) and has no cluster.toml; choose another --dir, or empty this directory",
+                "{} is not empty (it contains {}) and has no cluster.toml; choose another --dir, or empty \
+                 this directory",
                 path.display(),
                 name.display()
             )));
@@ -194,7 +195,8 @@ fn parse(text: &str) -> Result<ClusterRecord> {
     let format = table.get("format").and_then(toml::Value::as_integer);
     if let Some(format) = format.filter(|format| *format > i64::from(FORMAT_VERSION)) {
         return Err(exit::failure(format!(
-            "a newer flotilla wrote this directory (format {format}; this version supports format {FORMAT_VERSION}); use the newer version"
+            "a newer flotilla wrote this directory (format {format}; this version supports format \
+             {FORMAT_VERSION}); use the newer version"
         )));
     }
     table.try_into().map_err(|error| corrupt_file_error(&error))

@@ -261,7 +261,8 @@ fn read_stdin() -> Result<Bytes> {
         .context("cannot read the value from standard input")?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(exit::usage_error(format!(
-            "the value on standard input exceeds the limit of {VALUE_BYTES_MAX} bytes; split it across several keys"
+            "the value on standard input exceeds the limit of {VALUE_BYTES_MAX} bytes; split it across \
+             several keys"
         )));
     }
     Ok(value.into())

@@ -12,7 +12,8 @@ use crate::{output, process, stop};
 /// Arguments of `flotilla down`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Sends SIGTERM to each node for a graceful shutdown, and SIGKILL if it is still running after 20s."
+    after_help = "Sends SIGTERM to each node for a graceful shutdown, and SIGKILL if it is still running \
+        after 20s."
 )]
 pub struct DownArgs {
     /// Cluster directory

@@ -1,4 +1,5 @@
-//! Parses and formats durations such as `500ms`, `1.5s`, `2m`, `1h30m` and `30d`, in the syntax of `humantime`.
+//! Parses and formats durations such as `500ms`, `1.5s`, `2m`, `1h30m` and `30d`, in the syntax of
+//! `humantime`.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ const SECONDS_PER_DAY: u64 = 24 * 3600;
 const TIMEOUT_DAYS_MAX: u64 = 7;
 /// The longest time to live of a key.
 const TTL_DAYS_MAX: u64 = 3650;
-/// Longer input is rejected unparsed, because `humantime` 2.4 panics on some sums just above `u64::MAX` seconds.
+/// Longer input is rejected unparsed, because `humantime` 2.4 panics on some sums just above `u64::MAX`
+/// seconds.
 const TEXT_BYTES_MAX: usize = 24;
 
 /// Parses a timeout or another waiting time. A bare number is in seconds.

@@ -17,9 +17,9 @@ use crate::{connect, duration, escape, exit, probe, status, table};
 /// Arguments of `flotilla export`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Each line is a key, a tab and a value, escaped as described in `flotilla import --help`. FILE is \
-        replaced atomically when the export is complete. An export is not a point-in-time snapshot: concurrent writes \
-        may or may not be included. For a consistent copy, use `flotilla backup`."
+    after_help = "Each line is a key, a tab and a value, escaped as described in `flotilla import --help`. \
+        FILE is replaced atomically when the export is complete. An export is not a point-in-time snapshot: \
+        concurrent writes may or may not be included. For a consistent copy, use `flotilla backup`."
 )]
 pub struct ExportArgs {
     /// Output file; `-` writes to stdout

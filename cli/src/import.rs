@@ -25,15 +25,16 @@ const IN_FLIGHT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Arguments of `flotilla import`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Each line is a key, a tab and a value. In keys and values, \\\\, \\t, \\n, \\r and \\xNN encode a \
-        backslash, a tab, a newline, a carriage return and the byte NN. Each put is retried until --timeout. It is safe \
-        to import the same file again."
+    after_help = "Each line is a key, a tab and a value. In keys and values, \\\\, \\t, \\n, \\r and \\xNN \
+        encode a backslash, a tab, a newline, a carriage return and the byte NN. Each put is retried until \
+        --timeout. It is safe to import the same file again."
 )]
 pub struct ImportArgs {
     /// Input file; `-` reads from stdin
     file: PathBuf,
     /// Maximum number of concurrent puts
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
 }
 

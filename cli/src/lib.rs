@@ -38,7 +38,6 @@ mod import;
 pub mod lines;
 mod migration;
 mod node;
-mod open_file_limit;
 pub mod output;
 mod ports;
 pub mod probe;
@@ -54,6 +53,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use args::{Args, Command};
 use migration::MigrationCommand;
@@ -70,6 +70,10 @@ pub use progress::Progress;
 pub use status::assess as cluster_health;
 pub use stop::{ShutdownSignals, stop as stop_nodes};
 pub use up::start_missing as start_missing_nodes;
+
+/// The desired soft limit on open files. RocksDB keeps every SST open and a connection uses up to three
+/// descriptors, so the common default of 1024 is too low.
+const OPEN_FILES_MAX: u64 = 1 << 20;
 
 /// Runs the `flotilla` command with the arguments of this process.
 pub fn main() -> ExitCode {
@@ -93,7 +97,7 @@ pub fn run(workers: Option<usize>, command: impl Future<Output = Result<()>>) ->
 }
 
 fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -> Result<()> {
-    open_file_limit::raise();
+    raise_open_file_limit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(workers) = workers {
         runtime.worker_threads(workers);
@@ -103,6 +107,16 @@ fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -
     // A blocked read of stdin must not prevent the process from exiting.
     runtime.shutdown_background();
     done
+}
+
+/// Raises the soft limit on open files to [`OPEN_FILES_MAX`], or to the hard limit if that is lower.
+fn raise_open_file_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let desired = maximum.map_or(OPEN_FILES_MAX, |hard_limit| hard_limit.min(OPEN_FILES_MAX));
+    if current.is_some_and(|files| files < desired) {
+        // A failure is not fatal: the node can then hold fewer connections and SSTs.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(desired), maximum });
+    }
 }
 
 async fn dispatch(Args { common, command }: Args) -> Result<()> {

@@ -22,7 +22,7 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The default of `--base-port`.
 pub const BASE_PORT_DEFAULT: u16 = 7100;
-/// The distance to the base port that is suggested when a port is in use.
+/// The amount added to the base port to suggest another one when a port is in use.
 const BASE_PORT_STEP: u32 = 1000;
 
 /// The listen addresses of one node of a local cluster.
@@ -93,8 +93,8 @@ async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow
     let suggested = u32::from(base) + BASE_PORT_STEP;
     let suggested = if suggested > base_port_max(NODES_MAX) { BASE_PORT_DEFAULT.into() } else { suggested };
     exit::failure(format!(
-        "port {port} (node {node}'s {protocol}) is in use by {owner}; stop that process, or create the cluster \
-         with --base-port {suggested}"
+        "port {port} (node {node}'s {protocol}) is in use by {owner}; stop that process, or create the \
+         cluster with --base-port {suggested}"
     ))
 }
 

@@ -1,8 +1,9 @@
 //! Integer flags and settings that accept a unit: `500ms`, `10m`, `64MiB`, `100MiB/s`.
 //!
-//! The name of such a flag or setting states its base unit (`--heartbeat-ms`, `chunk_bytes`), and a bare number
-//! is in that unit. Sizes use the syntax of `bytesize`: `KiB`, `MiB` and `GiB` are powers of 1024, and `kB`, `MB`
-//! and `GB` are powers of 1000. Durations are parsed by [`crate::duration`].
+//! The name of such a flag or setting states its base unit (`--heartbeat-ms`, `chunk_bytes`), and a bare
+//! number is in that unit. Sizes use the syntax of `bytesize`: `KiB`, `MiB` and `GiB` are powers of 1024, and
+//! `kB`, `MB` and `GB` are powers of 1000. Case is ignored, the `B` is optional, and a fraction of a byte is
+//! dropped. Durations are parsed by [`crate::duration`].
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -65,21 +66,23 @@ impl Unit {
     /// Parses `text` into a number of base units.
     ///
     /// # Errors
-    /// Returns a message with examples if `text` is malformed, has a suffix of another kind or is 2^63 base units
-    /// or more, or if it is a duration that is not a whole number of base units.
+    /// Returns a message with examples if `text` is malformed, has a suffix of another kind or is 2^63 base
+    /// units or more, or if it is a duration that is not a whole number of base units.
     pub fn parse(self, text: &str) -> Result<u64, String> {
-        let size = |text: &str| text.parse::<bytesize::ByteSize>().ok().map(|size| size.0);
         let value = text.parse::<u64>().ok().or_else(|| match self {
             Self::Number => None,
             Self::Milliseconds => whole_units(text, "ms", 1_000_000),
             Self::Seconds => whole_units(text, "s", 1_000_000_000),
-            Self::Bytes => size(text),
-            Self::BytesPerSecond => size(text.strip_suffix("/s").unwrap_or(text)),
+            Self::Bytes => size_with_suffix(text),
+            Self::BytesPerSecond => text
+                .strip_suffix("/s")
+                .map_or_else(|| size_with_suffix(text), |size| Self::Bytes.parse(size).ok()),
         });
         value.filter(|value| *value <= VALUE_MAX).ok_or_else(|| format!("expected {}", self.syntax()))
     }
 
-    /// Formats `value` exactly, with the largest suffix that divides it, so that [`Unit::parse`] reads it back.
+    /// Formats `value` exactly, with the largest suffix that divides it, so that [`Unit::parse`] reads it
+    /// back.
     pub fn format(self, value: u64) -> String {
         let suffixes: Suffixes = match self {
             Self::Number => &[],
@@ -129,14 +132,22 @@ pub fn size_in<T: TryFrom<u64>>(range: RangeInclusive<u64>) -> impl Fn(&str) -> 
     }
 }
 
-/// Parses a duration as a multiple of `unit_nanos`. A remainder is rejected rather than rounded, because rounding
-/// could yield 0, which disables many settings.
+/// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes. A fraction of one byte is
+/// rejected rather than truncated, because 0 means unlimited for rates.
+fn size_with_suffix(text: &str) -> Option<u64> {
+    let bytes = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with(['B', 'b']))?.0;
+    (bytes > 0 || !text.contains(|c| matches!(c, '1'..='9'))).then_some(bytes)
+}
+
+/// Parses a duration as a multiple of `unit_nanos`. A remainder is rejected rather than rounded, because
+/// rounding could yield 0, which disables many settings.
 fn whole_units(text: &str, bare_unit: &str, unit_nanos: u128) -> Option<u64> {
     let nanos = duration::parse_with_unit(text, bare_unit)?.as_nanos();
     u64::try_from(nanos / unit_nanos).ok().filter(|_| nanos.is_multiple_of(unit_nanos))
 }
 
-/// Defines a flag type whose `FromStr` and `Display` use a [`Unit`], which lets clap parse it and print its default.
+/// Defines a flag type whose `FromStr` and `Display` use a [`Unit`], which lets clap parse it and print its
+/// default.
 macro_rules! flag_type {
     ($(#[$doc:meta])* $name:ident, $unit:expr) => {
         $(#[$doc])*
@@ -220,6 +231,9 @@ mod tests {
             (Unit::Bytes, "-1"),
             (Unit::Bytes, "1MiB/s"),
             (Unit::Bytes, "99999999999999TiB"),
+            (Unit::Bytes, "10m"),
+            (Unit::BytesPerSecond, "0.5"),
+            (Unit::BytesPerSecond, "0.5B/s"),
             (Unit::BytesPerSecond, "10ms"),
         ];
         for (unit, text) in cases {

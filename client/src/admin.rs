@@ -172,7 +172,8 @@ impl Admin {
         self.op(AdminOp::MoveMany(MoveMany { base, moves })).await.map(AdminResult::from)
     }
 
-    /// Changes a cluster setting. The value `default` unsets it, so that each node uses its own node setting.
+    /// Changes a cluster setting. The value `default` unsets it, so that the node setting of the same name
+    /// applies, or a built-in default if there is none.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the setting does not exist or the value is out of range. See also the

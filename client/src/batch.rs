@@ -8,7 +8,7 @@ use crate::values::{Expected, ReadResult, VersionedValue, WriteResult};
 
 /// A list of operations that [`Client::batch`](crate::Client::batch) applies atomically and in order.
 ///
-/// All keys must be in the same shard. Give them a common hash tag, as in `{user7}.name` and `{user7}.city`.
+/// All keys must be in the same shard. Give them a common hashtag, as in `{user7}.name` and `{user7}.city`.
 /// Each operation sees the effects of the operations before it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Batch {

@@ -347,7 +347,7 @@ impl Client {
 
     /// Applies the operations of a [`Batch`] in order and atomically: either all take effect or none does.
     ///
-    /// All keys must be in the same shard, which a common `{hash tag}` ensures. A batch has 1 to 1024
+    /// All keys must be in the same shard, which a common `{hashtag}` ensures. A batch has 1 to 1024
     /// operations and up to 8 MiB + 64 KiB of keys and values. Its gets may return up to 16 KiB of values in
     /// total, or 256 KiB if the batch contains only gets. If a compare-and-set does not match, the call
     /// returns [`BatchResult::Failed`] and writes nothing.
@@ -391,7 +391,7 @@ impl Client {
     ///
     /// Nothing is sent, and no error is reported, until [`Scan::next_page`] is called. Because keys are
     /// distributed by hash, every scan reads from all shards, however narrow its range. A scan is not a
-    /// snapshot: it may or may not see writes that are made while it runs.
+    /// point-in-time read: it may or may not see writes that are made while it runs.
     ///
     /// # Examples
     /// ```no_run

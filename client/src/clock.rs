@@ -11,9 +11,9 @@ const TOLERANCE_MS: u64 = 5_000;
 
 /// A clock that is immune to jumps of the host's wall clock and is corrected from the cluster's replies.
 ///
-/// A shard refuses a write whose timestamp is too far in the future, or is so old that the shard may have
-/// evicted its deduplication record (the session floor). Without correction, a client with a badly wrong wall
-/// clock could never write. Instead it learns the time from the first reply.
+/// A shard refuses a write whose timestamp is too far in the future, or is at or below its session floor,
+/// where the session that would deduplicate the write may have been evicted. Without correction, a client
+/// with a badly wrong wall clock could never write. Instead it learns the time from the first reply.
 pub(crate) struct SessionClock {
     started: Instant,
     started_ms: u64,

@@ -29,7 +29,8 @@ pub(crate) enum RetryDecision<T> {
 }
 
 impl<T> RetryDecision<T> {
-    /// A missing or unknown code says neither that the request was applied nor that it was refused.
+    /// Returns the decision for a missing or unrecognized code, which says neither that the request was
+    /// applied nor that it was refused.
     pub fn unknown_code(code: i32) -> Self {
         Self::Unknown { reason: format!("the reply has the unknown code {code}") }
     }

@@ -57,7 +57,8 @@ pub enum ClientError {
     /// The call timed out and definitely changed nothing. Either nodes responded but could not serve the
     /// request, or the call was waiting for one of the client's concurrency limits.
     #[error(
-        "{operation} timed out after {:.1} s and had no effect ({last_error}): retry, or increase the timeout",
+        "{operation} timed out after {:.1} s and had no effect ({last_error}): retry, or increase the \
+         timeout",
         after.as_secs_f64()
     )]
     Timeout {

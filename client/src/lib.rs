@@ -19,7 +19,7 @@
 //!     println!("{:?} at version {}", found.value, found.version);
 //! }
 //!
-//! // Keys with the same hash tag are in the same shard, so one atomic batch can write them.
+//! // Keys with the same hashtag are in the same shard, so one atomic batch can write them.
 //! client.batch(Batch::new().put("user:{7}:name", "Ada").put("user:{7}:city", "London")).await?;
 //!
 //! let mut scan = client.scan(ScanRange::Prefix("user:".into()), ScanOptions::default());
@@ -39,7 +39,7 @@
 //! A key is 1 byte to 4 KiB long and a value is at most 8 MiB. Both are arbitrary bytes. Each key hashes to
 //! one *shard*, and each shard is served by one Raft *group*. The *controller*, another Raft group, stores
 //! the *config* (which group owns each shard) and the *registry* (which nodes host each group). As in Redis
-//! Cluster, if a key contains a non-empty `{hash tag}`, only the tag is hashed.
+//! Cluster, if a key contains a non-empty `{hashtag}`, only the tag is hashed.
 //!
 //! Each shard counts its writes, and a key's *version* is the value of that counter at the key's last write.
 //! Versions of a key increase but are not consecutive, and versions from different shards are unrelated.
@@ -47,7 +47,7 @@
 //! # Guarantees
 //!
 //! * Single-key operations and batches are linearizable, also while their shard moves. The exception is
-//!   [`Client::get_stale`]. A [`Scan`] is not a snapshot.
+//!   [`Client::get_stale`]. A [`Scan`] is not a point-in-time read.
 //! * A write is acknowledged only after a quorum of its group has fsynced it.
 //! * One call applies its write at most once. Every retry carries the same write id, and the cluster uses the
 //!   id to detect duplicates (the client sessions of Ongaro's Raft dissertation, section 6.3).

@@ -67,8 +67,8 @@ impl Default for ScanOptions {
 /// A scan in progress, returned by [`Client::scan`].
 ///
 /// Keys are returned in ascending order and at most once. Every key that exists for the whole duration of the
-/// scan is returned, even if its shard moves. A scan is not a snapshot: it may or may not see concurrent
-/// writes, and it may see only part of a concurrent batch.
+/// scan is returned, even if its shard moves. A scan is not a point-in-time read: it may or may not see
+/// concurrent writes, and it may see only part of a concurrent batch.
 ///
 /// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each shard. It holds no
 /// state on the server.

@@ -33,7 +33,7 @@ use crate::inflight::{InFlight, QueuedCommand};
 
 /// The capacity of the worker's queue. Callers wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;
-/// One message waits for HTTP/2 while the worker fills the next one.
+/// The number of messages that may wait for HTTP/2. While one waits, the worker fills the next.
 const OUTBOX_CAPACITY: usize = 1;
 /// The interval at which the worker checks whether the node has stopped replying.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -97,7 +97,12 @@ impl StreamWorker {
             let mut failure = EndpointError::from_status(&self.address, &status);
             // If HTTP/2 never polled the first message, nothing was sent.
             failure.sent &= sent;
-            tracing::debug!(node = %self.address, %failure, in_flight = in_flight.len(), "command stream ended");
+            tracing::debug!(
+                node = %self.address,
+                %failure,
+                in_flight = in_flight.len(),
+                "command stream ended"
+            );
             // Fail the queued operations too, so that their callers can try another node.
             in_flight.fill_batch(&mut self.queue);
             in_flight.fail(&failure, |_| true);

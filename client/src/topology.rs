@@ -29,8 +29,8 @@ impl TopologyView {
         (1..=SHARDS_MAX).contains(&shards).then(|| shard_of_key(key, shards))
     }
 
-    /// Returns the addresses of a group's replicas. Returns none for a torn-down group: redirects may still
-    /// name it, but its hosts may be switched off.
+    /// Returns the addresses of a group's replicas. The list is empty for a torn-down group: redirects may
+    /// still name it, but its hosts may be switched off.
     pub(crate) fn addresses(&self, gid: u64) -> Vec<Arc<str>> {
         let group = self.registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
         let replicas = group.map_or(&[][..], |group| &group.replicas);

@@ -72,7 +72,7 @@ fn validate_batch(ops: &[Op], shards: u32) -> Result<(), ClientError> {
         if first_key(op).map(|key| shard_of_key(key, shards)) != shard {
             return Err(invalid(format!(
                 "operation {index} of the batch is in a different shard than operation 0: give the keys a \
-                 common hash tag, as in {{tag}}key"
+                 common hashtag, as in {{tag}}key"
             )));
         }
     }

@@ -25,11 +25,13 @@ pub enum NodeError {
         /// The controller's reason.
         message: String,
     },
-    /// The node was asked to bootstrap a cluster that already exists and knows it under another disk id.
+    /// The node was asked to bootstrap a cluster that already exists. The registry has another disk id for
+    /// the node, or does not list it as an initial member of the controller group, for example because its
+    /// replica was removed.
     #[error(
-        "cluster {cluster} already exists (reported by {address}) and node {node} was registered with \
-         another \
-         disk: start it without --bootstrap, and it will rejoin as a new member"
+        "cluster {cluster} already exists (reported by {address}), and node {node} was registered with \
+         another disk or is no longer an initial member of the controller group: start it without \
+         --bootstrap to join the existing cluster"
     )]
     AlreadyBootstrapped {
         /// The cluster id.
@@ -53,8 +55,7 @@ pub enum NodeError {
     /// A write to the Raft log that all replicas on this node share has failed.
     #[error(
         "cannot write the Raft log: {reason}; the node cannot vote or acknowledge entries: check the disk \
-         and \
-         its free space, then restart the node"
+         and its free space, then restart the node"
     )]
     LogFailed {
         /// The error of the first failed write.

@@ -7,16 +7,16 @@
 //!                        actions()  v     |  propose(resolve(outcome))
 //!                                 reconciler --> shard_move --> the controller, other groups
 //!                                   ^
-//!                    topology (configuration, registry) <-- watch <-- the controller
+//!                    topology (config, registry) <-- watch <-- the controller
 //! ```
 //!
-//! The controller (Raft group 0) stores the *topology*: numbered configurations that assign each shard to a
+//! The controller (Raft group 0) stores the *topology*: numbered configs that assign each shard to a
 //! group, and the registry that places each group's replicas on nodes. A node registers with the controller,
 //! watches the topology, and opens the replicas that the registry places on its disk. All of them share one
 //! Raft log and one gRPC port.
 //!
 //! The replicated state machines do no I/O. When a group needs some, for example to fetch the next
-//! configuration or a chunk of an incoming shard, its state machine lists an *action*. The reconciler on the
+//! config or a chunk of an incoming shard, its state machine lists an *action*. The reconciler on the
 //! group's leader executes the action and proposes the outcome. Actions are derived from replicated state, so
 //! a new leader resumes the work without any recovery code.
 //!

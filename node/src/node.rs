@@ -64,7 +64,8 @@ impl Node {
     /// # Errors
     /// Returns [`NodeError::Options`] for an invalid option, [`NodeError::Network`] if a port cannot be
     /// bound, [`NodeError::Store`] or [`NodeError::File`] if the data directory cannot be used, and
-    /// [`NodeError::AlreadyBootstrapped`] if a wiped node tries to bootstrap an existing cluster.
+    /// [`NodeError::AlreadyBootstrapped`] if a node that was wiped, or removed from the controller group,
+    /// tries to bootstrap the cluster again.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
         let rocks = RocksOptions {
             cache_bytes: options.settings.block_cache_bytes,
@@ -146,7 +147,9 @@ impl Node {
         let error = tokio::select! {
             error = fatal.wait_for(Option::is_some) => error.ok().and_then(|error| error.clone()),
             reason = self.store.poisoned() => Some(Arc::new(NodeError::LogFailed { reason })),
-            reason = self.replicas.wait_all_stopped() => Some(Arc::new(NodeError::ReplicasStopped { reason })),
+            reason = self.replicas.wait_all_stopped() => {
+                Some(Arc::new(NodeError::ReplicasStopped { reason }))
+            }
         };
         error.map_or(Ok(()), |error| Err(NodeError::Fatal(error)))
     }
@@ -156,7 +159,7 @@ impl Node {
         &self.replicas
     }
 
-    /// Returns what `GetStatus` would, without the memory and disk usage that need system calls.
+    /// Returns the node's `GetStatus` response, without the memory usage, disk usage and setting fallbacks.
     pub fn status(&self) -> GetStatusResponse {
         self.status.report(None)
     }
@@ -189,7 +192,8 @@ impl Node {
     async fn stop_inner(self) {
         info!(node = %self.status.identity.node, "shutting down gracefully");
         self.replicas.begin_shutdown();
-        // The heartbeat keeps the scheduler from moving leaders to this node while the others leave it.
+        // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
+        // node while the node gives up its own.
         let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.heartbeat.send());
         let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships());
         self.replicas.stop().await;

@@ -28,7 +28,8 @@ pub struct NodeOptions {
     pub http: Option<SocketAddr>,
     /// The initial members of the controller and their addresses.
     pub controllers: Vec<(NodeId, String)>,
-    /// Whether to create the cluster. The data directory must be empty and the node must be in `controllers`.
+    /// Whether to create the cluster if it does not exist yet. The node must be in `controllers`. The option
+    /// has no effect when a member of the controller group restarts with its data intact.
     pub bootstrap: bool,
     /// The number of shards of the new cluster. Used only with `bootstrap`.
     pub shards: u32,
@@ -49,8 +50,8 @@ pub(crate) struct NodeIdentity {
     pub address: String,
 }
 
-/// The tuning parameters of one node. Each has a default, a flag, an environment variable and a settings-file
-/// key.
+/// The tuning parameters of one node. Each, except `kv_limits`, has a flag, an environment variable and a
+/// settings-file key.
 ///
 /// The fields that [`NodeSettings::cluster_fallbacks`] returns are overridden by the cluster setting of the
 /// same name, if that is set.
@@ -96,7 +97,7 @@ pub struct NodeSettings {
     pub balance_replicas_after_ms: u64,
     /// The size of the RocksDB block cache, which all replicas on the node share.
     pub block_cache_bytes: usize,
-    /// The maximum number of client commands in flight on one connection.
+    /// The maximum number of client commands in flight on one `CommandStream`.
     pub stream_in_flight_max: usize,
     /// Whether to acknowledge writes without fsync, so that a power failure can lose them. For tests only.
     pub unsafe_no_fsync: bool,

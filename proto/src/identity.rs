@@ -10,11 +10,12 @@ use tonic::metadata::MetadataValue;
 /// The metadata key of the cluster id, whose value is 32 lowercase hex digits.
 pub const CLUSTER_METADATA: &str = "flotilla-cluster-id";
 
-/// The metadata key of the protocol version. A request without it, such as one from grpcurl, is taken to be current.
+/// The metadata key of the protocol version. A request without it, such as one from grpcurl, is assumed to
+/// use the current version.
 pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
-/// The protocol version of this build. It grows only when two builds would misread each other's messages; a new field
-/// that an older build may skip needs no new version.
+/// The protocol version of this build. It grows only when two builds would misread each other's messages; a
+/// new field that an older build may skip needs no new version.
 pub const PROTOCOL: u32 = 2;
 
 /// Checks the protocol version of a request.
@@ -25,10 +26,12 @@ pub fn check_protocol(found: u32) -> Result<(), String> {
     match found.cmp(&PROTOCOL) {
         Ordering::Equal => Ok(()),
         Ordering::Greater => Err(format!(
-            "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer software first"
+            "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer \
+             software first"
         )),
         Ordering::Less => Err(format!(
-            "protocol {found} is older than this node's, {PROTOCOL}: upgrade the client or node that sent the request"
+            "protocol {found} is older than this node's, {PROTOCOL}: upgrade the client or node that sent \
+             the request"
         )),
     }
 }

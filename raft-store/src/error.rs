@@ -8,6 +8,12 @@ use flotilla_types::{EngineError, MemberId};
 
 use crate::ids::{Peer, ReplicaId};
 
+/// The remedy for corruption that is confined to one replica.
+const REPLACE_REPLICA_ADVICE: &str = "remove the affected replica and add a new one";
+/// The remedy for corruption of the files that all replicas of a node share.
+const WIPE_NODE_ADVICE: &str = "once the other nodes are healthy, start this node with an empty data \
+                                directory and without --bootstrap; its replicas rejoin as new members";
+
 /// A failure to open or use a node's data directory or one of its replicas.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -59,8 +65,8 @@ pub enum StoreError {
     /// entries.
     #[error(
         "Raft log in {dir} is corrupt: batch {marked} was fsynced but recovery ended at batch {recovered}. \
-         Votes or acknowledged entries may be lost; refusing to start. Wipe the data directory and re-add \
-         the node"
+         Votes or acknowledged entries may be lost; refusing to start: {}",
+        WIPE_NODE_ADVICE
     )]
     LogCorrupted {
         /// The log directory.
@@ -71,12 +77,14 @@ pub enum StoreError {
         marked: u64,
     },
     /// Stored data fails its checksum, cannot be decoded or is inconsistent.
-    #[error("{what} is corrupt: {detail}; refusing to use it: remove the affected replica and add a new one")]
+    #[error("{what} is corrupt: {detail}; refusing to use it: {advice}")]
     Corrupt {
         /// The corrupt file, directory or replica.
         what: String,
         /// The check that failed.
         detail: String,
+        /// The operator's next step: replace one replica, or wipe the node if shared files are corrupt.
+        advice: &'static str,
     },
     /// The replica is already open, or is being destroyed.
     #[error("replica {0} is already open in this process")]
@@ -115,8 +123,18 @@ impl StoreError {
         Self::Io { what: what.into(), source }
     }
 
+    /// Reports corruption of one replica. Use [`Self::node_wide`] on the result for shared files.
     pub(crate) fn corrupt(what: impl ToString, detail: impl ToString) -> Self {
-        Self::Corrupt { what: what.to_string(), detail: detail.to_string() }
+        Self::Corrupt { what: what.to_string(), detail: detail.to_string(), advice: REPLACE_REPLICA_ADVICE }
+    }
+
+    /// Marks a [`Self::Corrupt`] as affecting the node's identity file, sync marker or log database, which
+    /// replacing a replica cannot repair. Other errors are returned unchanged.
+    pub(crate) fn node_wide(mut self) -> Self {
+        if let Self::Corrupt { advice, .. } = &mut self {
+            *advice = WIPE_NODE_ADVICE;
+        }
+        self
     }
 
     /// Classifies a failed read or write of `what`: `InvalidData` becomes [`Self::Corrupt`]. Any other kind

@@ -223,8 +223,8 @@ impl Store {
         Ok(found)
     }
 
-    /// Returns [`Store::replicas`] plus any replica that has a data directory but no record in the log. Such
-    /// an orphan cannot be opened, only destroyed.
+    /// Returns [`Store::replicas`] plus any replica that has a subdirectory of `data` but no record in the
+    /// log. Such an orphan cannot be opened, only destroyed.
     ///
     /// # Errors
     /// [`StoreError::Io`] if the directory cannot be listed or the log cannot be scanned.
@@ -248,7 +248,8 @@ impl Store {
             Some(stored) => decode_record::<ReplicaTombstone>(&key, &stored).map(|_| true),
             None => Ok(false),
         });
-        stored.map_err(|error| StoreError::from_io(format!("the tombstone of replica {replica}"), error))
+        let name = || format!("the tombstone of replica {replica}");
+        stored.map_err(|error| StoreError::from_io(name(), error).node_wide())
     }
 
     /// Deletes a replica's data and log entries, and writes a tombstone for it. The replica must be shut
@@ -353,7 +354,7 @@ impl Drop for ReplicaClaim {
 /// Returns the origin of the heartbeat ticks. It is derived from the wall clock, so all nodes on a host wake
 /// at the same instants and reply to each other without another wake-up.
 fn heartbeat_origin(clock: &dyn Clock) -> Instant {
-    // A multiple of the default interval, so that many non-default intervals also divide it.
+    // Take the wall clock modulo ten default intervals, a period that many other intervals also divide.
     let elapsed = clock.now_ms() % (10 * heartbeat::IDLE_INTERVAL.as_millis() as u64);
     let (now, elapsed) = (Instant::now(), Duration::from_millis(elapsed));
     now.checked_sub(elapsed).unwrap_or(now)
@@ -368,7 +369,7 @@ fn lock_dir(files: &dyn FileSystem, dir: &Path) -> Result<FileLock, StoreError> 
 
 fn read_identity(files: &dyn FileSystem, dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
     let path = dir.join(IDENTITY_FILE);
-    let corrupt = |error| StoreError::from_io(path.display(), error);
+    let corrupt = |error| StoreError::from_io(path.display(), error).node_wide();
     let stored = match files.read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -412,7 +413,7 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
     let files = options.disk.files();
     if files.is_dir(&dir.join(DATA_DIR)) {
         let detail = format!("it contains replica data but no {IDENTITY_FILE} file");
-        return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail));
+        return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail).node_wide());
     }
     if files.is_dir(&dir.join("log")) {
         files
@@ -459,8 +460,9 @@ type OpenLog = (Arc<dyn LogEngine>, SyncMarker, u64);
 /// number of the last recovered batch.
 fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
     let path = dir.join("log");
-    let corrupt =
-        |error: io::Error| StoreError::from_io(format!("the Raft log in {}", path.display()), error);
+    let corrupt = |error: io::Error| {
+        StoreError::from_io(format!("the Raft log in {}", path.display()), error).node_wide()
+    };
     // The sync marker is created before the identity, so a missing marker is corruption.
     let marker_failed = |error: io::Error| {
         let kind = match error.kind() {
@@ -468,6 +470,7 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
             kind => kind,
         };
         StoreError::from_io(format!("the sync marker in {}", dir.display()), io::Error::new(kind, error))
+            .node_wide()
     };
     let (marker, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(marker_failed)?;
     let log = disk.open_log(&path).map_err(corrupt)?;
@@ -504,7 +507,10 @@ mod tests {
     fn assert_refused(options: StoreOptions, format: u32, advice: &str) {
         let error = Store::open(options, &Environment::real()).expect_err("another format");
         assert!(
-            matches!(error, StoreError::UnsupportedFormat { found, supported: FORMAT_VERSION, .. } if found == format),
+            matches!(
+                error,
+                StoreError::UnsupportedFormat { found, supported: FORMAT_VERSION, .. } if found == format
+            ),
             "{error}"
         );
         assert!(error.to_string().contains(advice), "{error}");

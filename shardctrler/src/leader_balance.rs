@@ -44,7 +44,8 @@ const GAIN_DIVISOR: u64 = 8;
 /// different group, so they can run concurrently.
 ///
 /// `leaders` is keyed by gid. `can_lead` returns whether a node could lead a group now, that is, whether it
-/// is alive and its replica has caught up. The leaders of `pinned` groups move only off a drained node.
+/// is alive and its replica has caught up. `pinned` lists the groups whose leaders must stay where they are,
+/// unless their node is drained.
 pub fn plan_transfers(
     registry: &Registry,
     leaders: &BTreeMap<u64, GroupLeader>,

@@ -44,7 +44,7 @@ pub type StoppedReplicaHealth = BTreeMap<(u64, u64), Health>;
 pub struct PlacementPlan {
     /// Changes to propose, the most urgent first.
     pub changes: Vec<ChangeReplicas>,
-    /// Messages for the operator that explain why a needed change is not made or a node is unreachable.
+    /// Messages for the operator: why a needed change is not made, or which nodes share an address.
     pub blockers: Vec<String>,
     /// The number of additional groups that may start a change after those in `changes`.
     pub free_slots: usize,
@@ -54,7 +54,8 @@ pub struct PlacementPlan {
 /// that is missing from `health` counts as suspect.
 ///
 /// `defer_reason` can postpone a change by returning a reason, which is reported as a blocker. A deferred
-/// change uses no slot. Changes that are already in flight and removals from lost nodes are never deferred.
+/// change does not count toward `changes_max`. Changes that are already in flight and removals from lost
+/// nodes are never deferred.
 pub fn plan(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -196,8 +197,8 @@ pub fn has_disk(registry: &Registry, replica: &Replica) -> bool {
     registry.node(replica.node).is_some_and(|record| record.disk == replica.disk)
 }
 
-/// Returns the blocker for a repair that waits for a free slot. It names the in-flight changes, because one
-/// of them may be stuck.
+/// Returns the blocker for a repair that waits because `changes_max` changes are in flight. It names those
+/// changes, because one of them may be stuck.
 fn describe_queued_repair(change: &ChangeReplicas, in_flight: &[&GroupRecord]) -> String {
     let in_flight: Vec<String> = in_flight.iter().map(|group| group.gid.to_string()).collect();
     format!(
@@ -287,8 +288,8 @@ impl PlacementView<'_> {
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
-    /// Returns a blocker for each live node that shares its address with another. Peers can reach at most one
-    /// of the two.
+    /// Returns a blocker for each reachable node that shares its address with another. Peers can connect to
+    /// at most one of the two.
     fn duplicate_addresses(&self) -> Vec<String> {
         let mut first = BTreeMap::new();
         let alive = self.registry.nodes.iter().filter(|record| self.health(record.node) == Health::Alive);

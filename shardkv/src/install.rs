@@ -20,7 +20,8 @@ use crate::transfer::row_size;
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow};
 
-/// The number of rows from which looking them up on disk takes longer than a commit.
+/// The row count from which a chunk counts as blocking: looking up this many rows on disk takes longer than a
+/// Raft commit.
 const BLOCKING_ROWS_MIN: usize = 32;
 
 /// A validated and decoded row of a chunk. A value of `None` is a tombstone.

@@ -259,7 +259,8 @@ impl StateMachine for ShardKv {
 }
 
 impl Hints<Command, Query> for ShardKv {
-    // A batch is the only recursive message.
+    // Only a batch can nest, and so exceed the protobuf decoder's recursion limit. A single operation always
+    // decodes.
     fn skip_decode_check(command: &Command) -> bool {
         let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
         matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))

@@ -28,12 +28,13 @@ use crate::values::{ChangeRow, DataRow, SessionRow, or_corrupt};
 
 /// The encoding overhead of one row in a chunk.
 const ROW_OVERHEAD_BYTES: usize = 12;
-/// The size above which installing a chunk row by row takes longer than committing one more chunk.
+/// The size above which installing a chunk row by row takes longer than the Raft commit of one more chunk.
 const LARGE_CHUNK_BYTES: usize = 64 * 1024;
-/// The maximum size of the chunk that ends the data rows. The target sized its request for an SST, but it
-/// applies this chunk row by row, while the other shards of its group wait.
+/// The maximum size of the chunk in which the data rows end. That chunk cannot be sideloaded, although the
+/// target requested a size meant for an SST. The target applies it row by row, while the other shards of its
+/// group wait.
 const MIXED_CHUNK_BYTES: usize = 256 * 1024;
-/// The backlog, in changes, above which the target is far from the end even if its last round was small. Each
+/// The backlog, in changes, above which the copy counts as far behind even if its last round was small. Each
 /// write makes two changes: one to its key and one to its session.
 const FAR_BEHIND_CHANGES: u64 = 2048;
 /// The largest backlog that is fetched by point reads. A scan first writes the engine's write cache back to
@@ -100,7 +101,10 @@ impl ShardKv {
         cursor: &TransferCursor,
     ) -> bool {
         cursor.counter >= cursor.round_until
-            && matches!(self.source_position(shard, config), SourcePosition::InProgress(moving) if can_use_point_reads(&moving, cursor))
+            && matches!(
+                self.source_position(shard, config),
+                SourcePosition::InProgress(moving) if can_use_point_reads(&moving, cursor)
+            )
     }
 }
 
@@ -189,8 +193,8 @@ impl<'r> ChunkBuilder<'r> {
         Ok(if kind == RowKind::Data { self.defer_last_row() } else { None })
     }
 
-    // Only a chunk that ends among the data rows can be ingested as an SST, so a large chunk leaves the
-    // shard's last row to the next one. Returns that row's key.
+    // A chunk can be sideloaded only if its next cursor is still in the data rows. A large chunk therefore
+    // leaves the shard's last data row to the next chunk. Returns that row's key.
     fn defer_last_row(&mut self) -> Option<Bytes> {
         let last = self.chunk_rows.last()?;
         let bytes_without_last = self.bytes - row_size(&last.key, last.value.as_ref());
@@ -203,10 +207,13 @@ impl<'r> ChunkBuilder<'r> {
 
     // Starts the next round if the cursor has passed every change that existed when the current one began.
     //
-    // A round that was not at least a quarter smaller than its predecessor counts in `rounds`: the copy is
-    // not catching up with the writers. The first round has no predecessor. A round that would fit into the
-    // cutover need not shrink, unless it is small only because chunks are, or because writers have replaced
-    // its entries.
+    // `rounds` counts the rounds that were not at least a quarter smaller than their predecessor, which means
+    // that the copy is not catching up with the writers. The first round has no predecessor to compare with.
+    //
+    // A round of at most `seal_threshold_bytes` is small enough for the cutover and need not shrink. That
+    // exemption does not apply if the chunk size itself is no larger than the threshold, or if the backlog is
+    // large. In the latter case the round was small only because writers changed its rows again, which moved
+    // their entries to the next round.
     fn begin_round(&self, next: &mut TransferCursor) {
         if next.counter < next.round_until {
             return;

@@ -68,6 +68,8 @@ impl ShardTxn<'_, '_> {
                 {
                     return staged.commit(self).map(|()| Reply::refused(Code::WrongGroup, "injected bug"));
                 }
+                // The `HashOrder` mutant swaps the next two steps at random, to make replicas diverge.
+                // Without it, `record_first` is false.
                 let record_first = mutants::hash_order();
                 if record_first {
                     self.record_session(write.id, before.clone(), &reply)?;

@@ -72,7 +72,8 @@ fn problems_in(view: &probe::ClusterView) -> Vec<String> {
     problems
 }
 
-/// Returns the leader of each shard group. If several replicas claim to lead, the latest incarnation and term wins.
+/// Returns the leader of each shard group. If several replicas claim to lead, the latest incarnation and term
+/// wins.
 fn leaders(view: &probe::ClusterView) -> BTreeMap<u64, &ReplicaStatus> {
     let replicas = view.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.replicas);
     let mut claims: Vec<_> =

@@ -10,10 +10,10 @@ use anyhow::Result;
 use crate::{GlobalArgs, exit};
 
 const AFTER_HELP: &str = "\
-Runs two checks on a live cluster. First, all replicas of a group must hold identical data at the same applied \
-index; this reads all data of every replica. Second, each shard must be served by exactly the group that the \
-config names, with no leftover copy on another group. The second check fails while shards move, so it is retried \
-for a few seconds.
+Runs two checks on a live cluster. First, all replicas of a group must hold identical data at the same \
+applied index; this reads all data of every replica. Second, each shard must be served by exactly the group \
+that the config names, with no leftover copy on another group. The second check fails while shards move, so \
+it is retried for a few seconds.
 
 To check the history of a recorded run, use `flotilla-lab check --history`.
 

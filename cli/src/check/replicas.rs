@@ -128,9 +128,10 @@ fn compare(replicas: &[ReplicaDigests]) -> Comparison {
     {
         return Comparison::Unknown(format!("node {node}: {reason}"));
     }
-    let common = replicas.iter().map(|replica| replica.digests.keys().copied().collect::<BTreeSet<u64>>());
+    let index_sets =
+        replicas.iter().map(|replica| replica.digests.keys().copied().collect::<BTreeSet<u64>>());
     match (
-        common.reduce(|all, indexes| &all & &indexes).and_then(|all| all.last().copied()),
+        index_sets.reduce(|all, indexes| &all & &indexes).and_then(|all| all.last().copied()),
         replicas.first(),
     ) {
         (Some(applied), Some(first)) => Comparison::Equal { applied, digest: first.digests[&applied] },

@@ -37,8 +37,8 @@ pub enum CtlCommand {
     },
     /// Add groups and redistribute the shards, moving as few as possible
     #[command(
-        after_help = "All groups join in one config. The command returns when that config is committed or, with --wait, \
-            when the shards have moved."
+        after_help = "All groups join in one config. The command returns when that config is committed or, \
+            with --wait, when the shards have moved."
     )]
     Join {
         /// Id of a new group and the nodes for its replicas, such as 3=1,2,3
@@ -66,8 +66,8 @@ pub enum CtlCommand {
     },
     /// Cancel a shard move, so that the source group keeps the shard
     #[command(
-        after_help = "If the source group has already stopped serving the shard, the move completes and the shard then \
-            moves back. A completed move cannot be cancelled; reverse it with `flotilla ctl move`."
+        after_help = "If the source group has already stopped serving the shard, the move completes and the \
+            shard then moves back. A completed move cannot be cancelled; reverse it with `flotilla ctl move`."
     )]
     CancelMove {
         /// Shard number
@@ -77,8 +77,9 @@ pub enum CtlCommand {
     },
     /// Move shards to balance the size and request rate of the groups
     #[command(
-        after_help = "Prints the plan, then moves the shards in batches and waits for each batch. The plan is valid only \
-            for the config that it was computed from, so the command fails if the config is changed concurrently."
+        after_help = "Prints the plan, then moves the shards in batches and waits for each batch. The plan \
+            is valid only for the config that it was computed from, so the command fails if the config is \
+            changed concurrently."
     )]
     Rebalance(rebalance::RebalanceArgs),
     /// Show the effective cluster settings, or change them
@@ -90,8 +91,9 @@ pub enum CtlCommand {
     },
     /// Add a replica of a group on a node
     #[command(
-        after_help = "The new replica joins as a learner and becomes a voter when it has caught up. The controller \
-            replicates the request, so it completes even if nodes fail. To cancel it, remove the new replica."
+        after_help = "The new replica joins as a learner and becomes a voter when it has caught up. The \
+            controller replicates the request, so it completes even if nodes fail. To cancel it, remove the \
+            new replica."
     )]
     AddReplica {
         /// Group id; 0 is the controller
@@ -116,7 +118,8 @@ pub enum CtlCommand {
     },
     /// Transfer the leadership of a group to a node, and wait until that node leads
     #[command(
-        after_help = "Leader balancing leaves the group alone for ten minutes, or until the controller elects a new leader."
+        after_help = "Leader balancing leaves the group alone for ten minutes, or until the controller \
+            elects a new leader."
     )]
     TransferLeader {
         /// Group id; 0 is the controller
@@ -126,8 +129,8 @@ pub enum CtlCommand {
     },
     /// Move all leaders and replicas off a node, so that it can be decommissioned
     #[command(
-        after_help = "Leaders are transferred immediately, and replicas move one after another. There is no need to drain \
-            a node for a restart: on SIGTERM it transfers its leaders before it exits."
+        after_help = "Leaders are transferred immediately, and replicas move one after another. There is no \
+            need to drain a node for a restart: on SIGTERM it transfers its leaders before it exits."
     )]
     Drain {
         /// Node id

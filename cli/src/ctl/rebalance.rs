@@ -23,7 +23,8 @@ pub struct RebalanceArgs {
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(1..=1000))]
     tolerance: Option<u64>,
     /// Number of shards to move concurrently
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1024))]
     batch_size: u64,
     /// Exit with 3 if a batch takes longer than this; its moves continue [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -77,8 +78,14 @@ fn spreads(plan: &PlanRebalanceResponse) -> Result<(LoadSpread, LoadSpread)> {
 
 fn plan_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
     let (before, after) = spreads(plan)?;
-    let spread = |spread: LoadSpread| json!({ "heaviest": spread.heaviest as f64 / 1000.0, "lightest": spread.lightest as f64 / 1000.0 });
-    let move_json = |planned: &PlannedMove| json!({ "shard": planned.shard, "from": planned.from, "to": planned.to, "bytes": planned.bytes });
+    let spread = |spread: LoadSpread| {
+        let (heaviest, lightest) = (spread.heaviest as f64 / 1000.0, spread.lightest as f64 / 1000.0);
+        json!({ "heaviest": heaviest, "lightest": lightest })
+    };
+    let move_json = |planned: &PlannedMove| {
+        let PlannedMove { shard, from, to, bytes } = planned;
+        json!({ "shard": shard, "from": from, "to": to, "bytes": bytes })
+    };
     let group = |group: &GroupLoad| {
         let ops = group.milli_ops as f64 / 1000.0;
         json!({ "gid": group.gid, "shards": group.shards, "bytes": group.bytes, "ops_per_s": ops })

@@ -79,7 +79,8 @@ pub async fn drain(common: &GlobalArgs, client: &Client, node: NodeId, wait: &Wa
     match remaining.len() {
         0 => output::line(format_args!("node {node} hosts no replicas and is safe to stop")),
         count => output::line(format_args!(
-            "node {node} is being drained: {count} replicas remaining; run `flotilla ctl drain {node} --wait` to wait until it is safe to stop"
+            "node {node} is being drained: {count} replicas remaining; run `flotilla ctl drain {node} \
+             --wait` to wait until it is safe to stop"
         )),
     }
 }
@@ -116,7 +117,8 @@ async fn wait_until_done(
         if let Some(timeout) = wait.wait_timeout.filter(|timeout| started.elapsed() >= *timeout) {
             let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "timed out after {timeout} waiting for {subject}: {waiting}; the change continues in the background"
+                "timed out after {timeout} waiting for {subject}: {waiting}; the change continues in the \
+                 background"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

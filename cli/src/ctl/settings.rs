@@ -1,7 +1,7 @@
 //! `flotilla ctl settings`: changes the cluster settings and shows their effective values.
 //!
-//! A cluster setting that is unset has a [`Fallback`]. If that is a node setting, the nodes report its value in
-//! `GetStatus`, so this command queries all of them.
+//! A cluster setting that is unset has a [`Fallback`]. If that is a node setting, the nodes report its value
+//! in `GetStatus`, so this command queries all of them.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use crate::units::Unit;
 use crate::{GlobalArgs, output};
 
 pub const AFTER_HELP: &str = "\
-Values accept units, such as move-bytes-per-second=50MiB/s or node-lost-after-ms=5m. The value `default` unsets a \
-setting. All changes are validated before any is applied; they are then committed one at a time.
+Values accept units, such as move-bytes-per-second=50MiB/s or node-lost-after-ms=5m. The value `default` \
+unsets a setting. All changes are validated before any is applied; they are then committed one at a time.
 
 The source column shows where the effective value comes from:
   cluster            set with this command
@@ -38,8 +38,8 @@ pub struct SettingChange {
     value: String,
 }
 
-/// Parses and validates `NAME=VALUE`. Clap calls this for every argument before the command runs, so one invalid
-/// change prevents all of them.
+/// Parses and validates `NAME=VALUE`. Clap calls this for every argument before the command runs, so one
+/// invalid change prevents all of them.
 pub fn parse(text: &str) -> Result<SettingChange, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as moves-max=2")?;
     let setting = Setting::from_name(name).ok_or_else(|| {
@@ -147,7 +147,8 @@ impl Effective {
         }
     }
 
-    /// Formats the value with its unit. Values that differ are listed by node: `4 (node 1,2), unknown (node 3)`.
+    /// Formats the value with its unit. Values that differ are listed by node:
+    /// `4 (node 1,2), unknown (node 3)`.
     fn format_value(&self, unit: Unit) -> String {
         let format =
             |value: Option<u64>| value.map_or_else(|| "unknown".to_owned(), |value| unit.format(value));

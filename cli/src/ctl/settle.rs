@@ -69,7 +69,8 @@ pub async fn wait_until_settled(
         if let Some(timeout) = timeout.filter(|timeout| started.elapsed() >= *timeout) {
             let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "config {config} is committed, but not settled after {timeout}: {waiting}; the moves continue in the background"
+                "config {config} is committed, but not settled after {timeout}: {waiting}; the moves \
+                 continue in the background"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

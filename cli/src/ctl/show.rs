@@ -68,7 +68,10 @@ pub fn groups_json(registry: &Registry) -> Vec<Value> {
 }
 
 fn group_json(group: &GroupRecord) -> Value {
-    let replica = |replica: &flotilla_proto::ctrl_v1::Replica| json!({ "node": replica.node, "member": replica.member, "disk": replica.disk });
+    let replica = |replica: &flotilla_proto::ctrl_v1::Replica| {
+        let (node, member, disk) = (replica.node, replica.member, replica.disk);
+        json!({ "node": node, "member": member, "disk": disk })
+    };
     json!({
         "gid": group.gid,
         "incarnation": group.incarnation,

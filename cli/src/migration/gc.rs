@@ -15,10 +15,10 @@ use crate::{output, table};
 /// Arguments of `flotilla migration gc`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "An orphan is an object under a migration's prefix (m<ID>-a<ATTEMPT>) that MANIFEST.json does not \
-        list, or a multipart upload that was neither completed nor aborted. The prefixes of migrations that are still \
-        running or cleaning up are not touched. An upload that has parts and whose key MANIFEST.json lists is skipped, \
-        because the parts may hold the backup's data."
+    after_help = "An orphan is an object under a migration's prefix (m<ID>-a<ATTEMPT>-<CLUSTER>) that \
+        MANIFEST.json does not list, or a multipart upload that was neither completed nor aborted. The \
+        prefixes of migrations that are still running or cleaning up are not touched. An upload that has \
+        parts and whose key MANIFEST.json lists is skipped, because the parts may hold the backup's data."
 )]
 pub struct GcArgs {
     /// The target.
@@ -61,9 +61,9 @@ fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Resul
         let [uploads, skipped]: [Vec<_>; 2] = [&orphans.uploads, &orphans.spared].map(|uploads| {
             uploads.iter().map(|upload| json!({ "key": upload.key, "upload": upload.upload_id })).collect()
         });
-        return output::json(
-            &json!({ "objects": objects, "uploads": uploads, "skipped": skipped, "bytes": bytes, "deleted": deleted }),
-        );
+        return output::json(&json!({
+            "objects": objects, "uploads": uploads, "skipped": skipped, "bytes": bytes, "deleted": deleted,
+        }));
     }
     for object in &orphans.objects {
         output::line(format!("object  {}  {}", object.key, table::format_bytes(object.size)))?;

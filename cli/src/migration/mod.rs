@@ -55,7 +55,7 @@ pub enum MigrationCommand {
     Cancel {
         /// Migration id [default: the running migration]
         id: Option<u64>,
-        /// Cancel all unfinished migrations
+        /// Cancel all unfinished migrations; the same as omitting the id
         #[arg(long, conflicts_with = "id")]
         all: bool,
     },

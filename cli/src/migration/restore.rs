@@ -1,14 +1,14 @@
 //! `flotilla restore` (also `migration restore`): loads a dump into an empty cluster.
 //!
-//! One node coordinates the restore and streams its progress to this command. The progress is replicated, so
-//! another node can resume the restore if that node fails.
+//! One node, the driver, coordinates the restore and streams its progress to this command. The progress is
+//! replicated, so another node can resume the restore if the driver fails.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
-use flotilla_proto::restore_v1::{RestoreProgress as Step, RunRequest};
+use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use serde_json::json;
 
 use super::client::MigrationClient;
@@ -23,7 +23,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The cluster must be empty, and may have any number of groups and shards. It serves no \
-    requests until the restore is complete. If the restore is interrupted, run the same command again to resume it."
+        requests until the restore is complete. If the restore is interrupted, run the same command again to \
+        resume it."
 )]
 pub struct RestoreArgs {
     /// Location of the backup: `s3://bucket/prefix`, or the HTTP address of a migration store
@@ -49,7 +50,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The outcome of asking one node to coordinate the restore.
 enum AttemptOutcome {
     /// The restore succeeded or failed; this is its last progress report.
-    Finished(Step),
+    Finished(RestoreProgress),
     /// The node accepted the request, but the stream ended before the restore did.
     Interrupted(String),
     /// The node did not accept the request.
@@ -81,7 +82,7 @@ pub async fn run_with_failover(
     endpoints: &[String],
     request: &RunRequest,
     bar: &Progress,
-) -> Result<Step> {
+) -> Result<RestoreProgress> {
     let mut deadline = None;
     loop {
         let mut last_error = "no endpoints given".to_owned();
@@ -128,7 +129,7 @@ async fn attempt_on_node(
         Ok(Err(status)) => return AttemptOutcome::NotStarted(status.message().to_owned()),
         Ok(Ok(opened)) => opened.into_inner(),
     };
-    let mut last = Step::default();
+    let mut last = RestoreProgress::default();
     loop {
         match stream.message().await {
             Ok(Some(step)) => {
@@ -151,12 +152,12 @@ async fn attempt_on_node(
     }
 }
 
-fn format_progress(step: &Step) -> String {
+fn format_progress(step: &RestoreProgress) -> String {
     let (bytes, total) = (table::format_bytes(step.bytes), table::format_bytes(step.bytes_total));
     format!("{}  {}/{} files  {bytes}/{total}", step.phase, step.files, step.files_total)
 }
 
-fn report_result(common: &GlobalArgs, request: &RunRequest, last: &Step) -> Result<()> {
+fn report_result(common: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
     if !last.failure.is_empty() {
         let retry_hint = if last.retryable { "; a retry may succeed" } else { "" };
         return Err(exit::failure(format!(

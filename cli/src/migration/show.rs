@@ -76,7 +76,8 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
     }
     if view.files_kept {
         push_line(
-            "  the nodes keep the dump files: `flotilla migration retry` uploads them, `flotilla migration forget` deletes them"
+            "  the nodes keep the dump files: `flotilla migration retry` uploads them, `flotilla migration \
+             forget` deletes them"
                 .to_owned(),
         );
     }

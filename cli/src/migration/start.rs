@@ -14,12 +14,13 @@ use crate::units::{Millis, Rate, Size, Unit};
 use crate::{exit, output, table};
 
 const AFTER_HELP: &str = "\
-The backup runs in the cluster as a cloud migration job. Follow it with --wait or `flotilla migration watch`, and \
-stop it with `flotilla migration cancel`. While the groups are frozen, reads are served and writes are rejected; \
-see --freeze-until.
+The backup runs in the cluster as a cloud migration job. Follow it with --wait or `flotilla migration \
+watch`, and stop it with `flotilla migration cancel`. While the groups are frozen, reads are served and \
+writes are rejected; see --freeze-until.
 
-Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, \
-AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file. Credentials are never stored in the job.";
+Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
+AWS_REGION, AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file. Credentials are never stored \
+in the job.";
 
 /// The target and options of a migration job.
 #[derive(clap::Args, Debug)]
@@ -31,7 +32,8 @@ pub struct JobArgs {
     credentials_file: Option<String>,
     /// When writes resume: pinned (every group has taken a checkpoint), dumped (all files are written on the
     /// nodes), uploaded (all files are uploaded) or done (the manifest is written)
-    #[arg(long, value_name = "STAGE", default_value = defaults().freeze_until().name(), value_parser = parse_freeze_until)]
+    #[arg(long, value_name = "STAGE", default_value = defaults().freeze_until().name())]
+    #[arg(value_parser = parse_freeze_until)]
     freeze_until: FreezeUntil,
     /// Timeout for shard moves in progress to finish before the freeze
     #[arg(long, value_name = "DURATION", default_value_t = Millis(defaults().drain_timeout_ms))]
@@ -61,13 +63,14 @@ pub struct JobArgs {
     #[arg(long, value_name = "RATE", default_value_t = Rate(defaults().upload_bytes_per_second))]
     upload_bytes_per_second: Rate,
     /// Compression of dump files; none is meant for debugging
-    #[arg(long, default_value = if defaults().uncompressed { "none" } else { "zstd" }, value_parser = ["zstd", "none"])]
+    #[arg(long, value_parser = ["zstd", "none"])]
+    #[arg(default_value = if defaults().uncompressed { "none" } else { "zstd" })]
     codec: String,
     /// Keep the uploaded objects if the job is cancelled or fails
     #[arg(long)]
     keep_objects: bool,
     /// Keep the dump files on the nodes if the upload fails, so that `migration retry` can upload them
-    /// without another freeze
+    /// without another freeze. Applies only if --freeze-until is pinned or dumped
     #[arg(long)]
     keep_files: bool,
 }
@@ -108,6 +111,7 @@ fn check_bounds(options: &JobOptions) -> Result<()> {
     }
     Ok(())
 }
+
 fn parse_freeze_until(name: &str) -> Result<FreezeUntil, String> {
     FreezeUntil::from_name(name).ok_or_else(|| "expected pinned, dumped, uploaded or done".to_owned())
 }
@@ -147,9 +151,9 @@ pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobA
     let all_passed = response.checks.iter().all(|check| check.ok);
     if common.json {
         let checks: Vec<_> = response.checks.iter().map(check_json).collect();
-        output::json(
-            &json!({ "ok": all_passed, "checks": checks, "bytes": response.bytes, "seconds": response.seconds }),
-        )?;
+        output::json(&json!({
+            "ok": all_passed, "checks": checks, "bytes": response.bytes, "seconds": response.seconds,
+        }))?;
     } else {
         for check in &response.checks {
             let label = if check.ok { "ok" } else { "FAILED" };

@@ -23,10 +23,10 @@ static URL_TTL_DEFAULT: LazyLock<String> =
 /// Arguments of `flotilla migration-store`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If either sets \
-        FLOTILLA_STORE_TOKEN, clients must present that token; set it under the same name in the environment or \
-        credentials file of each node. The migration store is stateless and serves plain HTTP, so put it behind a TLS \
-        proxy on untrusted networks."
+    after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If \
+        either sets FLOTILLA_STORE_TOKEN, clients must present that token; set it under the same name in the \
+        environment or credentials file of each node. The migration store is stateless and serves plain \
+        HTTP, so put it behind a TLS proxy on untrusted networks."
 )]
 pub struct StoreArgs {
     /// Bucket and prefix that hold the backups
@@ -36,7 +36,8 @@ pub struct StoreArgs {
     #[arg(long, default_value = "127.0.0.1:7900", value_name = "ADDR")]
     listen: SocketAddr,
     /// Lifetime of a presigned URL
-    #[arg(long, value_name = "DURATION", default_value = URL_TTL_DEFAULT.as_str(), value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", default_value = URL_TTL_DEFAULT.as_str())]
+    #[arg(value_parser = duration::parse)]
     url_ttl: Duration,
     /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
     #[arg(long, value_name = "FILE")]

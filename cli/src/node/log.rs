@@ -17,7 +17,8 @@ pub fn init(json: bool) -> Result<()> {
     let filter = std::env::var(FILTER_ENV_VAR).ok().filter(|text| !text.is_empty());
     let filter = EnvFilter::try_new(filter.as_deref().unwrap_or(DEFAULT_FILTER)).map_err(|error| {
         exit::usage_error(format!(
-            "invalid {FILTER_ENV_VAR}: {error}; expected a log filter such as debug or info,flotilla_node=debug"
+            "invalid {FILTER_ENV_VAR}: {error}; expected a log filter such as debug or \
+             info,flotilla_node=debug"
         ))
     })?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);

@@ -37,7 +37,8 @@ A flag overrides its environment variable, which overrides the file given with -
 A cluster setting (see `flotilla ctl settings`) overrides the node setting of the same name.
 
 To create a cluster manually, generate a cluster id (`openssl rand -hex 16`) and start each node listed in \
---controllers once with --bootstrap and the same --shards. Omit --bootstrap on other nodes and on later starts.
+--controllers once with --bootstrap and the same --shards. Omit --bootstrap on other nodes and on later \
+starts.
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately. The log goes to stderr. \
 FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace.";
@@ -72,7 +73,10 @@ pub struct NodeArgs {
     #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
     bootstrap: bool,
     #[arg(long, env = "FLOTILLA_SHARDS", value_name = "N")]
-    #[arg(help = with_default("Number of shards, from 1 to 16384. Used only with --bootstrap; cannot be changed later", SHARDS_DEFAULT))]
+    #[arg(help = with_default(
+        "Number of shards, from 1 to 16384. Used only with --bootstrap; cannot be changed later",
+        SHARDS_DEFAULT,
+    ))]
     shards: Option<u32>,
     /// Failure domain of this node, such as a rack [default: none]
     #[arg(long, env = "FLOTILLA_ZONE")]
@@ -82,7 +86,8 @@ pub struct NodeArgs {
     file: Option<PathBuf>,
     /// Number of threads that serve requests. The Raft log and RocksDB have their own threads [default: half
     /// the CPUs]
-    #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
+    #[arg(long, env = "FLOTILLA_WORKERS", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     workers: Option<u16>,
     /// Write the log as JSON, one object per line
     #[arg(long, env = "FLOTILLA_LOG_JSON")]
@@ -112,7 +117,9 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let starting = Box::pin(Node::start(options, Environment::real()));
     let node = tokio::select! {
         node = starting => node.map_err(|error| startup_error(id.get(), error))?,
-        signal = signals.next() => return Err(exit::failure(format!("received {signal} while node {id} was starting"))),
+        signal = signals.next() => {
+            return Err(exit::failure(format!("received {signal} while node {id} was starting")));
+        }
     };
     output::line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }))?;
     let result = tokio::select! {
@@ -128,7 +135,9 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     // Stop the node after a failure too, so that the process does not exit with its databases open.
     tokio::select! {
         () = node.stop() => result,
-        signal = signals.next() => Err(exit::failure(format!("received {signal} during shutdown; node {id} exits immediately"))),
+        signal = signals.next() => {
+            Err(exit::failure(format!("received {signal} during shutdown; node {id} exits immediately")))
+        }
     }
 }
 

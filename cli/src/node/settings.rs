@@ -78,7 +78,8 @@ pub struct SettingFlags {
     #[arg(long, env = "FLOTILLA_STREAM_IN_FLIGHT_MAX", value_name = "N")]
     stream_in_flight_max: Option<u64>,
     /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes
-    #[arg(long, env = "FLOTILLA_UNSAFE_NO_FSYNC", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "FLOTILLA_UNSAFE_NO_FSYNC", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
     unsafe_no_fsync: Option<bool>,
 }
 
@@ -155,6 +156,7 @@ fn invalid_option(error: &OptionsError) -> anyhow::Error {
     let example = format_default(error.field).map(|default| format!(" (the default is --{flag} {default})"));
     exit::usage_error(format!("{error}{}", example.unwrap_or_default()))
 }
+
 fn read(path: &Path) -> Result<SettingsFile> {
     let name = path.display();
     let text =

@@ -62,7 +62,8 @@ fn check_nodes(view: &ClusterView, health: &mut Health) {
         {
             Some(empty) if empty.drained => {}
             Some(_) => health.problems.push(format!(
-                "{problem}; it hosts no replicas, so if it is permanently gone, run `flotilla ctl drain {node}`"
+                "{problem}; it hosts no replicas, so if it is permanently gone, run `flotilla ctl drain \
+                 {node}`"
             )),
             None => health.problems.push(problem),
         }

@@ -12,6 +12,8 @@ use crate::probe::{ClusterView, ProbedNode};
 
 /// Returns the whole status as JSON.
 pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Value {
+    let finished: Vec<_> =
+        super::finished_moves(view).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect();
     json!({
         "cluster": view.cluster,
         "healthy": health.problems.is_empty(),
@@ -22,7 +24,7 @@ pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Val
         "groups": show::groups_json(&view.registry),
         "serving": health.serving,
         "active_moves": moving.iter().map(active_move).collect::<Vec<_>>(),
-        "finished_moves": super::finished_moves(view).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect::<Vec<_>>(),
+        "finished_moves": finished,
         "nodes": view.nodes.iter().map(|probed| node(view, probed)).collect::<Vec<_>>(),
     })
 }

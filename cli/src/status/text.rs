@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 
 use super::health::{Health, active_groups, group_name};
 use super::moves::ActiveMove;
-use crate::ctl::replicas as replicas_of;
+use crate::ctl::replicas::pending_group_change;
 use crate::ctl::show;
 use crate::duration;
 use crate::probe::{ClusterView, ProbedNode};
@@ -69,7 +69,7 @@ fn node_table(view: &ClusterView) -> String {
 fn replica_change_lines(view: &ClusterView) -> String {
     let changing = active_groups(view).filter_map(|group| {
         let change = show::change_text(group.change.as_ref()?);
-        let detail = replicas_of::pending_group_change(view, group.gid).unwrap_or_default();
+        let detail = pending_group_change(view, group.gid).unwrap_or_default();
         Some(format!("\n{}: {change}: {detail}", group_name(group.gid)))
     });
     let lines: String = changing.collect();

@@ -75,8 +75,8 @@ fn check_flag_matches<T: PartialEq + Display>(
 ) -> Result<()> {
     let Some(requested) = requested.filter(|requested| *requested != recorded) else { return Ok(()) };
     Err(exit::usage_error(format!(
-        "the cluster in {} was created with {flag} {recorded}, not {requested}; omit the flag, or use another \
-         --dir to create a new cluster",
+        "the cluster in {} was created with {flag} {recorded}, not {requested}; omit the flag, or use \
+         another --dir to create a new cluster",
         dir.path().display()
     )))
 }

@@ -6,7 +6,8 @@ use flotilla_proto::migration_v1::JobOptions;
 
 use crate::{EXIT_SUCCESS, decode_output, flotilla};
 
-/// Flags that take a value and have no default, because they are required or their absence needs no explanation.
+/// Flags that take a value and have no default, because they are required or their absence needs no
+/// explanation.
 const FLAGS_WITHOUT_DEFAULT: [&str; 8] = [
     "node --node",
     "node --cluster",

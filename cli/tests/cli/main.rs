@@ -266,7 +266,8 @@ fn every_file_setting_has_a_flag() {
 fn flags_override_environment_which_overrides_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
-    let text = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\ndir = \"/nonexistent/d\"\nlisten = \"127.0.0.1:0\"\n\
+    let text = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\n\
+                dir = \"/nonexistent/d\"\nlisten = \"127.0.0.1:0\"\n\
                 controllers = [\"1=a:1\"]\n[settings]\nheartbeat_ms = 1\n";
     std::fs::write(&path, text).expect("written");
     let heartbeat = |environment: Option<&str>, flag: Option<&str>| {
@@ -306,7 +307,8 @@ fn up_rejects_foreign_or_mismatched_directory() {
     assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["newer flotilla", "format 99"]);
     std::fs::write(&record, "nonsense").expect("written");
     assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["cluster.toml", "invalid cluster file"]);
-    let valid = "format = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\nnodes = 3\ngroups = 2\nshards = 64\n\
+    let valid = "format = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\n\
+                 nodes = 3\ngroups = 2\nshards = 64\n\
                  base_port = 7100\nstage = \"complete\"\n";
     std::fs::write(&record, valid).expect("written");
     assert_fails(&["up", "--dir", path, "--nodes", "5"], EXIT_USAGE, &["--nodes 3, not 5", "omit the flag"]);

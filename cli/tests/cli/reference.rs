@@ -14,9 +14,11 @@ const COLUMNS_MAX: usize = 120;
 fn render() -> String {
     let mut page = format!(
         "# CLI and settings reference\n\n\
-         This page is generated from `--help` by `cli/tests/cli/reference.rs`. Do not edit it; regenerate it with\n\
+         This page is generated from `--help` by `cli/tests/cli/reference.rs`. Do not edit it; regenerate it \
+         with\n\
          `{UPDATE_COMMAND}`.\n\n\
-         Contents: [Commands](#commands), [Node settings](#node-settings), [Cluster settings](#cluster-settings).\n\n\
+         Contents: [Commands](#commands), [Node settings](#node-settings), [Cluster \
+         settings](#cluster-settings).\n\n\
          ## Commands\n"
     );
     for (command, help) in all_commands() {
@@ -31,7 +33,8 @@ fn render() -> String {
 
 fn node_settings() -> String {
     let mut text = "\n## Node settings\n\n\
-        A node reads its settings at startup. A flag overrides the environment variable, which overrides the key in the\n\
+        A node reads its settings at startup. A flag overrides the environment variable, which overrides the \
+        key in the\n\
         `[settings]` table of the `--settings` file. The key is the flag's name with `_` in place of `-`.\n\
         [flotilla node](#flotilla-node) describes each setting.\n\n\
         | Flag | Environment variable | Default |\n|---|---|---|\n"
@@ -46,9 +49,12 @@ fn node_settings() -> String {
 
 fn cluster_settings() -> String {
     let mut text = "\n## Cluster settings\n\n\
-        Cluster settings are replicated, and `flotilla ctl settings NAME=VALUE` changes them at run time. While one is\n\
-        unset, its value comes from the node setting of the same name on each node (`node`) or on the controller leader\n\
-        (`controller-leader`), or is built in (`default`). The defaults below assume unchanged node settings.\n\n\
+        Cluster settings are replicated, and `flotilla ctl settings NAME=VALUE` changes them at run time. \
+        While one is\n\
+        unset, its value comes from the node setting of the same name on each node (`node`) or on the \
+        controller leader\n\
+        (`controller-leader`), or is built in (`default`). The defaults below assume unchanged node \
+        settings.\n\n\
         | Setting | Default | Source if unset | Description |\n|---|---|---|---|\n"
         .to_owned();
     let fallbacks = NodeSettings::default().cluster_fallbacks();

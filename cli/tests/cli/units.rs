@@ -1,4 +1,5 @@
-//! Durations, sizes and rates accept units in flags, environment variables, the settings file and `ctl settings`.
+//! Durations, sizes and rates accept units in flags, environment variables, the settings file and
+//! `ctl settings`.
 
 use crate::{CLOSED_ENDPOINT, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails, decode_output, flotilla};
 

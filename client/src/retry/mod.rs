@@ -67,8 +67,8 @@ pub(crate) struct Target {
 struct Attempt {
     gid: u64,
     address: Arc<str>,
-    /// Whether the reply was about the shard's state, as opposed to a leader redirect, a timeout or a failed
-    /// RPC.
+    /// Whether the reply showed that the group is working: it redirected to another group or asked for a
+    /// later retry. False after a leader redirect, a timeout or a failed RPC.
     knows_shard: bool,
     error: Option<EndpointErrorKind>,
 }

@@ -149,8 +149,8 @@ impl RetryState<'_> {
     }
 
     /// Returns whether every endpoint tried in this round belongs to another cluster or is not a Flotilla
-    /// node, so that retrying is pointless. This must hold after one retry round for the controller, and
-    /// after five for a shard group, whose addresses a newer registry may correct.
+    /// node, so that retrying is pointless. The result is false until one round has ended for the controller,
+    /// and until five have for a shard group, whose addresses a newer registry may correct.
     pub(super) fn is_permanent_failure(&self) -> bool {
         let rounds_min = if self.options.route == Route::Controller { 1 } else { 5 };
         let is_permanent =

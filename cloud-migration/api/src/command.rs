@@ -54,7 +54,8 @@ pub enum Kind {
     /// Advances the job's state or progress.
     #[prost(message, tag = "10")]
     SetProgress(SetProgress),
-    /// Pins the latest config, which every group must have settled. Returns the freeze id.
+    /// Pins the latest config, that is, records it as the config of the dump. Every group must have settled
+    /// it. Returns the freeze id.
     #[prost(message, tag = "11")]
     PinConfig(Empty),
     /// Records a group's acknowledgement of the freeze.
@@ -309,8 +310,9 @@ pub struct GroupFailed {
     /// The group that the worker was assigned to.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
-    /// The failure. `pin_lost`, and `freeze_broken` after the freeze was verified, release the group for
-    /// another node that can still read it. Any other failure ends the job.
+    /// The failure. The code `pin_lost` (the worker has lost its checkpoint), or `freeze_broken` after the
+    /// freeze was verified, frees the group for another worker that can still read it. Any other failure ends
+    /// the job.
     #[prost(message, optional, tag = "2")]
     pub failure: Option<JobFailure>,
 }

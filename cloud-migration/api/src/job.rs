@@ -166,7 +166,8 @@ pub struct JobGroup {
     /// The nodes that hosted a replica of the group when the config was pinned.
     #[prost(uint64, repeated, tag = "11")]
     pub nodes: Vec<u64>,
-    /// The nodes that can no longer read the group's frozen state.
+    /// The nodes that can no longer read the group's frozen state. This is unrelated to the scheduler's lost
+    /// nodes.
     #[prost(uint64, repeated, tag = "12")]
     pub lost_nodes: Vec<u64>,
     /// Whether the group did not respond to the thaw. It then thaws itself when the freeze's lease expires.

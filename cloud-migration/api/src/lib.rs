@@ -3,7 +3,8 @@
 //! A cloud migration is a *job* that writes a consistent *dump* of the cluster to object storage. The
 //! controller stores the job, and one node, the *owner*, coordinates it under a lease:
 //!
-//! 1. The owner pauses shard moves, pins the config and freezes every group.
+//! 1. The owner pauses config changes, waits for shard moves to finish, *pins* the resulting config (records
+//!    it as the config of the dump) and freezes every group.
 //! 2. It assigns each group to a *worker*, a node with a replica of the group. The worker takes a checkpoint,
 //!    dumps it to local files and uploads them.
 //! 3. The owner thaws the groups at the point that [`FreezeUntil`] selects, and finally writes the manifest.

@@ -1,5 +1,4 @@
-//! The JSON representation of a job, shared by the CLI and the HTTP API. It omits internal details; a job has
-//! no secrets to omit.
+//! The JSON representation of a job, shared by the CLI and the HTTP API. It omits internal details.
 
 use serde::Serialize;
 
@@ -13,6 +12,7 @@ pub struct JobView {
     pub external_id: String,
     pub attempt: u32,
     pub retry_of: Option<u64>,
+    /// [`Job::reuses_dump_of`], or `None` if the job dumps its own files.
     pub files_of: Option<u64>,
     pub files_kept: bool,
     pub state: &'static str,
@@ -22,6 +22,7 @@ pub struct JobView {
     pub freeze_until: &'static str,
     pub owner: Option<OwnerView>,
     pub freeze: Option<FreezeView>,
+    /// [`Job::pauses_moves`].
     pub paused: bool,
     pub groups: Vec<GroupView>,
     pub files: u32,

@@ -53,6 +53,7 @@ pub struct ShardFacts {
     pub counter: u64,
     /// The shard's replicated time, in Unix milliseconds. TTLs are measured against it.
     pub time_ms: u64,
-    /// The session floor. Writes issued at or before this time are no longer deduplicated.
+    /// The session floor, in Unix milliseconds. Sessions at or below it may have been evicted, so the shard
+    /// refuses a write that is this old and has no live session.
     pub floor_ms: u64,
 }

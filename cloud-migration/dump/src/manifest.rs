@@ -79,7 +79,8 @@ pub enum ManifestError {
     Malformed(String),
     /// The manifest has a newer format version than this build supports.
     #[error(
-        "{MANIFEST_NAME} has format {found}, newer than the latest supported format {FORMAT}; upgrade flotilla"
+        "{MANIFEST_NAME} has format {found}, newer than the latest supported format {FORMAT}; \
+         upgrade flotilla"
     )]
     UnsupportedFormat {
         /// The manifest's format version.

@@ -38,7 +38,7 @@ pub struct RowRef<'a> {
     pub key: &'a [u8],
     /// The key's version (the shard's write counter at its last write). 0 for a session row.
     pub version: u64,
-    /// The expiry time on the shard's replicated clock. 0 for a key without a TTL and for a session row.
+    /// The replicated time at which the key expires. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
     /// The user's value, or the encoded session record.
     pub value: &'a [u8],
@@ -53,7 +53,7 @@ pub struct Row {
     pub key: Bytes,
     /// The key's version (the shard's write counter at its last write). 0 for a session row.
     pub version: u64,
-    /// The expiry time on the shard's replicated clock. 0 for a key without a TTL and for a session row.
+    /// The replicated time at which the key expires. 0 for a key without a TTL and for a session row.
     pub expires_at_ms: u64,
     /// The user's value, or the encoded session record.
     pub value: Bytes,

@@ -92,7 +92,10 @@ proptest! {
     // The total sums do not depend on where the rows are split, and writing a file twice gives the same
     // bytes.
     #[test]
-    fn sums_do_not_depend_on_file_boundaries(rows in any_rows(), cut in prop::collection::vec(any::<u8>(), 0..3)) {
+    fn sums_do_not_depend_on_file_boundaries(
+        rows in any_rows(),
+        cut in prop::collection::vec(any::<u8>(), 0..3),
+    ) {
         let (whole, all) = write(header(Codec::Zstd, 500), &rows);
         prop_assert_eq!(&write(header(Codec::Zstd, 500), &rows).0, &whole);
         let at = Position(cut);
@@ -104,7 +107,10 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_rejected_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), after_magic: bool) {
+    fn arbitrary_bytes_are_rejected_without_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        after_magic: bool
+    ) {
         let (file, _) = write(header(Codec::Zstd, 500), &sample_rows(3));
         let bytes = if after_magic { [&file[..file.len() / 2], &bytes].concat() } else { bytes };
         prop_assert!(read(&bytes[..]).is_err());

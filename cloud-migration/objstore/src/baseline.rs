@@ -132,7 +132,7 @@ impl ObjectUpload {
             remaining -= bytes;
         }
         while let Some(sent) = parts.join_next().await {
-            // These tasks are never aborted while the `JoinSet` exists, so cancellation needs no handling.
+            // These tasks are never aborted, so a `JoinError` means a panic, which the baseline ignores.
             sent.unwrap_or(Ok(()))?;
         }
         upload.complete().await.map(drop)

@@ -80,8 +80,7 @@ impl Target {
             let (error_tx, key) = (items_tx.clone(), file.key.clone());
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
                 let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
-                let mut emit =
-                    |chunk| items_tx.blocking_send(Ok(chunk)).map_err(|_| ObjstoreError::Cancelled);
+                let mut emit = |item| items_tx.blocking_send(Ok(item)).map_err(|_| ObjstoreError::Cancelled);
                 if let Err(error) = decode(bytes, &file, &mut emit) {
                     // The send fails only if the stream was dropped, and then the error is of no interest.
                     let _ = items_tx.blocking_send(Err(error));
@@ -110,13 +109,13 @@ async fn decode_in_memory(
         }
     }
     let mut items = Vec::new();
-    let decoded = decode(buffered, &file, &mut |chunk| {
-        items.push(Ok(chunk));
+    let decoded = decode(buffered, &file, &mut |item| {
+        items.push(Ok(item));
         Ok(())
     });
     items.extend(decoded.err().map(Err));
-    for chunk in items {
-        if tx.send(chunk).await.is_err() {
+    for item in items {
+        if tx.send(item).await.is_err() {
             return;
         }
     }

@@ -21,7 +21,7 @@ use crate::retry::FailureClass;
 #[derive(thiserror::Error, Debug)]
 pub enum ObjstoreError {
     /// The target URL or the migration id is invalid.
-    #[error("target: {0}")]
+    #[error("{0}")]
     Invalid(String),
     /// The credentials are missing, unreadable or invalid.
     #[error("credentials: {0}")]

@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn message_omits_echoed_signature() {
-        let body = b"<Error><Code>AccessDenied</Code><Message>no X-Amz-Signature=hush</Message><StringToSign>hush</StringToSign></Error>";
+        let body = b"<Error><Code>AccessDenied</Code><Message>no X-Amz-Signature=hush</Message>\
+            <StringToSign>hush</StringToSign></Error>";
         let failure = RequestFailure::from_response(StatusCode::FORBIDDEN, body, false);
         assert_eq!(failure.message, "403 AccessDenied");
     }

@@ -6,9 +6,10 @@ use crate::Random;
 
 /// The delays between the attempts of one operation.
 ///
-/// The upper bound of the delay starts at `first` and doubles with each failure until it reaches `max`. The delay is
-/// drawn uniformly from the upper half of that bound, so that callers that failed together do not retry together.
-/// This is "equal jitter" in M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015.
+/// The upper bound of the delay starts at `first` and doubles with each failure until it reaches `max`. The
+/// delay is drawn uniformly from the upper half of that bound, so that callers that failed together do not
+/// retry together. This is "equal jitter" in M. Brooker, "Exponential Backoff and Jitter", AWS Architecture
+/// Blog, 2015.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     first: Duration,

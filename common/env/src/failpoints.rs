@@ -1,17 +1,17 @@
 //! Failpoints and code probes.
 //!
-//! A *failpoint* is a place where the simulator can force rare but legal behaviour, like `BUGGIFY` in FoundationDB.
-//! A *code probe* counts how often a run reaches a place, so that the simulator can fail a campaign that never
-//! covered it. In production each costs one branch.
+//! A *failpoint* is a place where the simulator can force rare but legal behaviour, like `BUGGIFY` in
+//! FoundationDB. A *code probe* counts how often a run reaches a place, so that the simulator can fail a set
+//! of runs in which none reached it. In production each costs one branch.
 //!
 //! ```text
-//! if env.faults.fires(failpoint::LOST_WAKE_UP) { return; }
-//! env.faults.hit(probe::MOVE_SEALED);
+//! if failpoints.fires(failpoint::LOST_WAKE_UP) { return; }
+//! failpoints.hit(probe::MOVE_SEALED);
 //! ```
 //!
-//! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A failpoint
-//! may only cause what could happen anyway: a delay, an early timeout, a tiny batch, or the loss of something that
-//! may be lost. Every name is declared in [`failpoint`] or [`probe`].
+//! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A
+//! failpoint may only cause what could happen anyway: a delay, an early timeout, a tiny batch, or a lost
+//! message. Every name is declared in [`failpoint`] or [`probe`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -40,7 +40,7 @@ pub mod failpoint {
         ALL;
         /// The target of a move requests a chunk of at most one byte, which yields one row per chunk.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
-        /// A move pipelines the chunks of its base copy although there is client traffic.
+        /// A move pipelines the chunks of its base phase although there is client traffic.
         FORCED_MOVE_PIPELINING = "hasty_move";
         /// A log entry holds only one proposal.
         TINY_ENTRY = "tiny_entry";

@@ -1,8 +1,8 @@
 //! The environment: the clock, randomness, tasks, network and failpoints that a node or a client runs with.
 //!
-//! Production code reaches these only through an [`Environment`]. [`Environment::real`] uses the operating system;
-//! the simulator supplies seeded implementations, which makes a run reproducible. Timers are not part of the
-//! environment: all code uses `tokio::time`, which the simulator pauses and advances.
+//! Production code reaches these only through an [`Environment`]. [`Environment::real`] uses the operating
+//! system; the simulator supplies seeded implementations, which makes a run reproducible. Timers are not part
+//! of the environment: all code uses `tokio::time`, which the simulator pauses and advances.
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.

@@ -143,8 +143,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for the reply to a ping. With [`KEEPALIVE_INTERVAL`], a client detects a dead server in 4 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a server pings its clients. A dead client counts against the connection limit, and a dead
-/// leader's half-sent snapshot blocks the next leader's snapshot.
+/// How often a server pings its clients. Until it is detected, a dead client counts against the connection
+/// limit, and a dead leader's half-sent snapshot blocks the next leader's snapshot.
 pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// The HTTP/2 flow control windows. The default of 64 KiB stalls large values.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;

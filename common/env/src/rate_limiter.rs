@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep_until};
 /// lower the rate.
 const BURST: Duration = Duration::from_millis(90);
 
-/// A limit on bytes per second, on tokio's clock. Clones share the budget, and callers are served in order of arrival.
+/// A limit on bytes per second, on tokio's clock. Clones share the budget, and callers are served in order of
+/// arrival.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
     shared: Arc<LimiterInner>,
@@ -39,7 +40,8 @@ impl RateLimiter {
         Self { shared: Arc::new(LimiterInner { state, rate_changed: Notify::new() }), max_wait: None }
     }
 
-    /// Caps each wait at `max_wait`, even if the rate is exceeded, for streams whose peer times out on silence.
+    /// Caps each wait at `max_wait`, even if the rate is then exceeded. Use it for a stream whose receiver
+    /// times out when no data arrives.
     pub fn with_max_wait(self, max_wait: Duration) -> Self {
         Self { max_wait: Some(max_wait), ..self }
     }

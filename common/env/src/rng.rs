@@ -1,7 +1,8 @@
 //! The seeded pseudo-random number generator of the simulator, the failpoints and the other harnesses.
 //!
-//! It is SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). We keep our own
-//! copy because a recorded seed must give the same numbers on every host and after every dependency upgrade.
+//! It is SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). We keep
+//! our own copy because a recorded seed must give the same numbers on every host and after every dependency
+//! upgrade.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +35,8 @@ impl Rng {
 
     /// Returns an independent stream that depends only on this stream's seed, `name` and `number`.
     ///
-    /// It does not depend on earlier draws, so adding a draw to one component does not change what the others draw.
+    /// It does not depend on earlier draws, so adding a draw to one component does not change what the others
+    /// draw.
     pub fn fork(&self, name: &str, number: u64) -> Self {
         // FNV-1a.
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {

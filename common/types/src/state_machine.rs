@@ -101,8 +101,8 @@ pub trait StateMachine:
 
 /// Performance hints of a [`StateMachine`]. Every default is correct, so `impl Hints<C, Q> for M {}` will do.
 pub trait Hints<Command, Query> {
-    /// Whether `command` is certain to decode, because it contains no recursive message. The leader
-    /// test-decodes all other commands before it proposes them.
+    /// Whether `command` is certain to decode, because it contains no recursive message that could exceed the
+    /// decoder's nesting limit. The leader test-decodes all other commands before it proposes them.
     fn skip_decode_check(_command: &Command) -> bool {
         false
     }
@@ -148,13 +148,14 @@ pub trait Hints<Command, Query> {
     }
 }
 
-/// A command whose new key-value pairs travel beside it as an SST. The log and the data database of each
-/// replica share that file, so no replica sorts, compresses or compacts the pairs again.
+/// A command whose new key-value pairs travel beside it as an SST. On each replica, the Raft log and the
+/// state machine's RocksDB share that file, so no replica sorts, compresses or compacts the pairs again.
 ///
 /// The SST becomes durable on its own. After a crash its pairs may be present while the effects of the
 /// command, and of earlier commands, are lost and applied again. Readers must tolerate that.
 pub struct Sideloaded<C> {
-    /// The command without the pairs. Applying it accepts them with [`Txn::accept_sideloaded`], or ignores them.
+    /// The command without the pairs. Applying it accepts them with [`Txn::accept_sideloaded`], or ignores
+    /// them.
     pub command: C,
     /// The pairs in ascending key order. None of the keys may have been written or deleted before.
     pub pairs: Vec<KvPair>,

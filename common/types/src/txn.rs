@@ -118,7 +118,7 @@ impl<'a> Txn<'a> {
     /// Returns the pending writes as one batch: first the range deletes, then each key once, in insertion
     /// order.
     pub fn into_batch(self) -> WriteBatch {
-        // The extra capacity is for the applied state, which the replica adds to the batch.
+        // The extra capacity is for the applied index and membership, which the replica adds to the batch.
         let ops = Vec::with_capacity(self.range_deletes.len() + self.writes.len() + 1);
         let mut batch = WriteBatch { ops };
         for (start, end) in self.range_deletes {

@@ -253,7 +253,8 @@ fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) 
     };
     if proof.writes != ack.write_counter_sum || proof.config != freeze.config {
         let reason = format!(
-            "it acknowledged the freeze with {} writes at config {}, but the checkpoint has {} writes at config {}",
+            "it acknowledged the freeze with {} writes at config {}, but the checkpoint has {} writes at \
+             config {}",
             ack.write_counter_sum, freeze.config, proof.writes, proof.config
         );
         return Err(broken(reason));

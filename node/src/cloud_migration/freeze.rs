@@ -103,7 +103,7 @@ async fn send_step(
 fn check_ok(gid: GroupId, response: &FreezeResponse) -> Result<(), ActionError> {
     match response.code() {
         Code::Ok => Ok(()),
-        code => Err(ActionError(format!("group {gid} answered {code:?}: {}", response.message))),
+        code => Err(ActionError(format!("group {gid} replied {code:?}: {}", response.message))),
     }
 }
 

@@ -208,7 +208,8 @@ impl JobClient {
         self.query_workers(self.all_nodes(), GetWorkerStatusRequest::default(), STATUS_TIMEOUT).await
     }
 
-    /// Returns the status of the workers assigned to a job. It is empty unless the job dumps or uploads.
+    /// Returns the status of the workers assigned to a job, or nothing unless its state is `Dump` or
+    /// `Upload`.
     pub async fn assigned_worker_statuses(&self, job: &Job) -> Vec<GetWorkerStatusResponse> {
         if !matches!(job.state(), JobState::Dump | JobState::Upload) {
             return Vec::new();

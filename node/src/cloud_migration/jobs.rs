@@ -51,7 +51,7 @@ pub struct JobCache(Arc<watch::Sender<JobsSnapshot>>);
 impl JobsSnapshot {
     /// Returns whether the local files and checkpoints of migration `id` are no longer needed.
     ///
-    /// The snapshot can be stale, especially just after a restart. A missing job therefore counts as deleted
+    /// The cache can be stale, especially just after a restart. A missing job therefore counts as deleted
     /// only if its id had already been allocated at this revision.
     pub fn can_discard(&self, id: u64) -> bool {
         // A retry may reuse the files of an earlier migration.
@@ -71,12 +71,12 @@ impl JobsSnapshot {
 }
 
 impl JobCache {
-    /// Returns the latest snapshot.
+    /// Returns the cached jobs.
     pub fn current(&self) -> JobsSnapshot {
         self.0.borrow().clone()
     }
 
-    /// Subscribes to new snapshots.
+    /// Subscribes to changes of the cached jobs.
     pub fn watch(&self) -> watch::Receiver<JobsSnapshot> {
         self.0.subscribe()
     }

@@ -148,7 +148,8 @@ impl MigrationMetrics {
             (
                 "migration_cleanup_pending",
                 "gauge",
-                "Pending cleanup steps of all migrations: thawing groups, deleting objects, removing local files.",
+                "Pending cleanup steps of all migrations: thawing groups, deleting objects, removing local \
+                 files.",
                 unlabeled(pending_cleanups(cached)),
             ),
             (

@@ -24,8 +24,8 @@
 //!
 //! A frozen group serves reads and refuses writes. The job's `freeze_until` option says when the groups are
 //! thawed; by default, once all files are on local disk. The job calls a group *pinned* once its worker has
-//! taken the checkpoint. The job also lists *compensations*, the cleanup steps still to
-//! do: thaw a group, delete the uploaded objects, remove a node's local files.
+//! taken the checkpoint. The job also lists *compensations*, the cleanup steps still to do: thaw a group,
+//! delete the uploaded objects, remove a node's local files.
 //!
 //! # Invariants
 //!

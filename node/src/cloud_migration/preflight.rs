@@ -108,8 +108,7 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
     Err(init_failure("no_leader", true, message))
 }
 
-/// Fails if a shard move is stuck. The migration waits for moves to finish, so it would only run into its
-/// drain timeout.
+/// Fails if a shard move is stuck. The migration waits for moves to finish, so it would only time out.
 fn check_moves(nodes: &[GetWorkerStatusResponse]) -> Result<(), JobFailure> {
     match nodes.iter().flat_map(|node| &node.groups).find(|group| !group.stuck_move.is_empty()) {
         Some(HostedGroup { stuck_move, .. }) => {
@@ -193,7 +192,8 @@ mod tests {
             check_disks(&nodes, &summarize_groups(&nodes))
         };
         assert_eq!(check_with_free(200), Ok(()));
-        let expected = "node 2 has 199 bytes free and may need 200 to stage the dump until it is uploaded: free some disk space";
+        let expected = "node 2 has 199 bytes free and may need 200 to stage the dump until it is uploaded: \
+            free some disk space";
         assert_eq!(check_with_free(199), Err(init_failure("no_space", false, expected)));
     }
 }

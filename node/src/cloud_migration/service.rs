@@ -95,8 +95,10 @@ impl MigrationHandler {
         options: Option<JobOptions>,
     ) -> Result<PreflightResponse, Status> {
         let _permit = self.preflights.try_acquire().map_err(|_| {
-            let message =
-                format!("this node is already running the maximum of {PREFLIGHTS_MAX} preflight checks: retry in a few seconds");
+            let message = format!(
+                "this node is already running the maximum of {PREFLIGHTS_MAX} preflight checks: retry in \
+                     a few seconds"
+            );
             Status::resource_exhausted(message)
         })?;
         Ok(preflight::run(&self.env, &self.topology, &self.job_client, target, options).await)
@@ -145,7 +147,7 @@ impl MigrationHandler {
         }
     }
 
-    /// Reads all jobs, like [`Self::read`]. The snapshot's `revision`, `last_id` and `latest_restore` are not
+    /// Reads all jobs, like [`Self::read`]. The result's `revision`, `last_id` and `latest_restore` are not
     /// set.
     async fn read_jobs(&self, stale: bool) -> Result<Option<JobsSnapshot>, Status> {
         let Some(QueryResult::Migrations(jobs)) = self.read(Query::Migrations, stale).await? else {

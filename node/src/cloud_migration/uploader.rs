@@ -1,4 +1,4 @@
-//! Uploads dump files to the target and checkpoints the progress in the job.
+//! Uploads dump files to the target and records the progress in the job.
 //!
 //! The job records a multipart upload before its first part, finished parts in batches, and a file once its
 //! object has been verified. Another node can resume from there.
@@ -181,7 +181,12 @@ impl UploadCheckpoint {
             // A failure loses nothing, because the object store has the parts. A later flush records them, or
             // the worker that resumes the upload does.
             if let Err(error) = self.flush().await {
-                tracing::debug!(migration = self.id, file = self.file, %error, "cannot record the uploaded parts in the job; will retry");
+                tracing::debug!(
+                    migration = self.id,
+                    file = self.file,
+                    %error,
+                    "cannot record the uploaded parts in the job; will retry"
+                );
             }
         }
     }

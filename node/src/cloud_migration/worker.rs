@@ -100,10 +100,15 @@ impl MigrationWorker {
                 }
                 let (dumper, job) = (self.dumper.clone(), job.clone());
                 self.env.spawner.spawn(async move {
-                if let Err(error) = dumper.get_or_create_checkpoint(&job, GroupId(gid)).await {
-                    info!(migration = job.id, gid, %error, "no checkpoint taken; this node cannot take over the group's dump");
-                }
-            });
+                    if let Err(error) = dumper.get_or_create_checkpoint(&job, GroupId(gid)).await {
+                        info!(
+                            migration = job.id,
+                            gid,
+                            %error,
+                            "no checkpoint taken; this node cannot take over the group's dump"
+                        );
+                    }
+                });
             }
         }
     }
@@ -171,7 +176,11 @@ impl MigrationWorker {
             };
             let command = Command { id: job.id, epoch: 0, kind: Some(Kind::CompensationDone(done)) };
             if let Err(error) = self.job_client.propose(command).await {
-                tracing::debug!(migration = job.id, %error, "cannot record the removal of local files in the job; will retry");
+                tracing::debug!(
+                    migration = job.id,
+                    %error,
+                    "cannot record the removal of local files in the job; will retry"
+                );
             }
         }
     }
@@ -465,7 +474,12 @@ impl Assignment {
             Err(error @ UploadError::NotDumped(_)) => return Err(WorkerError::Transient(error.to_string())),
             Err(UploadError::Store(error)) => {
                 if matches!(error, ObjstoreError::LocalCorrupt { .. }) {
-                    warn!(migration = id, file = file.index, %error, "local dump file is corrupt; dumping it again");
+                    warn!(
+                        migration = id,
+                        file = file.index,
+                        %error,
+                        "local dump file is corrupt; dumping it again"
+                    );
                     let _ = staging.remove(id, file.index);
                 }
                 // Refresh the progress first: uploads that succeeded since the last failure reset the failure

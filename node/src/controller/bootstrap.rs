@@ -20,15 +20,16 @@ use crate::options::NodeOptions;
 /// How often to check for leadership if the Raft state does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks that this node is not bootstrapping an existing cluster from a wiped data directory.
+/// Checks that this node, which has no controller replica on its disk, is not bootstrapping a cluster that it
+/// was already part of.
 ///
-/// A wiped node has lost its Raft votes and acknowledged entries, so it must not vote again under its old
-/// member id. The check is best effort: it passes if no other controller replies, as is normal in a new
-/// cluster.
+/// A node that was wiped, or removed from the controller group, has lost its Raft votes and acknowledged
+/// entries, so it must not vote again under its old member id. The check is best effort: it passes if no
+/// other controller node replies, as is normal in a new cluster.
 ///
 /// # Errors
-/// Returns [`NodeError::AlreadyBootstrapped`] if another controller's registry has a different disk id for
-/// this node, or no longer lists it as an initial member.
+/// Returns [`NodeError::AlreadyBootstrapped`] if another controller node's registry has a different disk id
+/// for this node, or no longer lists it as an initial member of the controller group.
 pub async fn check_not_wiped(
     options: &NodeOptions,
     disk: DiskId,

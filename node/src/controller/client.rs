@@ -83,7 +83,7 @@ impl ControllerClient {
         .await
     }
 
-    /// Reports that a group is initialised, and the latest configuration that it has settled.
+    /// Reports that a group is initialised, and the latest config that it has settled.
     ///
     /// # Errors
     /// Fails if no leader replies. A refusal is returned as an `Ok` response.
@@ -162,17 +162,17 @@ impl ControllerClient {
         .await
     }
 
-    /// Fetches configuration `num` from any controller replica that has it, together with a registry that is
+    /// Fetches config `num` from any controller replica that has it, together with a registry that is
     /// at least as new. Returns `None` if no replica that replied has it.
     ///
     /// # Errors
-    /// Fails if the configuration was not found and the RPC to the last address failed.
+    /// Fails if the config was not found and the RPC to the last address failed.
     pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Registry)>, Status> {
         let mut last = Ok(None);
         let request = |registry| QueryRequest { num: Some(num.get()), registry, stale: true };
         for address in self.addresses() {
             // Most polls find nothing and the registry can be large, so request it only once the
-            // configuration exists.
+            // config exists.
             let result = match self.query_at(&address, request(false)).await {
                 Ok(QueryResponse { config: Some(_), .. }) => self.query_at(&address, request(true)).await,
                 result => result,

@@ -1,12 +1,12 @@
 //! The controller's gRPC service and client on this node.
 //!
-//! The controller is Raft group 0. Its state machine (`flotilla_shardctrler`) holds the numbered shard
-//! configurations and the registry of nodes and groups, which together are the *topology*. Only some nodes
+//! The controller is Raft group 0. Its state machine (`flotilla_shardctrler`) holds the numbered
+//! configs and the registry of nodes and groups, which together are the *topology*. Only some nodes
 //! host a controller replica, but every node needs the topology to route requests and to open its replicas.
 //!
 //! * `service`: the gRPC service `ShardCtrlerService`, over the local controller replica if there is one.
 //! * `client`: calls to the controller's leader on other nodes.
-//! * `topology`: the cached configuration and registry. `topology_watch` keeps the cache current.
+//! * `topology`: the cached config and registry. `topology_watch` keeps the cache current.
 //! * `bootstrap` creates the cluster, and `register` adds this node to it.
 
 pub mod bootstrap;

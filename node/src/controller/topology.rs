@@ -1,6 +1,6 @@
-//! The node's cache of the latest shard configuration and the registry of nodes and groups.
+//! The node's cache of the latest config and the registry of nodes and groups.
 //!
-//! The cache only accepts higher configuration numbers and revisions, so the source of an update does not
+//! The cache only accepts higher config numbers and revisions, so the source of an update does not
 //! matter. It is saved to a file, so that a restarted node finds its peers before any controller replies. The
 //! file is not fsynced, but it has a checksum, because its contents decide which replicas are opened and
 //! which are removed.
@@ -20,10 +20,10 @@ use tracing::warn;
 
 use crate::error::NodeError;
 
-/// The latest configuration and registry that this node knows.
+/// The latest config and registry that this node knows.
 #[derive(Clone, Debug, Default)]
 pub struct TopologySnapshot {
-    /// The latest configuration. It has number 0 and no shards if none is known yet.
+    /// The latest config. It has number 0 and no shards if none is known yet.
     pub config: Arc<ShardConfig>,
     /// The registry of nodes and groups. It has revision 0 if none is known yet.
     pub registry: Arc<Registry>,
@@ -138,7 +138,7 @@ impl Topology {
     }
 }
 
-// Configuration 0 also replaces an empty cache, because it carries the number of shards.
+// Config 0 also replaces an empty cache, because it carries the number of shards.
 fn is_newer_config(cached: &ShardConfig, new: &ShardConfig) -> bool {
     new.num > cached.num || (cached.shards.is_empty() && !new.shards.is_empty())
 }

@@ -124,7 +124,10 @@ fn is_between_leaders(progress: &RaftState) -> bool {
 // Whether this leader is requesting the seal. The shard is then two commits away: the seal at the source, and
 // the final chunk here.
 fn is_arriving(group: &Group<ShardKv>, shard: ShardId) -> bool {
-    let sealing = |action: &Action| matches!(action, Action::Pull { shard: moving, seal: true, .. } if *moving == shard);
+    let sealing = |action: &Action| match action {
+        Action::Pull { shard: moving, seal: true, .. } => *moving == shard,
+        _ => false,
+    };
     group.is_leader() && group.actions().iter().any(sealing)
 }
 

@@ -64,8 +64,9 @@ impl CommandRouter {
 
 /// Runs a query on the local replica, after a ReadIndex round unless the read is stale.
 ///
-/// A read that would be the first to see a key expire commits a tick first, so that every later read sees the
-/// expiry too. One tick is enough, because the shard's time never goes back.
+/// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
+/// shard's replicated time, so that every later read sees the expiry too. One is enough, because that time
+/// never goes back.
 async fn read(
     group: &Group<ShardKv>,
     query: impl Fn(u64) -> Query,

@@ -1,4 +1,4 @@
-//! The gRPC service `ShardKvService`. It decodes requests and passes them to the feature that serves them.
+//! The gRPC service `ShardKvService`. It decodes requests and passes them to the module that serves them.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -73,7 +73,9 @@ async fn run(
     let mut open = true;
     while open || !in_flight.is_empty() || !batches.is_empty() {
         tokio::select! {
-            message = requests.message(), if open && pending.is_empty() && in_flight.len() + batched < window.capacity() => match message {
+            message = requests.message(),
+                if open && pending.is_empty() && in_flight.len() + batched < window.capacity()
+            => match message {
                 Ok(Some(message)) if message.commands.len() > BATCH_OPS_MAX => {
                     // A send error means that the client has disconnected.
                     let _ = responses.send(Err(too_many_commands(message.commands.len()))).await;

@@ -1,7 +1,8 @@
 //! The write path. [`CommandRouter::write`] proposes a batch of writes, and a single write is a batch of one.
 //!
-//! A stream batches the writes that arrive together, so that they share one timer, one slot in the proposal
-//! queue and one response channel. Per write, those cost the leader almost as much as applying it.
+//! A stream batches the writes that arrive together, so that they share one timer, one entry in the proposal
+//! queue and one response channel. Without batching, that overhead costs the leader almost as much as
+//! applying the writes.
 
 use std::collections::BTreeMap;
 
@@ -122,7 +123,8 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
     }
 }
 
-// An atomic batch may contain reads, whose large replies the stream must be able to send one at a time.
+// Gets and atomic batches, which may contain gets, run on their own: their replies can be large, so the
+// stream must be able to send them one at a time.
 fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
     match op {
         OpKind::Get(_) | OpKind::Batch(_) => None,

@@ -109,9 +109,12 @@ impl ReplicaManager {
             }
         }
         let on_disk = self.store.replicas_on_disk().unwrap_or_else(|error| {
-warn!(error = %error_chain(&error), "cannot list the replicas on disk: obsolete ones will be removed later");
-BTreeSet::new()
-});
+            warn!(
+                error = %error_chain(&error),
+                "cannot list the replicas on disk: obsolete ones will be removed later"
+            );
+            BTreeSet::new()
+        });
         for record in &cached.registry.groups {
             let is_torn_down = record.state() == GroupState::TornDown;
             for replica in self.obsolete_replicas(&on_disk, record, cached) {
@@ -173,7 +176,8 @@ BTreeSet::new()
         closed && (on_disk() || (is_initial_member(replica, record) && !self.is_destroyed(replica)))
     }
 
-    // The cached registry may predate the replica's removal, for example after a power failure.
+    // Whether this node has already deleted the replica, which must then never be created again. The cached
+    // registry may still list it, for example after a power failure.
     fn is_destroyed(&self, replica: ReplicaId) -> bool {
         // Skip the disk read for a running replica. A read error would mark it as failed permanently.
         if self.replicas.running.read().get(&replica.gid).is_some_and(|running| running.replica == replica) {

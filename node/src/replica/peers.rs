@@ -122,7 +122,7 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
-    /// Returns the configuration under which the replica serves `shard`, or `None` if it does not. This is a
+    /// Returns the config under which the replica serves `shard`, or `None` if it does not. This is a
     /// stale read.
     ///
     /// # Errors
@@ -244,7 +244,7 @@ impl GroupClient {
         timeouts.insert(gid, TimeoutStreak { count, unresponsive_until: Instant::now() + ATTEMPT_TIMEOUT });
     }
 
-    /// Returns whether any replica of `gid` serves `shard` under a configuration for which `accepts` is true.
+    /// Returns whether any replica of `gid` serves `shard` under a config for which `accepts` is true.
     /// `config` selects the group's incarnation. Returns false if no replica confirms it in time.
     pub async fn is_serving(
         &self,

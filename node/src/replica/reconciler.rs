@@ -147,8 +147,14 @@ pub async fn reconcile<M: StateMachine>(
                 Ok(()) => {}
                 Err(_) => return,
             },
-            Some((action, result)) = reconciler.running.next() => reconciler.on_action_finished(action, result),
-            () = sleep_until(wake) => if reconciler.env.faults.fires(failpoint::RECONCILER_RESTART) { reconciler.reset() },
+            Some((action, result)) = reconciler.running.next() => {
+                reconciler.on_action_finished(action, result);
+            }
+            () = sleep_until(wake) => {
+                if reconciler.env.faults.fires(failpoint::RECONCILER_RESTART) {
+                    reconciler.reset();
+                }
+            }
         }
         reconciler.drive_until(polled_at + POLL_INTERVAL_MIN).await;
     }

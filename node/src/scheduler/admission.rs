@@ -145,7 +145,7 @@ pub async fn check_cancel_move(
         matches!(found, Ok(QueryResult::Config(ConfigLookup::Found(config))) if config.owner(shard) == gid)
     };
     // A lagging replica may still serve the shard from an earlier period of ownership. The shard has arrived
-    // only if the group has owned it in every configuration since the one that the replica reports.
+    // only if the group has owned it in every config since the one that the replica reports.
     let has_arrived = |served: ConfigNum| (served.get()..latest.num).all(&owned);
     peers.is_serving(gid, latest.number(), shard, has_arrived).await.then(|| {
         let message = format!(

@@ -50,12 +50,12 @@ impl RecentMoves {
     }
 }
 
-/// The configuration that all groups have settled, and since when.
+/// The config that all groups have settled, and since when.
 #[derive(Default)]
 struct Cooldown(Option<(u64, Instant)>);
 
 impl Cooldown {
-    /// Returns how long the current configuration has been settled. `settled` is its number, or `None` while
+    /// Returns how long the current config has been settled. `settled` is its number, or `None` while
     /// shards are moving, so the time spent moving does not count.
     fn observe(&mut self, settled: Option<u64>) -> Option<Duration> {
         let previous = self.0.filter(|(num, _)| Some(*num) == settled);

@@ -216,8 +216,8 @@ impl Liveness {
 
     /// Returns the groups that are exempt from leader balancing.
     ///
-    /// The controller itself is included while any group is pinned or any of `nodes` is down, because a new
-    /// controller leader would forget the pins and restart the downtime clocks.
+    /// The controller itself is included while any other group is exempt or any of `nodes` is down, because a
+    /// new controller leader would forget the exemptions and restart the downtime clocks.
     pub fn pinned_groups(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
         let mut state = self.0.lock();
         state.pinned_leaders.retain(|_, at| at.elapsed() <= LEADER_PIN_DURATION);

@@ -1,7 +1,7 @@
 //! Plans shard moves that even out the load of the groups, from the load reports that their leaders send.
 //!
 //! The reports live only in the memory of the controller's leader. A new leader plans nothing until every
-//! group has reported. A plan takes effect as one configuration, and only if no other one was committed in
+//! group has reported. A plan takes effect as one config, and only if no other one was committed in
 //! between.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,8 +77,7 @@ impl LoadReports {
             let report = report.ok_or_else(|| {
                 format!(
                     "group {} has not reported its load recently: retry in 10 s; if this persists, check \
-                     with \
-                     `flotilla status` that it has a leader",
+                     with `flotilla status` that it has a leader",
                     group.gid
                 )
             })?;
@@ -119,7 +118,7 @@ pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64
     let refused = |refusal| PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
     if let Some(group) = find_unsettled_group(machine) {
         return refused(format!(
-            "shards are still moving: group {} has settled configuration {} of {config}; retry when the \
+            "shards are still moving: group {} has settled config {} of {config}; retry when the \
              moves have finished",
             group.gid, group.settled
         ));
@@ -138,7 +137,7 @@ fn active_shard_groups(machine: &ShardCtrler) -> impl Iterator<Item = &GroupReco
     machine.registry().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
 }
 
-/// Returns a group that has not settled the latest configuration, if there is one.
+/// Returns a group that has not settled the latest config, if there is one.
 pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
     active_shard_groups(machine).find(|group| group.settled < machine.latest_config().num)
 }

@@ -196,7 +196,7 @@ fn render(node: &GetStatusResponse) -> MetricsPage {
     page.metric(
         "node_config_number",
         "gauge",
-        "Number of the latest shard configuration that this node knows.",
+        "Number of the latest config that this node knows.",
         unlabeled(node.config),
     );
     for (name, kind, help, number) in REPLICA_METRICS {

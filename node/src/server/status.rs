@@ -49,7 +49,8 @@ impl NodeStatus {
         }
     }
 
-    /// Like [`Self::full_report`], without the memory and disk usage, which need system calls.
+    /// Like [`Self::full_report`], without the setting fallbacks, and without the memory and disk usage,
+    /// which need system calls.
     pub fn report(&self, gid: Option<u64>) -> GetStatusResponse {
         let cached = self.topology.current();
         let mut errors = self.replicas.errors();

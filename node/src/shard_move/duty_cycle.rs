@@ -1,13 +1,15 @@
-//! The duty cycle of a move: while there is client traffic, the base copy pauses between chunks.
+//! The duty cycle of a move: while there is client traffic, the base phase pauses between chunks of data
+//! rows.
 //!
 //! The pause is proportional to the time that the last chunk took, so a move backs off further on a busy
-//! host. The delta phase never pauses, because it has to outrun the writers.
+//! host. Chunks of session rows have no pause. Nor has the delta phase, which must copy changes faster than
+//! the writers make them.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The share of time during which a base copy works while there is client traffic.
+/// The share of time during which the base phase works while there is client traffic.
 const DUTY_PERCENT: u32 = 80;
 /// The longest pause. It is shorter than the rate limiter's burst, so the two delays do not add up.
 const PAUSE_MAX: Duration = Duration::from_millis(50);

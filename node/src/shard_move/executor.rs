@@ -1,4 +1,4 @@
-//! Executes the actions of a shard group's leader: fetches configurations, pulls shards, tells source groups
+//! Executes the actions of a shard group's leader: fetches configs, pulls shards, tells source groups
 //! to delete them, and reports to the controller.
 
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
-/// How long to wait for the topology watch to deliver the next configuration before querying the controller.
+/// How long to wait for the topology watch to deliver the next config before querying the controller.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many intervals one `FetchConfig` action waits before it ends and is started again.
 const POLLS_PER_ACTION: u32 = 30;
-/// A controller replica on this node updates the topology directly. It may lag, so the controller's leader is
-/// still asked, once in this many intervals.
+/// How many intervals pass between two queries to the controller if a local controller replica updates the
+/// topology. That replica may lag, so the queries cannot be omitted altogether.
 const POLLS_PER_REMOTE_CHECK: u32 = 10;
 
 /// How long one `AwaitRestore` action waits before it fails and is started again.
@@ -152,7 +152,7 @@ fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
 
 impl Inner {
     // Whether the controller has recorded this group as initialised, and this member has not been superseded.
-    // Until then the group applies no configuration and so serves nothing: a member that starts with an empty
+    // Until then the group applies no config and so serves nothing: a member that starts with an empty
     // disk could still initialise the group again, which would lose any data in it.
     fn is_registered(&self) -> bool {
         let cached = self.topology.current();
@@ -164,7 +164,7 @@ impl Inner {
         })
     }
 
-    // Waits for configuration `num`. The topology watch normally delivers it, and polling the controller is
+    // Waits for config `num`. The topology watch normally delivers it, and polling the controller is
     // the fallback.
     async fn fetch_config(&self, num: ConfigNum) -> Result<Outcome, ActionError> {
         if !self.is_registered() {
@@ -180,7 +180,7 @@ impl Inner {
                     return self.check_incarnation((*cached.config).clone(), &cached.registry);
                 }
                 Err(_) if self.topology.has_local_source() && poll % POLLS_PER_REMOTE_CHECK != 0 => continue,
-                // The topology is past this configuration, or an update may have been lost: ask the
+                // The topology is past this config, or an update may have been lost: ask the
                 // controller.
                 _ => {}
             }
@@ -195,19 +195,18 @@ impl Inner {
     }
 
     // A group that has left may join again under the same gid, while a replica of the old incarnation is
-    // still running on a node with a stale topology. That replica must not apply a configuration for the new
+    // still running on a node with a stale topology. That replica must not apply a config for the new
     // incarnation, or both would serve the same shards. `registry` is at least as new as `config`, so it
-    // knows which incarnation the configuration refers to.
+    // knows which incarnation the config refers to.
     fn check_incarnation(&self, config: ShardConfig, registry: &Registry) -> Result<Outcome, ActionError> {
-        // A group starts from the configuration before its Join, in which it owns no shards.
+        // A group starts from the config before its Join, in which it owns no shards.
         let own_incarnation = self.replica.incarnation.get();
         let record = registry.group_at(self.replica.gid.get(), config.num.max(own_incarnation));
         match record.filter(|record| record.incarnation == own_incarnation) {
             Some(_) => Ok(Outcome::Config(Some(config))),
-            None => Err(ActionError(format!(
-                "configuration {} is for another incarnation of this group",
-                config.num
-            ))),
+            None => {
+                Err(ActionError(format!("config {} is for another incarnation of this group", config.num)))
+            }
         }
     }
 

@@ -3,9 +3,10 @@
 //! The cluster settings override the node's own limits. A change takes effect at once, also for a waiting
 //! chunk.
 //!
-//! A move holds a slot from its first chunk until the seal. If moves took turns chunk by chunk instead, each
-//! would accumulate changes for as long as all of them take. A move loses its slot when a chunk fails, so two
-//! groups that wait for each other's shards cannot deadlock.
+//! The concurrency limit is a semaphore whose permits are called *move slots*; they are unrelated to the
+//! slots that keys hash to. A move holds one from its first chunk until the seal. If moves took turns chunk
+//! by chunk instead, each would accumulate changes for as long as all of them take. A move loses its slot
+//! when a chunk fails, so two groups that wait for each other's shards cannot deadlock.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,14 +22,15 @@ use tokio::time::{Instant, timeout};
 use super::MoveKey;
 use crate::controller::topology::Topology;
 
-/// The size of a base-copy chunk while there is client traffic. Writes to the target group queue behind each
-/// chunk in the Raft log, so this trades their tail latency against the speed of the move.
+/// The size of a chunk of data rows in the base phase while there is client traffic. Writes to the target
+/// group queue behind each chunk in the Raft log, so this trades their tail latency against the speed of the
+/// move.
 const BUSY_BASE_CHUNK_BYTES: usize = 2 * 1024 * 1024;
-/// The busy chunk size for sessions and changes, which are applied row by row instead of being ingested as an
-/// SST.
+/// The size of a chunk of session rows, or of the delta phase, while there is client traffic. Such chunks are
+/// applied row by row instead of being ingested as an SST.
 const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
-/// The busy chunk size once a round of changes has failed to shrink. Small chunks would spend most of their
-/// time queueing.
+/// Replaces [`BUSY_DELTA_CHUNK_BYTES`] once a round of the delta phase was no smaller than the previous one.
+/// Small chunks would spend most of their time queueing.
 const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +68,8 @@ struct Inner {
 }
 
 impl MoveLimiter {
-    /// Creates a limiter that applies `node_limits` where the cluster settings in `topology` do not override it.
+    /// Creates a limiter that applies `node_limits` where the cluster settings in `topology` do not override
+    /// them.
     pub fn new(topology: Topology, node_limits: MoveLimits) -> Self {
         Self(Arc::new(Inner {
             topology,

@@ -17,7 +17,7 @@
 //!
 //! 1. `limiter` bounds the number of concurrent moves into this node.
 //! 2. `limiter` also bounds their bytes per second.
-//! 3. `duty_cycle` pauses the base copy between chunks while there is client traffic.
+//! 3. `duty_cycle` pauses the base phase between chunks while there is client traffic.
 //! 4. `write_throttle` slows the writers of a shard whose move would not converge otherwise.
 //!
 //! Two optimisations save round trips: `prefetch` requests the next chunk while the current one commits, and

@@ -1,6 +1,6 @@
-//! Requests the next chunk of a base copy while the current one is being committed.
+//! Requests the next chunk of the base phase while the current one is being committed.
 //!
-//! This is safe because a chunk of the base copy may be arbitrarily old: the delta phase resends every row
+//! This is safe because a chunk of the base phase may be arbitrarily old: the delta phase resends every row
 //! that changed during the move (see `shardkv/src/transfer.rs`). A prefetched chunk that is not needed is
 //! dropped.
 

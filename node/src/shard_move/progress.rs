@@ -1,8 +1,8 @@
 //! Statistics of the moves into groups that this node leads: speed, retries, the last error and the cutover
 //! pause.
 //!
-//! They are for operators only. They are not replicated, a restart loses them, and a new leader counts from
-//! where it resumed the move.
+//! They feed status, metrics and the preflight checks of a cloud migration, and never affect the move. They
+//! are not replicated, a restart loses them, and a new leader counts from where it resumed the move.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub const MOVE_STEPS: [&str; 5] = [STEP_ROWS, STEP_SESSIONS, STEP_DELTA, STEP_SE
 pub struct MoveKey {
     /// The target group.
     pub gid: GroupId,
-    /// The configuration that started the move.
+    /// The config that started the move.
     pub config: ConfigNum,
     /// The moving shard.
     pub shard: ShardId,
@@ -212,7 +212,7 @@ impl MoveTracker {
 }
 
 /// Returns the move's entry, creating it if necessary. At the size limit, evicts the entry with the oldest
-/// configuration.
+/// config.
 fn get_or_insert_entry(
     entries: &mut BTreeMap<MoveKey, MoveEntry>,
     key: MoveKey,

@@ -27,7 +27,7 @@ pub struct MoveSource {
 }
 
 impl MoveSource {
-    /// Returns the next chunk. Any replica that has applied the move's configuration can read a chunk from
+    /// Returns the next chunk. Any replica that has applied the move's config can read a chunk from
     /// its local state, but only the leader can seal the shard.
     pub async fn get_shards_data(
         &self,

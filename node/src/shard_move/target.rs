@@ -28,7 +28,7 @@ use crate::replica::reconciler::ActionError;
 
 /// The chunk size until the link has proved fast. On a slow link, larger chunks would hit the peer timeout.
 const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
-/// A link is fast if it delivers that many bytes within this time.
+/// A link is fast if it delivers [`SLOW_LINK_CHUNK_BYTES`] within this time.
 const FAST_LINK_TIME: Duration = Duration::from_millis(250);
 
 /// Pulls shards into one replica while it leads its group.
@@ -84,8 +84,8 @@ impl MoveTarget {
         }
     }
 
-    /// Fetches the chunk at `cursor` from group `from`. With `seal`, the source first stops serving the
-    /// shard.
+    /// Fetches the chunk at `cursor` from group `from`. With `seal`, also asks the source to seal the shard,
+    /// which it declines if too many changes remain.
     pub(super) async fn pull(
         &self,
         shard: ShardId,
@@ -95,8 +95,8 @@ impl MoveTarget {
         seal: bool,
     ) -> Result<Outcome, ActionError> {
         self.fail_if_unreachable(from, seal)?;
-        // A group is torn down only after it has settled its moves. This group is still pulling, so the move
-        // was rolled back.
+        // The source is torn down only after it has settled its moves. If it is gone while this group is
+        // still pulling, the move must have been rolled back.
         if self.topology.current().registry.has_departed(from.get(), config.previous().get()) {
             return Ok(Outcome::Transfer(TransferReply::OutDated));
         }
@@ -218,7 +218,7 @@ impl MoveTarget {
         async move { peers.call(from, config, |peer| peer.get_shards_data(request.clone())).await }
     }
 
-    // Awaits `future`, but stops early if a later configuration returns the shard to the source. The source
+    // Awaits `future`, but stops early if a later config returns the shard to the source. The source
     // then reports the rollback in its response to the next request.
     async fn unless_rolled_back<T>(
         &self,
@@ -325,7 +325,7 @@ impl MoveTarget {
     }
 }
 
-/// Returns where the chunk after `chunk` starts, if that is still in the base copy of rows or sessions.
+/// Returns where the chunk after `chunk` starts, if that is still in the base phase (data or session rows).
 fn next_base_cursor(chunk: &Chunk) -> Option<TransferCursor> {
     chunk.next.clone().filter(|next| next.phase() != TransferPhase::Delta)
 }

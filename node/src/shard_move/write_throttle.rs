@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 /// The number of non-shrinking rounds that are not throttled. The first round has no predecessor to compare
 /// with.
 const UNTHROTTLED_ROUNDS: u32 = 1;
-/// How often the write rate is halved at most.
+/// The maximum number of times that the write rate is halved.
 const HALVINGS_MAX: u32 = 5;
 /// The longest delay of one write after the first halving. It doubles with each further halving, because a
 /// thousand writers that each wait 50 ms still make 20 000 writes a second.
 const WAIT_INITIAL: Duration = Duration::from_millis(50);
 /// The longest delay of one write. Clients try another replica after 300 ms without a reply.
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// How much unused time is saved up, to absorb late timers.
+/// How far the write schedule may lag behind the clock, so that a late timer does not lower the rate.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(5);
 /// The throttle expires this long after the last chunk request: the move may have ended or stalled.
 const THROTTLE_TTL: Duration = Duration::from_secs(1);
@@ -123,7 +123,7 @@ impl WriteThrottle {
         }
     }
 
-    /// Returns the total delay of writes for each of the group's shards, with the configuration of its move.
+    /// Returns the total delay of writes for each of the group's shards, with the config of its move.
     pub fn delays(&self, gid: GroupId) -> Vec<(ShardId, ConfigNum, Duration)> {
         let throttles = self.0.lock();
         let in_group = throttles.range((gid, ShardId(0))..).take_while(|((other, _), _)| *other == gid);

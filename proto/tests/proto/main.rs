@@ -157,6 +157,32 @@ fn status_messages_match_proto() {
 }
 
 #[test]
+fn freeze_commands_match_proto() {
+    let freeze = kv::freeze::Freeze { freeze: 1, migration: 2, config: 3, lease_ms: 4, now_ms: 5 };
+    assert_matches_proto("flotilla.kv.v1.Freeze", &freeze);
+    assert_matches_proto("flotilla.kv.v1.Thaw", &kv::freeze::Thaw { freeze: 1 });
+    assert_matches_proto("flotilla.kv.v1.RenewFreeze", &kv::freeze::RenewFreeze { freeze: 1 });
+}
+
+#[test]
+fn restore_record_matches_proto() {
+    use flotilla_cloud_migration_api::{RestoreOutcome, RestoreRecord};
+    let record = RestoreRecord {
+        id: 1,
+        outcome: 2,
+        config: 3,
+        fresh_config: 4,
+        url: "u".to_owned(),
+        source: "s".to_owned(),
+        reason: "r".to_owned(),
+        opened_ms: 5,
+        ended_ms: 6,
+    };
+    assert_matches_proto("flotilla.migration.v1.RestoreRecord", &record);
+    assert_enum_matches_proto::<RestoreOutcome>("flotilla.migration.v1.RestoreRecord.RestoreOutcome");
+}
+
+#[test]
 fn controller_messages_match_proto() {
     assert_matches_proto("flotilla.ctrl.v1.ShardConfig", &ctrl::ShardConfig { num: 1, shards: vec![1, 2] });
     let group = ctrl::NewGroup { gid: 1, nodes: vec![1, 2] };
@@ -407,6 +433,7 @@ fn enums_match_proto() {
     assert_enum_matches_proto::<kv::TransferPhase>("flotilla.kv.v1.TransferPhase");
     assert_enum_matches_proto::<ctrl::Code>("flotilla.ctrl.v1.Code");
     assert_enum_matches_proto::<ctrl::GroupState>("flotilla.ctrl.v1.GroupState");
+    assert_enum_matches_proto::<ctrl::ChangeCause>("flotilla.ctrl.v1.ChangeCause");
     assert_enum_matches_proto::<migration::JobState>("flotilla.migration.v1.JobState");
     assert_enum_matches_proto::<migration::FreezeUntil>("flotilla.migration.v1.JobOptions.FreezeUntil");
     assert_enum_matches_proto::<migration::CompensationKind>(

@@ -66,8 +66,8 @@ use propose::ProposalQueue;
 use read::ReadQueue;
 use status::{RaftState, Role};
 
-/// The longest duration of a successful election. A candidate that has not appeared as leader by then may
-/// have died.
+/// How long after a vote request the candidate is expected to win. One that has not appeared as leader by
+/// then may have died.
 const ELECTION_DURATION_MAX: Duration = Duration::from_millis(50);
 
 /// A handle to one replica of a group. Cheap to clone.
@@ -370,8 +370,8 @@ impl<M: StateMachine> Group<M> {
         reason.ok().flatten().unwrap_or_else(|| "the replica's tasks have exited".to_owned())
     }
 
-    /// Returns whether the replica stopped because its data is corrupt, in which case reopening it does not
-    /// help.
+    /// Returns whether the replica stopped for a reason that reopening it does not fix: corrupt data, a panic
+    /// in apply, or a command that this build does not know.
     pub fn is_corrupt(&self) -> bool {
         self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.corrupt)
     }

@@ -179,10 +179,11 @@ impl<M: StateMachine> ProposalBatcher<M> {
         loop {
             let has_capacity = in_flight.len() < in_flight_max;
             let deadline = self.linger_deadline(&linger);
+            let can_propose = has_capacity && deadline.is_none() && !self.pending.is_empty();
             tokio::select! {
                 biased;
                 Some((commands, elapsed)) = in_flight.next() => linger.on_completed(commands, elapsed),
-                () = std::future::ready(()), if has_capacity && deadline.is_none() && !self.pending.is_empty() => {
+                () = std::future::ready(()), if can_propose => {
                     // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
                     let entry = self.next_entry();

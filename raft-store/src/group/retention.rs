@@ -101,6 +101,10 @@ mod tests {
     fn snapshot_receiver_retains_log_up_to_limit() {
         assert_eq!(decide_for(&[(5, 1080, true)], 1000, 1080), (Some(5), None));
         assert_eq!(decide_for(&[(5, 1081, true), (7, 900, true)], 1000, 1081), (Some(7), Some(5)));
-        assert_eq!(decide_for(&[(5, 300, false)], 1000, 1081), (None, Some(5)), "its stream blocks purging");
+        assert_eq!(
+            decide_for(&[(5, 300, false)], 1000, 1081),
+            (None, Some(5)),
+            "a member without retention is abandoned too, because its append stream blocks the purge"
+        );
     }
 }

@@ -23,8 +23,8 @@
 //! # Limits
 //!
 //! The replicas share one writer thread, so a slow fsync delays all of them and a failed write stops all of
-//! them. Corruption in the last 32 KiB block of the WAL looks like a torn tail if a power loss has also left
-//! the sync marker behind.
+//! them. Corruption in the last 32 KiB block of the WAL looks like a torn tail if a power loss has also lost
+//! the latest updates of the sync marker.
 //!
 //! # Modules
 //!

@@ -94,7 +94,10 @@ impl SideloadDir {
         let path = dir.join(format!("{STAGED_PREFIX}{}", staging.next_id.fetch_add(1, Ordering::Relaxed)));
         let fsync = staging.fsync.load(Ordering::Relaxed);
         if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &sst, fsync)) {
-            tracing::warn!(%error, "cannot stage a sideloaded SST; the Raft log writer will write it instead");
+            tracing::warn!(
+                %error,
+                "cannot stage a sideloaded SST; the Raft log writer will write it instead"
+            );
             let _ = fs::remove_file(&path);
             return sst;
         }
@@ -233,7 +236,10 @@ impl SideloadedSsts {
             if let Err(error) = fs::remove_file(self.dir.join(file_name(&key)))
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(%error, "cannot delete an obsolete sideloaded SST; it will be deleted at the next start");
+                tracing::warn!(
+                    %error,
+                    "cannot delete an obsolete sideloaded SST; it will be deleted at the next start"
+                );
             }
         }
     }

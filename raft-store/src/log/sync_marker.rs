@@ -41,8 +41,8 @@ impl SyncMarker {
     /// Opens the file and returns the highest sequence number in an intact slot.
     ///
     /// # Errors
-    /// Fails with [`io::ErrorKind::InvalidData`] if neither slot is intact, or if the file cannot be opened
-    /// with that I/O error.
+    /// Fails with [`io::ErrorKind::InvalidData`] if neither slot is intact, or with the underlying I/O error
+    /// if the file cannot be opened.
     pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, u64)> {
         let file = files.open(path, OpenMode::Update)?;
         let slots = [0, 1].map(|slot| read_slot(&*file, slot));

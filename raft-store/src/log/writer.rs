@@ -232,7 +232,10 @@ impl LogWriter {
         if let Some(marker) = &self.shared.batch_writer.lock().marker
             && let Err(error) = marker.sync()
         {
-            tracing::warn!(%error, "cannot fsync the Raft log's sync marker on close; the log itself is durable");
+            tracing::warn!(
+                %error,
+                "cannot fsync the Raft log's sync marker on close; the log itself is durable"
+            );
         }
     }
 }

@@ -75,7 +75,10 @@ impl Drop for DirGuard {
             && let Err(error) = blocking(|| remove_dir_atomically(self.disk.files(), &self.path))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove an obsolete directory; it will be removed at the next start");
+            tracing::warn!(
+                path = %self.path.display(), %error,
+                "cannot remove an obsolete directory; it will be removed at the next start"
+            );
         }
     }
 }

@@ -30,8 +30,9 @@ const SSTS_BETWEEN_CHECKS: usize = 64;
 const UNCHECKED_SSTS_MAX: usize = 1024;
 /// Ingestion counts as paused after this long without a new SST.
 const INGEST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The bounds of the number of adjacent small SSTs that triggers a compaction. They correspond to moving a
-/// 1.5 GiB shard without and with concurrent client writes, which make the SSTs smaller.
+/// The bounds of the number of adjacent small SSTs that triggers a compaction. Moving a 1.5 GiB shard
+/// produces about the lower number on an idle cluster, and about the upper one under client writes, which
+/// make the SSTs smaller.
 ///
 /// The threshold is high because the compaction costs each replica more than half the CPU time that receiving
 /// the SSTs did, which clients notice as latency.
@@ -122,7 +123,10 @@ impl ManualCompactor {
         match std::thread::Builder::new().name("flotilla-compact".to_owned()).spawn(run) {
             Ok(thread) => (work.running, work.thread) = (true, Some(thread)),
             Err(error) => {
-                tracing::warn!(%error, "cannot start the manual compaction thread; the next range GC will retry")
+                tracing::warn!(
+                    %error,
+                    "cannot start the manual compaction thread; the next range GC will retry"
+                );
             }
         }
     }

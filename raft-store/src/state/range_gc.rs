@@ -35,7 +35,10 @@ pub(crate) async fn run_range_gc<M: StateMachine>(
         if let Err(error) = blocking(|| delete_garbage_ranges(&replica)) {
             // Not fatal, because no response depends on these keys. If the storage is broken, apply or a read
             // will stop the replica.
-            tracing::error!(replica = %replica.id, error = %crate::error::error_chain(&error), "range GC failed; the garbage stays on disk until the next pass");
+            tracing::error!(
+                replica = %replica.id, error = %crate::error::error_chain(&error),
+                "range GC failed; the garbage stays on disk until the next pass"
+            );
         }
         if gc_trigger.changed().await.is_err() {
             return;

@@ -366,7 +366,10 @@ impl EngineHints for RocksDataEngine {
         self.sideload_dir.set_bulk_loading(bulk_loading);
         let _outdated = self.cached_db.cache.write().flushed.take();
         if let Err(error) = blocking(|| tuning::defer_compaction(&self.cached_db.db, bulk_loading)) {
-            tracing::warn!(%error, "cannot change the L0 compaction trigger; reads or the restore may be slower");
+            tracing::warn!(
+                %error,
+                "cannot change the L0 compaction trigger; reads or the restore may be slower"
+            );
         }
     }
 
@@ -543,7 +546,9 @@ mod tests {
         fn engine_with_write_cache_matches_model(steps in prop::collection::vec(step(), 1..80)) {
             let dir = tempfile::tempdir().unwrap();
             let shared = SharedResources::new(1 << 20, 4 << 20);
-            let mut data = RocksDataEngine::open(&dir.path().join("db"), &shared, &SideloadDir::default()).unwrap();
+            let db_path = dir.path().join("db");
+            let open = || RocksDataEngine::open(&db_path, &shared, &SideloadDir::default()).unwrap();
+            let mut data = open();
             let mut model = Model::new();
             for (at, step) in steps.into_iter().enumerate() {
                 match step {
@@ -570,7 +575,7 @@ mod tests {
                     Step::BulkLoading(bulk_loading) => data.set_bulk_loading(bulk_loading),
                     Step::Reopen => {
                         drop(data);
-                        data = RocksDataEngine::open(&dir.path().join("db"), &shared, &SideloadDir::default()).unwrap();
+                        data = open();
                     }
                 }
                 prop_assert_eq!(data.latest_reader().get(&key(1)).unwrap(), model.get(&key(1)).cloned());

@@ -27,10 +27,10 @@ use crate::raft_types::{LogId, StoredMembership};
 
 /// The keys available to the state machine: those whose first byte is between 1 and 254.
 ///
-/// The replica's own key sorts before all of them. Every flush contains that key, and if it sorted last, each
+/// [`APPLIED_KEY`] sorts before all of them. Every flush contains that key, and if it sorted last, each
 /// flushed SST would span the higher key ranges into which new SSTs are ingested.
 pub(crate) const STATE_MACHINE_KEYS: Range<&[u8]> = &[0x01]..&[0xff];
-/// The replica's only own key. It holds an [`AppliedState`].
+/// The only key that this crate itself stores in a data database. It holds an [`AppliedState`].
 const APPLIED_KEY: &[u8] = &[0x00];
 
 /// The last applied entry, and the group's membership as of that entry.
@@ -69,7 +69,7 @@ pub(crate) fn clamp_to_state_machine_keys<'k>(start: &'k [u8], end: &'k [u8]) ->
     start.max(STATE_MACHINE_KEYS.start)..end
 }
 
-/// A reader whose scans skip the replica's own key.
+/// A reader whose scans skip [`APPLIED_KEY`].
 pub(crate) struct StateMachineReader<'a>(pub Box<dyn Reader + 'a>);
 
 impl Reader for StateMachineReader<'_> {
@@ -100,15 +100,16 @@ impl<M> Clone for AppliedView<M> {
     }
 }
 
-/// How often a reader prepares a read snapshot outside the view lock. An SST or a large write can undo the
-/// preparation. After the last attempt, the reader does the slow part under the lock and apply waits for it.
+/// How many times a reader prepares a read snapshot outside the view lock. An SST or a large write can undo
+/// the preparation. After the last attempt, the reader does the slow part under the lock and apply waits for
+/// it.
 const PREPARE_ATTEMPTS_MAX: usize = 3;
 
 /// A storage error that stops the replica, in a form that can be cloned and reported repeatedly.
 #[derive(Clone, Debug)]
 pub(crate) struct StorageFailure {
     pub reason: String,
-    /// Whether the stored data is corrupt, so that reopening the same files would not help.
+    /// Whether reopening the same files would not help: the data is corrupt, or an entry cannot be applied.
     pub corrupt: bool,
 }
 

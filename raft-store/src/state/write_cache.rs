@@ -12,8 +12,9 @@
 //! A data database has no WAL and promises only that a crash leaves some earlier state. Writes may therefore
 //! wait here, as long as each generation is written back atomically and in order.
 //!
-//! The generation that was written back last stays readable until the next rotation. A write reads the keys
-//! it replaces, and would otherwise miss on all of them after every snapshot.
+//! The generation that was written back last stays readable until the next rotation. Applying a command reads
+//! the keys that it replaces, and would otherwise miss on all of them each time a scan or a checkpoint has
+//! drained the cache.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;

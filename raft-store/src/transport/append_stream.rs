@@ -203,7 +203,7 @@ struct StallDetector {
 
 impl StallDetector {
     /// The number of consecutive empty requests at the same position below the commit index that indicates a
-    /// stall. A single one is a normal probe.
+    /// stall. A single one is normal: the leader sends it to find where the follower's log matches its own.
     const EMPTY_REQUESTS_MAX: u32 = 2;
 
     fn observe(&mut self, request: &AppendEntriesRequest<C>) {

@@ -214,7 +214,10 @@ impl GroupHandler {
                 return stopped_status("shut down");
             }
             let error = crate::error::error_chain(&error);
-            tracing::error!(replica = %self.replica.id(), %error, "rejected a snapshot that failed verification");
+            tracing::error!(
+                replica = %self.replica.id(), %error,
+                "rejected a snapshot that failed verification"
+            );
             Status::data_loss(format!("the snapshot failed verification: {error}"))
         })?;
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };

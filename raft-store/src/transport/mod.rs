@@ -4,13 +4,13 @@
 //!   leader                                        follower
 //!   one StreamAppend per (group, peer)       -->  RaftServer checks cluster, group, member -> GroupHandler
 //!   one StreamHeartbeats per peer node       -->  all replicas on that node
-//!   snapshots: files in checksummed chunks   -->  tmp-*, verified, fsynced, then installed
+//!   snapshots: files in checksummed chunks   -->  written to tmp-*, fsynced, verified, then installed
 //! ```
 //!
-//! Appends, snapshots, and heartbeats with votes use three separate connections per peer node, so that bulk
-//! data cannot delay a heartbeat or an election. Every request or stream starts with a route that identifies
-//! the cluster, the group's incarnation, the sender and the recipient. The transport enforces its own
-//! timeouts, and openraft retries after a failure.
+//! Each peer node gets three connections: one for appends, one for snapshots, and one for heartbeats and
+//! votes. Bulk data therefore cannot delay a heartbeat or an election. Every request or stream starts with a
+//! route that identifies the cluster, the group's incarnation, the sender and the recipient. The transport
+//! enforces its own timeouts, and openraft retries after a failure.
 //!
 //! * Sending: [`peer_client`] is openraft's network client, and [`append_stream`] replicates entries.
 //! * Receiving: [`server`] routes and checks requests, [`handler`] serves them, [`sst_staging`] writes their

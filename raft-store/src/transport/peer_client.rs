@@ -58,8 +58,8 @@ pub(crate) struct PeerClients {
     pub addresses: Arc<NodeAddresses>,
     /// The node-wide rate limit for outgoing snapshots.
     pub snapshot_limiter: RateLimiter,
-    /// The node-wide heartbeat streams. Their tasks run on `spawner`, the node's, so they outlive this
-    /// replica.
+    /// The node-wide heartbeat streams. Their tasks run on `spawner`, which belongs to the node, so they
+    /// outlive this replica.
     pub heartbeat_senders: Arc<HeartbeatSenders>,
     pub spawner: Spawner,
     pub clocks: Arc<PeerClocks>,
@@ -91,7 +91,8 @@ pub(crate) struct PeerClient {
     pub peers: PeerClients,
     pub target: MemberId,
     pub peer: Peer,
-    /// Whether appends use the coalesced heartbeat stream instead of a dedicated append stream.
+    /// Whether this client sends heartbeats, which use the node's coalesced stream instead of an append
+    /// stream.
     is_heartbeat: bool,
     /// The delay before the next append stream is opened. It doubles with each stream that gets no reply.
     /// openraft's own backoff does not cover this: it delays the first request, but opening a stream to a

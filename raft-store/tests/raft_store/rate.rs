@@ -1,5 +1,5 @@
 //! Measures the throughput of one group in one process:
-//! `cargo test --release -p flotilla-raft-store -- --ignored --nocapture rate`.
+//! `cargo test --release -p flotilla-raft-store -- --ignored --nocapture throughput`.
 
 use std::time::{Duration, Instant};
 

@@ -68,7 +68,9 @@ async fn locked_or_foreign_directory_is_refused() {
     assert!(matches!(Store::open(other, &Environment::real()), Err(StoreError::IdentityMismatch { .. })));
     assert_eq!(open(dir.path()).expect("the owning node opens it").identity(), &identity);
     std::fs::remove_file(dir.path().join("identity")).expect("remove");
-    assert!(matches!(open(dir.path()), Err(StoreError::Corrupt { .. })));
+    let error = open(dir.path()).expect_err("the identity file is missing");
+    assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+    assert!(error.to_string().contains("empty data directory"), "{error}");
     let file = dir.path().join("file");
     std::fs::write(&file, "x").expect("write");
     assert!(matches!(open(&file), Err(StoreError::Io { .. })));
@@ -106,6 +108,7 @@ async fn wal_corruption_is_detected_when_sync_marker_lags() {
         flip_bit(&copy, file_len(&wal) * eighth / 8);
         let error = open(image.path()).expect_err("the WAL is corrupt");
         assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+        assert!(error.to_string().contains("empty data directory"), "{error}");
     }
 }
 
@@ -256,6 +259,7 @@ async fn replica_missing_data_or_log_is_refused() {
     let options = GroupOptions::<TestKv>::new(replica(2), ());
     let error = Group::open(options, &store, &env).await.expect_err("no log");
     assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+    assert!(error.to_string().contains("remove the affected replica"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,9 +270,8 @@ async fn groups_sharing_a_log_are_isolated() {
     let other = ReplicaId { gid: GroupId(2), ..replica(7) };
     let options = || GroupOptions::<TestKv>::new(other, ());
     let group = Group::open(options(), &node.store, &env).await.expect("another group");
-    assert!(
-        matches!(Group::open(options(), &node.store, &env).await, Err(StoreError::AlreadyOpen(id)) if id == other)
-    );
+    let opened_twice = Group::open(options(), &node.store, &env).await;
+    assert!(matches!(opened_twice, Err(StoreError::AlreadyOpen(id)) if id == other));
     group.initialize([(MemberId(7), node.peer())].into()).await.expect("initialize");
     eventually("the replica is the leader", || group.is_leader()).await;
     for _ in 0..30 {

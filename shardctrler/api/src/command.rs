@@ -189,8 +189,8 @@ pub struct Report {
     /// their sources.
     #[prost(uint64, tag = "4")]
     pub settled: u64,
-    /// The reporting member. `initialised` is ignored if it belongs to a set of initial members that has been
-    /// replaced.
+    /// The reporting member. If it is one of a set of initial members that has since been replaced,
+    /// `initialised` is ignored.
     #[prost(uint64, tag = "5")]
     pub member: u64,
 }

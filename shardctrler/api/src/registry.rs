@@ -199,9 +199,9 @@ impl Registry {
     /// A group is torn down only after all of its moves have finished. A target that is still waiting for
     /// such a source to confirm a deletion can therefore conclude that only the response was lost.
     ///
-    /// This copy of the registry may be stale, so an incarnation that it does not know has not departed. That
-    /// applies to an unknown gid, and to a `config` in which the last known incarnation had already left. The
-    /// controller deletes a record only when no group can still need it.
+    /// This copy of the registry may be stale, so the result is false for an incarnation that it does not
+    /// know. That applies to an unknown gid, and to a `config` in which the last known incarnation had
+    /// already left. The controller deletes a record only when no group can still need it.
     pub fn has_departed(&self, gid: u64, config: u64) -> bool {
         let newest = self.group(gid).map_or(0, |group| group.incarnation);
         match self.group_at(gid, config) {

@@ -47,7 +47,8 @@ pub struct Response {
     #[prost(uint64, tag = "4")]
     pub revision: u64,
     /// For `Lock`, the fencing token, which increases with every acquisition. For a migration command, the
-    /// owner epoch, assignment number or freeze id that it created.
+    /// owner epoch, assignment number or freeze id that it created. For a step of a restore, the restore's
+    /// config.
     #[prost(uint64, tag = "5")]
     pub token: u64,
     /// The lock's holder, if the lock was acquired or the request was refused because the lock is held.

@@ -88,18 +88,17 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
 /// report is ignored.
 pub(crate) fn finish_replica_change(
     txn: &mut CtrlerTxn<'_, '_, '_>,
-    finish_replica_change: &FinishReplicaChange,
+    report: &FinishReplicaChange,
 ) -> CommandResult {
     let is_same_incarnation = |group: &&GroupRecord| {
-        (group.gid, group.incarnation) == (finish_replica_change.gid, finish_replica_change.incarnation)
+        (group.gid, group.incarnation) == (report.gid, finish_replica_change.incarnation)
     };
     let Some(group) = txn.registry.groups.iter().find(is_same_incarnation) else {
         return Ok(CommandOutput::default());
     };
     let expected: BTreeSet<u64> = group.replicas.iter().map(|replica| replica.member).collect();
-    let found: BTreeSet<u64> = finish_replica_change.members.iter().copied().collect();
-    let is_current =
-        group.change.as_ref().is_some_and(|change| finish_replica_change.revision >= change.revision);
+    let found: BTreeSet<u64> = report.members.iter().copied().collect();
+    let is_current = group.change.as_ref().is_some_and(|change| report.revision >= change.revision);
     if is_current && expected == found {
         let done = GroupRecord { change: None, ..group.clone() };
         txn.put_group(done);

@@ -77,7 +77,8 @@ proptest! {
         apply_plan(&mut shards, &first);
         let moved: BTreeSet<u32> = first.moves.iter().map(|planned| planned.shard).collect();
         prop_assert_eq!(moved.len(), first.moves.len(), "a shard must move at most once");
-        let (before, after) = (sum_of_squares(&initial, &loads, &live), sum_of_squares(&shards, &loads, &live));
+        let (before, after) =
+            (sum_of_squares(&initial, &loads, &live), sum_of_squares(&shards, &loads, &live));
         prop_assert!(first.moves.is_empty() || after < before, "{before} -> {after}");
         prop_assert!(heaviest(&shards, &loads, &live) <= heaviest(&initial, &loads, &live) + 1e-9);
         prop_assert!(!has_helpful_move(&shards, &loads, &live), "{:?}", first);
@@ -99,14 +100,20 @@ proptest! {
             }
             moves += next.moves.len();
             apply_plan(&mut shards, &next);
-            prop_assert!(moves <= 2 * planned_at_once + 8, "{moves} moves step by step, {planned_at_once} planned at once");
+            prop_assert!(
+                moves <= 2 * planned_at_once + 8,
+                "{moves} moves step by step, {planned_at_once} planned at once",
+            );
         }
         prop_assert!(!has_helpful_move(&shards, &loads, &live));
     }
 
     // Traffic fluctuates by 3% in every round, like real measurements.
     #[test]
-    fn noisy_loads_cause_no_oscillation((mut shards, loads, live) in cluster(), seeds in prop::collection::vec(any::<u64>(), 40)) {
+    fn noisy_loads_cause_no_oscillation(
+        (mut shards, loads, live) in cluster(),
+        seeds in prop::collection::vec(any::<u64>(), 40),
+    ) {
         let first = plan(&shards, &loads, &live, TOLERANCE);
         apply_plan(&mut shards, &first);
         let balanced = shards.clone();
@@ -122,13 +129,20 @@ proptest! {
             let next = plan(&shards, &jittered, &live, TOLERANCE);
             rounds += usize::from(!next.moves.is_empty());
             for planned in &next.moves {
-                prop_assert!(moved.insert(planned.shard), "shard {} moved twice, starting from {balanced:?}", planned.shard);
+                prop_assert!(
+                    moved.insert(planned.shard),
+                    "shard {} moved twice, starting from {balanced:?}",
+                    planned.shard,
+                );
             }
             apply_plan(&mut shards, &next);
         }
         // Noise can push a group just over the tolerance, or enable a move that did not help before. That may
         // cause a few more rounds of moves, but then they must stop.
-        prop_assert!(rounds <= live.len() + 1, "{rounds} rounds of moves caused by noise alone, starting from {balanced:?}");
+        prop_assert!(
+            rounds <= live.len() + 1,
+            "{rounds} rounds of moves caused by noise alone, starting from {balanced:?}",
+        );
     }
 }
 

@@ -98,21 +98,30 @@ proptest! {
         prop_assert_eq!(groups.len(), plan.changes.len(), "at most one change per group");
         for change in &plan.changes {
             let group = registry.group(change.gid).expect("the group exists");
-            prop_assert!(group.has_replica_on(change.remove) && !group.has_replica_on(change.add), "{:?}", change);
+            prop_assert!(
+                group.has_replica_on(change.remove) && !group.has_replica_on(change.add),
+                "{:?}",
+                change,
+            );
             prop_assert_eq!(health[&change.add], Health::Alive);
             prop_assert!(!registry.node(change.add).expect("in the registry").drained);
             let alive = |node: u64| health[&node] == Health::Alive;
-            let remaining = group.replicas.iter().filter(|replica| replica.node != change.remove && alive(replica.node));
+            let remaining =
+                group.replicas.iter().filter(|replica| replica.node != change.remove && alive(replica.node));
             let voters = group.replicas.iter().filter(|replica| alive(replica.node)).count();
             prop_assert!(2 * voters > group.replicas.len(), "a group without a quorum must not be changed");
-            prop_assert!(2 * (remaining.count() + 1) > group.replicas.len(), "the group would lose its quorum");
+            prop_assert!(
+                2 * (remaining.count() + 1) > group.replicas.len(),
+                "the group would lose its quorum",
+            );
             let reason = match change.cause() {
                 ChangeCause::Lost => health[&change.remove] == Health::Lost,
                 ChangeCause::Drain => registry.node(change.remove).expect("in the registry").drained,
                 ChangeCause::Zone => {
                     let mut after = registry.clone();
                     apply_change(&mut after, change);
-                    zone_conflicts(&after, after.group(change.gid).expect("in the registry")) < zone_conflicts(&registry, group)
+                    zone_conflicts(&after, after.group(change.gid).expect("in the registry"))
+                        < zone_conflicts(&registry, group)
                 }
                 _ => false,
             };
@@ -123,7 +132,10 @@ proptest! {
         let alive = registry.nodes.iter().filter(|node| health[&node.node] == Health::Alive).count();
         let counted = registry.nodes.iter()
             .filter(|node| health[&node.node] == Health::Alive || hosting.contains(&node.node)).count();
-        prop_assert!(2 * alive > counted || plan.changes.is_empty(), "changes were planned with at most half of the nodes reachable");
+        prop_assert!(
+            2 * alive > counted || plan.changes.is_empty(),
+            "changes were planned with at most half of the nodes reachable",
+        );
     }
 
     #[test]
@@ -141,19 +153,30 @@ proptest! {
                 done += 1;
             }
             let running = next.changes.len();
-            prop_assert!(running + plan(&registry, &health, 2).changes.len() <= 2, "more than two changes are in flight");
+            prop_assert!(
+                running + plan(&registry, &health, 2).changes.len() <= 2,
+                "more than two changes are in flight",
+            );
             registry.groups.iter_mut().for_each(|group| group.change = None);
             prop_assert!(done <= 2 * replicas + zones_before, "the planner does not converge");
         }
         for group in &registry.groups {
             let alive = |node: u64| health[&node] == Health::Alive;
             let quorum = 2 * group.replicas.iter().filter(|r| alive(r.node)).count() > group.replicas.len();
-            let is_target = |node: &&NodeRecord| alive(node.node) && !node.drained && !group.has_replica_on(node.node);
+            let is_target =
+                |node: &&NodeRecord| alive(node.node) && !node.drained && !group.has_replica_on(node.node);
             let free: Vec<&NodeRecord> = registry.nodes.iter().filter(is_target).collect();
-            let bad = |r: &&Replica| health[&r.node] == Health::Lost || registry.node(r.node).expect("in the registry").drained;
-            let too_few_reachable = plan(&registry, &health, 2).blockers.iter().any(|blocker| blocker.contains("are reachable"));
+            let bad = |r: &&Replica| {
+                health[&r.node] == Health::Lost || registry.node(r.node).expect("in the registry").drained
+            };
+            let too_few_reachable =
+                plan(&registry, &health, 2).blockers.iter().any(|blocker| blocker.contains("are reachable"));
             if quorum && !free.is_empty() && !too_few_reachable {
-                prop_assert_eq!(group.replicas.iter().find(bad), None, "a lost or drained replica was not replaced");
+                prop_assert_eq!(
+                    group.replicas.iter().find(bad),
+                    None,
+                    "a lost or drained replica was not replaced",
+                );
             }
         }
     }
@@ -174,14 +197,24 @@ proptest! {
         let before = replica_counts(&registry);
         let mut moves = 0;
         while let Some(change) = balance(&registry, &health, |_, _| false) {
-            let shared = |registry: &Registry| zone_conflicts(registry, registry.group(change.gid).expect("in the registry"));
+            let shared = |registry: &Registry| {
+                zone_conflicts(registry, registry.group(change.gid).expect("in the registry"))
+            };
             let (loads, before) = (replica_counts(&registry), shared(&registry));
             let load = |node: u64| loads[node as usize - 1];
-            prop_assert!(change.gid != 0 && load(change.remove) >= load(change.add) + 2, "{:?} in {:?}", change, loads);
+            prop_assert!(
+                change.gid != 0 && load(change.remove) >= load(change.add) + 2,
+                "{:?} in {:?}",
+                change,
+                loads,
+            );
             apply_change(&mut registry, &change);
             registry.groups.iter_mut().for_each(|group| group.change = None);
             prop_assert!(shared(&registry) <= before, "more replicas share a zone");
-            prop_assert!(plan(&registry, &health, 2).changes.is_empty(), "the repair planner would undo the move");
+            prop_assert!(
+                plan(&registry, &health, 2).changes.is_empty(),
+                "the repair planner would undo the move",
+            );
             moves += 1;
             prop_assert!(moves <= 100, "the planner does not converge");
         }
@@ -201,9 +234,11 @@ proptest! {
         registry in cluster(), picks in prop::collection::vec(any::<prop::sample::Index>(), 7),
         loads in prop::collection::vec(prop::option::weighted(0.95, 0u64..1000), 7),
     ) {
-        let mut leaders: BTreeMap<u64, GroupLeader> = registry.groups.iter().zip(picks.iter().zip(&loads)).map(|(group, (pick, load))| {
-            (group.gid, GroupLeader { node: group.replicas[pick.index(group.replicas.len())].node, load: *load })
-        }).collect();
+        let mut leaders: BTreeMap<u64, GroupLeader> =
+            registry.groups.iter().zip(picks.iter().zip(&loads)).map(|(group, (pick, load))| {
+                let node = group.replicas[pick.index(group.replicas.len())].node;
+                (group.gid, GroupLeader { node, load: *load })
+            }).collect();
         let pinned = BTreeSet::new();
         let can_lead = |_: &GroupRecord, _: u64| true;
         let concurrent = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 4);
@@ -216,11 +251,17 @@ proptest! {
             let group = registry.group(transfer.gid).expect("in the registry");
             prop_assert!(group.has_replica_on(transfer.to) && leaders[&transfer.gid].node == transfer.from);
             let for_count = leader_count(&leaders, transfer.from) >= leader_count(&leaders, transfer.to) + 2;
-            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, transfer.from)?.max(leader_load(leaders, transfer.to)?));
+            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| {
+                Some(leader_load(leaders, transfer.from)?.max(leader_load(leaders, transfer.to)?))
+            };
             let before = heavier(&leaders);
             leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to;
             if !for_count && !registry.node(transfer.from).expect("in the registry").drained {
-                prop_assert!(before.is_some() && heavier(&leaders) < before, "the transfer gained nothing: {:?}", transfer);
+                prop_assert!(
+                    before.is_some() && heavier(&leaders) < before,
+                    "the transfer gained nothing: {:?}",
+                    transfer,
+                );
             }
             moves += 1;
             prop_assert!(moves <= 200, "the planner does not converge");
@@ -228,9 +269,14 @@ proptest! {
         loop {
             let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 2);
             let Some(first) = next.first() else { break };
-            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?));
-            let (before, is_swap) = (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
-            next.iter().for_each(|transfer| leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to);
+            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| {
+                Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?))
+            };
+            let (before, is_swap) =
+                (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
+            for transfer in &next {
+                leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to;
+            }
             prop_assert!(!is_swap || heavier(&leaders) < before, "the swap gained nothing: {:?}", next);
             moves += next.len();
             prop_assert!(moves <= 200, "the planner does not converge");
@@ -240,14 +286,25 @@ proptest! {
             let others = group.replicas.iter().map(|replica| replica.node);
             for other in others.filter(|node| !registry.node(*node).expect("in the registry").drained) {
                 let (from_count, to_count) = (leader_count(&leaders, *node), leader_count(&leaders, other));
-                prop_assert!(from_count <= to_count + 1, "the leader of group {} should have moved to node {}", gid, other);
+                prop_assert!(
+                    from_count <= to_count + 1,
+                    "the leader of group {} should have moved to node {}",
+                    gid,
+                    other,
+                );
                 let drained = registry.node(*node).expect("in the registry").drained;
                 prop_assert!(!drained || other == *node, "a drained node leads");
                 if from_count == to_count + 1
-                    && let (Some(own), Some(from), Some(to)) = (*own, leader_load(&leaders, *node), leader_load(&leaders, other))
+                    && let (Some(own), Some(from), Some(to)) =
+                        (*own, leader_load(&leaders, *node), leader_load(&leaders, other))
                 {
                     let after = (from - own).max(to + own);
-                    prop_assert!(after + from / 8 >= from, "moving the leader of group {} to node {} would lower the peak load", gid, other);
+                    prop_assert!(
+                        after + from / 8 >= from,
+                        "moving the leader of group {} to node {} would lower the peak load",
+                        gid,
+                        other,
+                    );
                 }
             }
         }
@@ -435,7 +492,11 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
         assert_eq!(next(group, 4, Health::Suspect).changes, [], "a suspect node is not replaced");
     }
     let stuck = next(&removal, 3, Health::Lost);
-    assert_eq!((stuck.changes.len(), stuck.free_slots), (0, 1), "a blocked change uses no slot");
+    assert_eq!(
+        (stuck.changes.len(), stuck.free_slots),
+        (0, 1),
+        "a blocked change must not count toward the limit"
+    );
     assert!(stuck.blockers[0].contains("group 1 cannot finish without node 2"), "{stuck:?}");
     let enough = GroupRecord { replicas: [1, 2, 4].map(replica_on).into(), ..removal };
     assert_eq!(next(&enough, 4, Health::Lost), PlacementPlan::default(), "nodes 1 and 4 are a quorum");
@@ -554,7 +615,7 @@ fn stopped_replica_affects_only_its_group() {
     assert_eq!((changes(&both), both.free_slots), (vec![], 2), "a rollback would only restart the change");
     assert!(both.blockers[0].contains("group 2 cannot finish without node 4"), "{both:?}");
     let stuck = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
-    assert_eq!(stuck.free_slots, 2, "a change that cannot finish uses no slot: {stuck:?}");
+    assert_eq!(stuck.free_slots, 2, "a stuck change must not count toward the limit: {stuck:?}");
     let successor = next(&registry, &[(4, Health::Lost)]);
     assert_eq!(
         changes(&successor),
@@ -585,7 +646,7 @@ fn groups_without_quorum_do_not_block_other_repairs() {
     );
     registry.groups[0] = group_with_wiped_disks(1, &[1]);
     let later = plan(&registry, &health, 1);
-    assert!(later.changes.is_empty(), "the change of group 1 uses the only slot");
+    assert!(later.changes.is_empty(), "the change of group 1 already reaches the limit");
     let queued = "group 3 on node 4 will be replaced when the change of group 1 has finished";
     assert!(later.blockers.iter().any(|blocker| blocker.contains(queued)), "{later:?}");
 }

@@ -131,8 +131,12 @@ fn migration() -> impl Strategy<Value = Kind> {
         6 => frozen,
         4 => gid.clone().prop_map(|gid| M::FreezeVerified(c::GroupRef { gid })),
         1 => failure.clone().prop_map(M::Fail),
-        1 => (gid.clone(), failure).prop_map(|(gid, failure)| M::GroupFailed(c::GroupFailed { gid, failure: Some(failure) })),
-        4 => (gid, node, prop_oneof![4 => Just(0u32), 1 => 0u32..3]).prop_map(|(gid, node, previous_assignment)| M::Assign(c::Assign { gid, node, previous_assignment })),
+        1 => (gid.clone(), failure)
+            .prop_map(|(gid, failure)| M::GroupFailed(c::GroupFailed { gid, failure: Some(failure) })),
+        4 => (gid, node, prop_oneof![4 => Just(0u32), 1 => 0u32..3])
+            .prop_map(|(gid, node, previous_assignment)| {
+                M::Assign(c::Assign { gid, node, previous_assignment })
+            }),
         4 => plan,
         4 => dumped,
         2 => upload,
@@ -227,12 +231,18 @@ proptest! {
         for (command, settle) in steps {
             let response = ctrler.apply_command(command.clone());
             if command.request_id != 0 {
-                prop_assert_eq!(ctrler.apply_command(command), response, "a repeated request id must get the same response");
+                prop_assert_eq!(
+                    ctrler.apply_command(command),
+                    response,
+                    "a repeated request id must get the same response",
+                );
             }
             if settle {
                 settle_all(&mut ctrler);
             }
-            let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("expected a status") };
+            let QueryResult::Status(status) = ctrler.query(Query::Status) else {
+                panic!("expected a status")
+            };
             prop_assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_max);
         }
         settle_all(&mut ctrler);

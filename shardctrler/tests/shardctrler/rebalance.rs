@@ -69,7 +69,12 @@ proptest! {
         let remaining: BTreeSet<u64> = &old - &new;
         if !remaining.is_empty() {
             for (from, to) in moved(&shards, &rebalance(&shards, &remaining)) {
-                prop_assert!(!remaining.contains(&from) && remaining.contains(&to), "g{} to g{} on a leave", from, to);
+                prop_assert!(
+                    !remaining.contains(&from) && remaining.contains(&to),
+                    "g{} to g{} on a leave",
+                    from,
+                    to,
+                );
             }
         }
     }

@@ -21,8 +21,8 @@
 //! commands, and `reopen` simulates a restart. In the output, `g1` is a group, `n1` a node, and `m1` a member
 //! id or a migration.
 //!
-//! To regenerate the expected output, run `UPDATE_GOLDENFILES=1 cargo test --workspace --test shardctrler stories`
-//! and review every changed line.
+//! To regenerate the expected output, run
+//! `UPDATE_GOLDENFILES=1 cargo test --workspace --test shardctrler stories` and review every changed line.
 
 mod migrations;
 

@@ -2,7 +2,7 @@
 //!
 //! The target pulls the shard from the source in chunks. The base phase copies the data rows and then the
 //! session rows. The delta phase copies, in rounds, the rows that the source's change log names. When little
-//! remains, the source seals the shard, and the final chunk transfers ownership.
+//! remains, the source seals the shard, and the target serves it once it has the final chunk.
 
 use bytes::Bytes;
 

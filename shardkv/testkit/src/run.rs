@@ -162,8 +162,8 @@ impl ScheduleRunner {
                     let at = MoveId { shard: shard.get(), config: config.get() };
                     let reply = self.group(from.get()).commit(Kind::DeleteShards(at));
                     if reply.code() == Code::ReadOnly {
-                        // A frozen source has already deleted the shard, and its reply was lost. The target
-                        // retries after the thaw.
+                        // Only a settled group can be frozen, so the source has already deleted the shard,
+                        // and that reply was lost. The target retries after the thaw.
                         continue;
                     }
                     assert_eq!(reply.code(), Code::Ok, "the source must delete a shard that has arrived");

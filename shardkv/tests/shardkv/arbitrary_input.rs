@@ -89,9 +89,12 @@ fn row() -> BoxedStrategy<Row> {
     });
     let lane = number().prop_map(|client| Bytes::from([&client.to_be_bytes()[..], &[0; 4]].concat()));
     prop_oneof![
-        4 => (bytes(), prop::option::weighted(0.8, data)).prop_map(|(key, value)| Row { kind: 0, key, value }),
-        2 => (lane, prop::option::weighted(0.8, session)).prop_map(|(key, value)| Row { kind: 1, key, value }),
-        1 => (0i32..3, bytes(), prop::option::of(bytes())).prop_map(|(kind, key, value)| Row { kind, key, value }),
+        4 => (bytes(), prop::option::weighted(0.8, data))
+            .prop_map(|(key, value)| Row { kind: 0, key, value }),
+        2 => (lane, prop::option::weighted(0.8, session))
+            .prop_map(|(key, value)| Row { kind: 1, key, value }),
+        1 => (0i32..3, bytes(), prop::option::of(bytes()))
+            .prop_map(|(kind, key, value)| Row { kind, key, value }),
     ]
     .boxed()
 }
@@ -127,7 +130,8 @@ fn kind() -> BoxedStrategy<Kind> {
     prop_oneof![
         6 => (small_number(), id(), any_op(), number())
             .prop_map(|(shard, id, op, now_ms)| Kind::Write(Write { shard, id, op, now_ms })),
-        3 => (number(), prop::collection::vec(0u64..3, 0..4)).prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
+        3 => (number(), prop::collection::vec(0u64..3, 0..4))
+            .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
         5 => chunk().prop_map(Kind::InsertShards),
         2 => (small_number(), number(), cursor(), number())
             .prop_map(|(shard, config, cursor, now_ms)| Kind::Seal(Seal { shard, config, cursor, now_ms })),
@@ -136,18 +140,28 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => tick.clone().prop_map(Kind::Tick),
         1 => tick.prop_map(Kind::Expire),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
-        4 => (small_number(), number(), number(), number(), number()).prop_map(|(freeze, migration, config, lease_ms, now_ms)|
-            Kind::Freeze(Freeze { freeze: freeze.into(), migration, config, lease_ms, now_ms })),
+        4 => (small_number(), number(), number(), number(), number())
+            .prop_map(|(freeze, migration, config, lease_ms, now_ms)|
+                Kind::Freeze(Freeze { freeze: freeze.into(), migration, config, lease_ms, now_ms })),
         1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into() })),
         1 => small_number().prop_map(|freeze| Kind::RenewFreeze(RenewFreeze { freeze: freeze.into() })),
-        2 => (small_number(), number()).prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
-        1 => small_number().prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into() })),
+        2 => (small_number(), number())
+            .prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
+        1 => small_number()
+            .prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into() })),
         1 => (small_number(), small_number()).prop_map(|(restore, fresh)| {
             Kind::AbandonRestore(AbandonRestore { restore: restore.into(), fresh_config: fresh.into() })
         }),
-        2 => ((small_number(), small_number(), small_number(), number()), any::<bool>(), prop::collection::vec(row(), 0..5), number(), number()).prop_map(
+        2 => (
+            (small_number(), small_number(), small_number(), number()),
+            any::<bool>(),
+            prop::collection::vec(row(), 0..5),
+            number(),
+            number()
+        ).prop_map(
             |((restore, shard, file, batch), last, rows, counter, time_ms)| Kind::RestoreRows(RestoreRows {
-                restore: restore.into(), shard, file, batch, last, rows, counter, time_ms, floor_ms: time_ms, sideloaded: None,
+                restore: restore.into(), shard, file, batch, last, rows, counter, time_ms,
+                floor_ms: time_ms, sideloaded: None,
             })),
         1 => (small_number(), small_number()).prop_map(|(freeze, renewals)|
             Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into() })),
@@ -179,7 +193,9 @@ fn group() -> Group {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default()
+    })]
 
     #[test]
     fn arbitrary_commands_preserve_invariants(kinds in prop::collection::vec(kind(), 1..60)) {
@@ -199,7 +215,9 @@ proptest! {
         options.limits.session_rows_max = 3;
         let mut group = Group::new(options);
         group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
-        for kind in before.into_iter().filter(|kind| !matches!(kind, Kind::Reconfigure(_) | Kind::OpenRestore(_))) {
+        for kind in
+            before.into_iter().filter(|kind| !matches!(kind, Kind::Reconfigure(_) | Kind::OpenRestore(_)))
+        {
             group.commit(kind);
         }
         let freeze = Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5 };
@@ -225,7 +243,10 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_commands_preserve_invariants(kind in kind(), flips in prop::collection::vec((any::<usize>(), any::<u8>()), 1..6)) {
+    fn corrupted_commands_preserve_invariants(
+        kind in kind(),
+        flips in prop::collection::vec((any::<usize>(), any::<u8>()), 1..6),
+    ) {
         let mut bytes = Command { kind: Some(kind) }.to_bytes().to_vec();
         for (at, to) in flips {
             if !bytes.is_empty() {
@@ -243,7 +264,8 @@ proptest! {
     #[test]
     fn arbitrary_queries_do_not_panic(
         kinds in prop::collection::vec(kind(), 1..20),
-        (shard, config, cursor, seal, bytes_max) in (small_number(), number(), cursor(), any::<bool>(), any::<usize>()),
+        (shard, config, cursor, seal, bytes_max) in
+            (small_number(), number(), cursor(), any::<bool>(), any::<usize>()),
         (start, end, now_ms) in (bytes(), bytes(), number()),
     ) {
         let mut group = group();
@@ -252,7 +274,9 @@ proptest! {
         }
         let (shard, config) = (ShardId(shard), ConfigNum(config));
         group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
-        group.leader.query(Query::Scan { shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, now_ms });
+        group.leader.query(Query::Scan {
+            shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, now_ms
+        });
         group.leader.query(Query::Get { shard, key: start, now_ms });
     }
 }

@@ -107,9 +107,10 @@ fn restore(old: &TestCluster, new: &mut TestCluster) {
             for _ in 0..2 {
                 assert_eq!(group.commit(Kind::RestoreRows(batch.clone())).code(), Code::Ok, "{batch:?}");
             }
-            assert!(
-                matches!(restore_state(group, batch.file, ShardId(batch.shard)), RestoreState::Open { complete: is_complete, .. } if is_complete == batch.last)
-            );
+            assert!(matches!(
+                restore_state(group, batch.file, ShardId(batch.shard)),
+                RestoreState::Open { complete, .. } if complete == batch.last
+            ));
         }
         all.retain(|batches| batches.len() > 0);
     }
@@ -254,17 +255,29 @@ proptest! {
         prop_assert_eq!(keys(&old), keys(&new));
         new.now_ms = old.now_ms;
         for group in &mut new.groups {
-            prop_assert_eq!(group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID })).code(), Code::Ok);
+            prop_assert_eq!(
+                group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID })).code(),
+                Code::Ok
+            );
         }
         for (key, id, op, reply) in last.into_values() {
             let gid = owner(&new, &key);
             let retry = new.write(gid, &key, Some(id), op);
-            prop_assert_eq!((retry.code(), retry.version), (reply.code(), reply.version), "a retry must get the original reply");
+            prop_assert_eq!(
+                (retry.code(), retry.version),
+                (reply.code(), reply.version),
+                "a retry must get the original reply",
+            );
         }
         for row in keys(&old).into_values() {
             let gid = owner(&new, &row.key);
             let reply = new.write(gid, &row.key, None, put(&row.key, b"new", 0));
-            prop_assert!(reply.version > row.version, "versions must grow: {} after {}", reply.version, row.version);
+            prop_assert!(
+                reply.version > row.version,
+                "versions must grow: {} after {}",
+                reply.version,
+                row.version,
+            );
         }
     }
 }

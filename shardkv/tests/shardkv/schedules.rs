@@ -27,8 +27,10 @@ fn single_op() -> impl Strategy<Value = OpKind> {
         3 => (key(), value.clone(), prop_oneof![3 => Just(0), 1 => 1u64..50])
             .prop_map(|(key, value, ttl)| cluster::put(KEYS[key], &value, ttl)),
         2 => key().prop_map(|key| cluster::delete(KEYS[key])),
-        2 => (key(), prop::option::of(value.clone())).prop_map(|(key, new)| cluster::cas(KEYS[key], None, new.as_deref())),
-        1 => (key(), 0u64..20).prop_map(|(key, version)| cluster::cas(KEYS[key], Some(Expected::Version(version)), Some(b"v"))),
+        2 => (key(), prop::option::of(value.clone()))
+            .prop_map(|(key, new)| cluster::cas(KEYS[key], None, new.as_deref())),
+        1 => (key(), 0u64..20)
+            .prop_map(|(key, version)| cluster::cas(KEYS[key], Some(Expected::Version(version)), Some(b"v"))),
         1 => (key(), value).prop_map(|(key, old)| {
             cluster::cas(KEYS[key], Some(Expected::Value(cluster::to_bytes(&old))), None)
         }),
@@ -54,7 +56,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0u64..40).prop_map(|ms| Step::AdvanceTime { ms }),
         3 => prop::collection::vec(1..=GROUPS, SHARDS as usize).prop_map(|owners| Step::Config { owners }),
         8 => (0..=GROUPS).prop_map(|gid| Step::Reconfigure { gid }),
-        2 => (gid.clone(), 0..SHARDS, any::<bool>()).prop_map(|(gid, shard, lagging)| Step::Pull { gid, shard, lagging }),
+        2 => (gid.clone(), 0..SHARDS, any::<bool>())
+            .prop_map(|(gid, shard, lagging)| Step::Pull { gid, shard, lagging }),
         6 => any::<usize>().prop_map(|message| Step::Deliver { message }),
         2 => (gid.clone(), 0..SHARDS).prop_map(|(gid, shard)| Step::Seal { gid, shard }),
         2 => (gid.clone(), any::<bool>()).prop_map(|(gid, acknowledged)| Step::Delete { gid, acknowledged }),

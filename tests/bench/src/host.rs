@@ -43,7 +43,8 @@ impl HostInfo {
         let Self { cpu_model, cores, memory_mib, kernel, load_average } = self;
         let gib = *memory_mib as f64 / 1024.0;
         format!(
-            "{cores} cores ({cpu_model}), {gib:.0} GiB RAM, Linux {kernel}, initial load average {load_average}"
+            "{cores} cores ({cpu_model}), {gib:.0} GiB RAM, Linux {kernel}, \
+             initial load average {load_average}"
         )
     }
 }

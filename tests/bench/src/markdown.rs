@@ -38,8 +38,8 @@ impl ResultsPage {
         let mut text = wrap(&format!("Measured on {}. Host: {}.", self.date, self.host.describe()), "");
         let [before, after] = &self.disks;
         let setup = format!(
-            "The fsync latency of the disk ({}) was {} us (p50) and {} us (p99) before the runs, and {} us and \
-             {} us after them. {}",
+            "The fsync latency of the disk ({}) was {} us (p50) and {} us (p99) before the runs, and {} us \
+             and {} us after them. {}",
             before.file_system,
             before.fsync_p50_us,
             before.fsync_p99_us,
@@ -52,10 +52,10 @@ impl ResultsPage {
             text.push_str(&wrap(&format!("* {target}: {description}"), "  "));
         }
         let legend = format!(
-            "Latencies (p50, p99, max) are in milliseconds. CPU is the CPU time per operation in microseconds: \
-             all servers + the load generator. The ratio is Flotilla's throughput divided by that of the row's \
-             target (the median over the rounds), so above 1 Flotilla is faster. Across all runs, {} operations \
-             failed, and {} of {} consistency checks found a violation.",
+            "Latencies (p50, p99, max) are in milliseconds. CPU is the CPU time per operation in \
+             microseconds: all servers + the load generator. The ratio is Flotilla's throughput divided by \
+             that of the row's target (the median over the rounds), so above 1 Flotilla is faster. Across \
+             all runs, {} operations failed, and {} of {} consistency checks found a violation.",
             self.sum(|report| report.errors),
             self.sum(|report| report.violations),
             self.sum(|report| report.checks),
@@ -112,7 +112,8 @@ fn table_row(report: &BenchReport, ratio: &str) -> String {
     let servers = report.server_cpu_us_per_op.map_or_else(|| "?".to_owned(), |us| format!("{us:.0}"));
     let cpu = format!("{servers} + {:.0}", report.client_cpu_us_per_op);
     format!(
-        "| {op} | {clients} | {connections} | {target} | {ops_per_s:.0} | {p50} | {p99} | {max} | {cpu} | {ratio} |\n"
+        "| {op} | {clients} | {connections} | {target} | {ops_per_s:.0} | {p50} | {p99} | {max} | \
+         {cpu} | {ratio} |\n"
     )
 }
 

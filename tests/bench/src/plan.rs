@@ -122,8 +122,8 @@ impl BenchPlan {
         match self.load_mode {
             LoadMode::OpenLoop(rate) if !(rate.is_finite() && rate > 0.0 && rate <= RATE_MAX) => {
                 invalid(format!(
-                    "--rate {rate} is out of range: must be above 0 and at most {RATE_MAX} operations per second; \
-                     omit it to measure peak throughput"
+                    "--rate {rate} is out of range: must be above 0 and at most {RATE_MAX} operations per \
+                     second; omit it to measure peak throughput"
                 ))
             }
             _ => Ok(()),

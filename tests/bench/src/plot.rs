@@ -23,8 +23,9 @@ pub fn plot(rows: &[ComparisonRow]) -> String {
     let ops: Vec<Op> = Op::ALL.into_iter().filter(|op| rows.iter().any(|row| row.op == *op)).collect();
     let (width, height) = (PANEL_SIZE.0 * ops.len() as f64, PANEL_SIZE.1 * METRICS.len() as f64 + 30.0);
     let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" font-family=\"sans-serif\" \
-         font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" \
+         font-family=\"sans-serif\" font-size=\"12\">\n\
+         <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
     for (column, op) in ops.iter().enumerate() {
         for (line, metric) in METRICS.iter().enumerate() {

@@ -10,7 +10,7 @@ use crate::plan::{BenchPlan, LoadMode};
 use crate::processes::ResourceUsage;
 use crate::target::Target;
 
-/// The results of one run. Scripts rely on the JSON names of the first ten fields.
+/// The results of one run. `flotilla-lab bench --json` prints them under these field names.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct BenchReport {
     /// The system under test.

@@ -222,7 +222,8 @@ async fn fill<S: Store>(
                 Some(()) => continue,
             },
             _ = tick.tick() => {
-                on_progress(&RunProgress::Filling { done: next.load(Ordering::Relaxed).min(u64::from(plan.keys)), total: plan.keys });
+                let done = next.load(Ordering::Relaxed).min(u64::from(plan.keys));
+                on_progress(&RunProgress::Filling { done, total: plan.keys });
             }
         }
     }

@@ -89,7 +89,7 @@ pub struct ChaosOptions {
     pub seed: u64,
     /// The directory in which the run directory is created.
     pub dir: PathBuf,
-    /// The path of the history file. `None` means `record.jsonl` in the run directory.
+    /// The path of the history file. `None` means `history.jsonl` in the run directory.
     pub history_path: Option<PathBuf>,
     /// Whether to run the admin workload, which joins and removes groups and moves shards and replicas.
     pub moves: bool,
@@ -159,7 +159,8 @@ impl ChaosOptions {
         let rate = (self.rate != DEFAULT_RATE).then(|| format!(" --rate {}", self.rate));
         let flags: String = flags.iter().filter(|(given, _)| *given).map(|(_, flag)| *flag).collect();
         format!(
-            "flotilla-lab chaos --seed {} --seconds {} --nodes {} --groups {} --clients {} --faults {faults}{flags}{}{}",
+            "flotilla-lab chaos --seed {} --seconds {} --nodes {} --groups {} --clients {} --faults \
+             {faults}{flags}{}{}",
             self.seed,
             self.duration.as_secs(),
             self.nodes,

@@ -18,8 +18,8 @@ pub const SEARCH_CHECKER_NAMES: [&str; 2] = [wgl::NAME, porcupine::NAME];
 
 /// The number of undecided keys that is always tolerated.
 const UNDECIDED_KEYS_MAX: usize = 20;
-/// The undecided keys tolerated per decided key beyond [`UNDECIDED_KEYS_MAX`]. Typical runs leave 1%
-/// undecided.
+/// Above [`UNDECIDED_KEYS_MAX`], the highest tolerated ratio of undecided to decided keys. Typical runs leave
+/// 1% of the keys undecided.
 const UNDECIDED_RATIO_MAX: usize = 3;
 
 /// The verdicts of all checkers.

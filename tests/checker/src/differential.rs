@@ -307,7 +307,8 @@ fn version_checker_agrees_with_brute_force() {
         *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
     println!(
-        "{linearizable} linearizable, {not_linearizable} not; version missed {lenient}, append found {found_by_append}"
+        "{linearizable} linearizable, {not_linearizable} not; version missed {lenient}, \
+         append found {found_by_append}"
     );
     assert!(
         linearizable > 2_000 && not_linearizable > 2_000,

@@ -46,7 +46,7 @@ pub enum HistoryLine {
 /// The metadata of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// The harness: `sim`, `wire` (the simulator over TCP) or `chaos`.
+    /// The harness: `sim`, `tcp` (the simulator over TCP) or `chaos`.
     pub kind: String,
     /// The seed, if the run was generated from one.
     pub seed: Option<u64>,
@@ -249,13 +249,13 @@ pub struct JobView {
     pub id: u64,
     /// `init`, `setup`, `dump`, `upload`, `done`, `error` or `cancelled`.
     pub state: String,
-    /// Increases with every update of the job.
+    /// Increases with every update of the job. Unrelated to the registry's revision.
     pub revision: u64,
     /// The id of the job's freeze. 0 before the first freeze.
     pub freeze: u64,
     /// Whether the job may still be keeping a group read-only.
     pub frozen: bool,
-    /// The number of cleanup actions that remain.
+    /// The number of compensations (cleanup steps) that remain.
     pub pending_cleanups: u64,
     /// The epoch of the job's owner.
     pub epoch: u64,
@@ -331,7 +331,7 @@ pub struct Violation {
     /// The time at which the violation was observed. 0 if it concerns the whole run.
     pub at_ns: u64,
     /// The name of the check: one of [`crate::CHECKER_NAMES`], an invariant such as `single-owner`, or a
-    /// check of the harness such as `panic` or `liveness`.
+    /// check of the harness such as `panic`, `liveness` or `min-throughput`.
     pub check: String,
     /// A human-readable explanation.
     pub message: String,

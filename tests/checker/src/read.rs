@@ -120,7 +120,10 @@ mod tests {
             good == 1 && error.starts_with("line 3 is not a valid history line: missing field"),
             "{error}"
         );
-        let op = r#"{"client":1,"key":"k","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"reason":""}}}"#;
+        let op = concat!(
+            r#"{"client":1,"key":"k","action":{"do":"get"},"called_ns":1,"#,
+            r#""outcome":{"unknown":{"reason":""}}}"#
+        );
         assert_eq!(read(op), (1, String::new()), "an operation without the line tag");
         let (good, error) = read(&format!("{end}\n{}", &end[..end.len() / 2]));
         assert_eq!((good, &error[..]), (1, "line 2 is truncated: the history is incomplete"));

@@ -28,8 +28,8 @@ pub const TARGET_NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 4;
 const ROWS: usize = 60;
 const ROW_BYTES: usize = 1000;
-/// At this rate the base phase ([`ROWS`] times [`ROW_BYTES`]) takes three seconds. The delta phase is not
-/// rate-limited and lasts about forty commits.
+/// At this rate the base phase ([`ROWS`] times [`ROW_BYTES`]) takes three seconds. The limit applies until
+/// the seal. After [`MoveFixture::rewrite_rows`], the delta phase lasts about forty commits.
 const BYTES_PER_SECOND: u64 = 20_000;
 /// The tolerance for reported progress: a new leader may not have applied the last few chunks yet.
 const LAG_BYTES: u64 = 4 * 1024;

@@ -147,9 +147,11 @@ async fn proxy_connection(
     let (from_server, to_server) = server.into_split();
     let upstream = Forwarder { link_faults, state: state.clone(), cut: cut.clone(), from_client: true };
     let downstream = Forwarder { link_faults, state, cut: cut.clone(), from_client: false };
+    let forward_both =
+        async { tokio::join!(upstream.run(from_client, to_server), downstream.run(from_server, to_client)) };
     tokio::select! {
         () = cut.cancelled() => {}
-        _ = async { tokio::join!(upstream.run(from_client, to_server), downstream.run(from_server, to_client)) } => {}
+        _ = forward_both => {}
     }
 }
 

@@ -12,7 +12,7 @@ pub fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).expect("the time fits in u64")
 }
 
-/// Returns the id of write number `seq` on lane 0 of `client`, issued now.
+/// Returns the id of write number `seq` on lane 0 of `client`, with the current time as its first attempt.
 pub fn write_id(client: u64, seq: u64) -> WriteId {
     WriteId { client, lane: 0, seq, issued_at_ms: now_ms() }
 }

@@ -429,8 +429,14 @@ fn migration_commands() -> Vec<ctrl::Command> {
 
 fn history_examples() -> [&'static str; 3] {
     [
-        r#"{"line":"op","client":1,"key":"k","action":{"do":"swap","expected":{"version":3},"new":"v"},"called_ns":1,"returned_ns":2,"outcome":{"ok":{"done":true,"version":4}}}"#,
+        concat!(
+            r#"{"line":"op","client":1,"key":"k","action":{"do":"swap","expected":{"version":3},"new":"v"},"#,
+            r#""called_ns":1,"returned_ns":2,"outcome":{"ok":{"done":true,"version":4}}}"#,
+        ),
         r#"{"line":"run","kind":"sim","seed":7,"command":"x","version":"1","params":{"a":"b"}}"#,
-        r#"{"line":"op","client":1,"key":"\u0000ff","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"reason":"t"}}}"#,
+        concat!(
+            r#"{"line":"op","client":1,"key":"\u0000ff","action":{"do":"get"},"called_ns":1,"#,
+            r#""outcome":{"unknown":{"reason":"t"}}}"#,
+        ),
     ]
 }

@@ -32,11 +32,14 @@ const THROUGHPUT_FLOOR_PER_CLIENT: f64 = 8.0;
 const THROUGHPUT_FLOOR_RATE_FRACTION: f64 = 0.25;
 
 const AFTER_HELP: &str = "\
-As root, each node gets its own network namespace and disk. Otherwise all nodes run on 127.0.0.1, and faults that require root are skipped and listed in the output.
+As root, each node gets its own network namespace and disk. Otherwise all nodes run on 127.0.0.1, and faults \
+that require root are skipped and listed in the output.
 
-Processes, mounts, namespaces and cgroups are removed when the run ends. The run directory is kept only if the run fails. If this command is killed, its next invocation cleans up; --list-faults is enough for that.
+Processes, mounts, namespaces and cgroups are removed when the run ends. The run directory is kept only if \
+the run fails. If this command is killed, its next invocation cleans up; --list-faults is enough for that.
 
-Long runs need resources. The history takes up to 1.5 GB per million operations, in --dir unless --record is given. This command uses about 100 MB of memory per hour, and a few GB during the final checks.
+Long runs need resources. The history takes up to 1.5 GB per million operations, in --dir unless --history \
+is given. This command uses about 100 MB of memory per hour, and a few GB during the final checks.
 
 Exit codes: 0 no violations; 1 violations were found or the run failed; 2 usage error.";
 
@@ -58,7 +61,8 @@ pub struct ChaosArgs {
     #[arg(long, value_name = "N", default_value_t = 64)]
     clients: usize,
     /// Maximum operations per second across all clients, at least 50
-    #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE, value_parser = clap::value_parser!(u32).range(50..))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE)]
+    #[arg(value_parser = clap::value_parser!(u32).range(50..))]
     rate: u32,
     /// Comma-separated faults to inject: names from --list-faults, name prefixes, or `all`
     #[arg(long, default_value = "all")]
@@ -73,9 +77,9 @@ pub struct ChaosArgs {
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Write the history to this file as JSON Lines, for `check --history` and `report` [default:
-    /// record.jsonl in the run directory]
+    /// history.jsonl in the run directory]
     #[arg(long, value_name = "FILE")]
-    record: Option<PathBuf>,
+    history: Option<PathBuf>,
     /// Write an HTML report to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -110,7 +114,7 @@ pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
     let leftovers = clean_up_stale_runs();
     if !leftovers.is_empty() {
         output::stderr_line(format_args!(
-            "cleaned up after {}",
+            "removed the leftovers of earlier runs: {}",
             leftovers.iter().map(RunTag::as_str).collect::<Vec<_>>().join(", ")
         ));
     }
@@ -124,7 +128,9 @@ pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
     let mut signals = ShutdownSignals::listen()?.with_hangup()?;
     let outcome = tokio::select! {
         outcome = Box::pin(flotilla_chaos::run(&options, &capabilities)) => outcome?,
-        signal = signals.next() => return Err(exit::failure(format!("interrupted by {signal}; the cluster was shut down and the history was not checked"))),
+        signal = signals.next() => return Err(exit::failure(format!(
+            "interrupted by {signal}; the cluster was shut down and the history was not checked"
+        ))),
     };
     let skipped = skipped_faults(&args, &options, &capabilities, &outcome);
     print_outcome(common, &options, &outcome, &skipped)?;
@@ -176,7 +182,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
         require_all_faults: args.require_all_faults,
         seed: args.seed.unwrap_or_else(rand::random),
         dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
-        history_path: args.record.clone(),
+        history_path: args.history.clone(),
         moves: !args.no_moves,
         throughput_min: if args.self_check {
             0.0

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 const VIOLATIONS_SHOWN_MAX: usize = 5;
 
 const AFTER_HELP: &str = "\
-Four checkers examine the operations: version (by the versions in the replies), wgl and porcupine (by searching for a linearization), and append (by the order of appended tokens). The invariants are checked against the status reports of the nodes.
+Four checkers examine the operations: version (by the versions in the replies), wgl and porcupine (by \
+searching for a linearization), and append (by the order of appended tokens). The invariants are checked \
+against the status reports of the nodes.
 
 The file holds one JSON object per line. A line may be a bare operation:
   {\"client\":1,\"key\":\"k\",\"action\":{\"do\":\"put\",\"value\":\"v\"},\"called_ns\":10,\"returned_ns\":20,
@@ -99,8 +101,8 @@ fn to_json(result: &CheckedRun) -> Value {
         let undecided: Vec<_> =
             verdict.undecided.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect();
         json!({
-            "checker": verdict.checker, "passed": verdict.passed(), "keys": verdict.keys, "undecided": undecided,
-            "violations": verdict.violations,
+            "checker": verdict.checker, "passed": verdict.passed(), "keys": verdict.keys,
+            "undecided": undecided, "violations": verdict.violations,
         })
     };
     json!({

@@ -14,11 +14,10 @@ use serde_json::json;
 
 /// Arguments of `flotilla-lab report`.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "History files are written by `flotilla-lab chaos --record` and `flotilla-sim --record`. Each page is a \
-                  self-contained HTML file. With several histories, --output is a directory that receives index.html and one \
-                  page per history, named after its file."
-)]
+#[command(after_help = "History files are written by `flotilla-lab chaos --history` and \
+                  `flotilla-sim --history`. Each page is a self-contained HTML file. With several \
+                  histories, --output is a directory that receives index.html and one \
+                  page per history, named after its file.")]
 pub struct ReportArgs {
     /// History files to render
     #[arg(required = true)]

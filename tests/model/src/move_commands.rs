@@ -120,7 +120,7 @@ impl MoveModel {
     }
 
     /// Drops the target's partial copy when it learns that the source is past config `num`. The move must
-    /// have been aborted, because the target would no longer be pulling if it had completed.
+    /// have been aborted: had it completed, the target would no longer be pulling.
     pub(super) fn drop_aborted(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let (source, target) = (self.owner(shard_id, num - 1), self.owner(shard_id, num));
         let shard = state.shard(target, shard_id);

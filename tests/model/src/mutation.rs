@@ -63,7 +63,8 @@ pub enum MoveMutation {
     DeleteUnsealed,
     /// A source can abort a move after the seal.
     AbortSealed,
-    /// News of an aborted move also makes the target drop a later move of the same shard.
+    /// A late reply that an earlier move was aborted also makes the target drop a later move of the same
+    /// shard.
     DropIgnoresConfig,
     /// A target keeps the rows that it copied before an abort.
     DropKeepsRows,

@@ -37,7 +37,8 @@ const STEPS: [(&str, &str); 8] = [
     ("delete", probe::MOVE_DELETED),
     ("acknowledge", probe::MOVE_ACKNOWLEDGED),
 ];
-/// The faults injected into the participant.
+/// The faults injected into the participant. Despite its name, `kill` is a power cut: unsynced writes may be
+/// lost, and the node's connections hang instead of being reset.
 const FAULTS: [&str; 2] = ["kill", "pause"];
 
 /// The gids of the move's source and target groups.

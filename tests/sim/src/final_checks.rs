@@ -12,7 +12,7 @@ use crate::world::World;
 
 /// A run with fewer acknowledged operations before healing counts as idle, because it barely tests its
 /// faults. A single idle run is acceptable, since its cluster may be down nearly all the time. `runner.rs`
-/// fails a batch of seeds if most are idle.
+/// fails a batch in which most seeds are idle.
 const IDLE_ACKS_THRESHOLD: usize = 20;
 /// The time allowed for the groups' first elections, with a margin.
 const STARTUP_SECONDS: u64 = 5;
@@ -68,8 +68,8 @@ fn acks_min(plan: &SimPlan) -> usize {
     if may_stall { 0 } else { usize::try_from(seconds).unwrap_or(0) }
 }
 
-/// Checks the history and returns all violations. `healed_ns` is the time of healing, or `None` if the run
-/// was aborted.
+/// Checks the history and the dumps, and returns the violations. An unreadable or missing dump is recorded in
+/// `world` instead. `healed_ns` is the time of healing, or `None` if the run was aborted.
 pub fn check(
     world: &World,
     history: &[Operation],

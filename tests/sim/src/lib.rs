@@ -36,6 +36,12 @@
 //! therefore uses a new `Rng::fork` instead of drawing from an existing RNG, and the label of a fork is never
 //! changed, even if it uses an outdated term.
 //!
+//! # Terms
+//!
+//! The *fault phase* is step 2, which the output calls `safety`. The *operator* is a task that restarts
+//! failed nodes and replaces corrupt disks, as a person would. A *view* is the state of one node at one poll.
+//! A *batch* is a set of seeds that one command runs. A *client number* selects a client's host and RNG.
+//!
 //! # Limits
 //!
 //! There are no real processes: nodes share memory, and computation takes no simulated time. A node can still

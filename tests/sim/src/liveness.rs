@@ -48,7 +48,10 @@ fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<Strin
         let ok = voters == members && replica.digest.is_some();
         (!ok).then(|| {
             let digest = replica.digest;
-            format!("group {gid} on node {node} has voters {voters:?} (expected {members:?}) and digest {digest:x?}")
+            format!(
+                "group {gid} on node {node} has voters {voters:?} (expected {members:?}) \
+                 and digest {digest:x?}"
+            )
         })
     })
     .next()

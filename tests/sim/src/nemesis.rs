@@ -93,7 +93,7 @@ impl FaultInjector {
 
     fn record_fault(&self, since_ns: u64, kind: &str, nodes: &[HostId], detail: String, evidence: String) {
         if evidence.is_empty() {
-            // The fault had no effect. `final_checks` fails the run if that is true of all its faults.
+            // The fault had no effect. `final_checks` fails a run with many such faults and no effective one.
             return self.world.count(&format!("{NO_EFFECT_PREFIX}{kind}"), 1);
         }
         let nodes = nodes.to_vec();
@@ -314,7 +314,7 @@ impl FaultInjector {
     }
 
     /// Corrupts or wipes a disk. The victim is always the same host, so that no group loses data on more than
-    /// a minority of its replicas.
+    /// one of its replicas.
     async fn corrupt_or_wipe(&self, class: FaultClass) {
         let id = self.world.plan.disk_loss_host;
         let since = self.world.stopwatch.now_ns();

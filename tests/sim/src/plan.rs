@@ -43,7 +43,7 @@ pub enum FaultClass {
     Store,
 }
 
-/// All fault classes. The order determines what recorded seeds draw.
+/// All fault classes. Do not reorder them, because that would change the plans of recorded seeds.
 pub const FAULT_CLASSES: [FaultClass; 10] = [
     FaultClass::Crash,
     FaultClass::Pause,
@@ -97,7 +97,7 @@ pub struct SimPlan {
     pub admins: usize,
     /// The workload options. Their client count is replaced by `clients`.
     pub workload: workload::WorkloadOptions,
-    /// The minimum and maximum fsync latency of a healthy disk.
+    /// The minimum and maximum latency of a Raft log write on a healthy disk (see `DiskFaults::sync_ms`).
     pub sync_ms: (u64, u64),
     /// Whether fsync reports success without doing anything.
     pub fake_fsync: bool,
@@ -449,13 +449,15 @@ mod tests {
             let SimPlan { nodes, classes, fault_duration, disk_loss_host, admin_interval, .. } =
                 SimPlan::from_seed(seed, &Overrides::default());
             format!(
-                "{nodes} nodes, {classes:?} for {fault_duration:?}, disk loss on {disk_loss_host}, {admin_interval:?}"
+                "{nodes} nodes, {classes:?} for {fault_duration:?}, disk loss on {disk_loss_host}, \
+                 {admin_interval:?}"
             )
         };
         let expected = [
             "5 nodes, {} for 11.006s, disk loss on 5, 50ms..300ms",
             "4 nodes, {Wipe} for 17.528s, disk loss on 2, 50ms..300ms",
-            "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Failpoints} for 11.104s, disk loss on 3, 50ms..1.5s",
+            "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Failpoints} for 11.104s, \
+             disk loss on 3, 50ms..1.5s",
         ];
         assert_eq!([1058, 900_000_076, 1_795_178_933_096].map(describe_seed), expected);
     }

@@ -155,6 +155,7 @@ impl RunError {
     }
 }
 
+/// Runs all phases before the final checks, and returns the time of healing.
 async fn run_phases(
     world: &Arc<World>,
     context: &WorkloadContext,
@@ -374,7 +375,8 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
     RunOutcome { lines, violations, hash: world.trace.hash(), simulated, acked, counts }
 }
 
-/// Counts the controller's migration jobs by state and error code.
+/// Counts the controller's migration jobs by state and error code, and records a violation for each job that
+/// failed with `freeze_broken`.
 fn count_jobs(world: &World) {
     let views = observe::poll_nodes(world, false);
     let jobs = views.iter().flat_map(|view| view.replicas.iter().flatten()).map(|replica| &replica.jobs);
@@ -389,7 +391,7 @@ fn count_jobs(world: &World) {
             // expire.
             world.record_violation(
                 "dump-consistency",
-                format!("migration {} reports that a group was written to while frozen", job.id),
+                format!("migration {} failed because a group did not stay frozen", job.id),
             );
         }
         if job.epoch > 1 {

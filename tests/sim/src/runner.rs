@@ -52,15 +52,17 @@ impl SeedSummary {
 
 /// The batch size from which every sometimes-assertion must have been hit.
 ///
-/// It is ten times the mean number of seeds per hit, so a batch misses an event by chance once in e^10, or
-/// 22,000, runs. The mean is assumed to be at most 10 seeds: in a sample of 134 seeds most events were
-/// counted at least 166 times, and in another of 83 every kind of fault took effect in at least 11, except
-/// for the three in `RARE_EVENT_SEEDS_MIN`.
+/// An ordinary event is assumed to occur in at least one seed of 10, so a batch of this size misses it by
+/// chance at most once in e^10, or 22,000, batches. Two samples support the assumption: in 134 seeds most
+/// events were counted at least 166 times, and in 83 seeds every kind of fault took effect in at least 11,
+/// except for the three faults in `RARE_EVENT_SEEDS_MIN`.
 const COVERAGE_SEEDS_MIN: u64 = 100;
 
-/// The minimum batch sizes for rarer events. The first five were counted 24 to 41 times in 134 seeds,
-/// sometimes repeatedly in one seed, and are assumed to occur in one seed of 30. The same is assumed for the
-/// three faults, which usually have no effect. The last was counted 8 times in 2,043 seeds.
+/// The minimum batch sizes for rarer events, again about ten times the mean number of seeds per hit.
+///
+/// The first five were counted 24 to 41 times in 134 seeds, sometimes repeatedly in one seed, and are assumed
+/// to occur in one seed of 30. The same is assumed for the three faults, which usually have no effect. Freeze
+/// timeouts were counted 8 times in 2,043 seeds.
 const RARE_EVENT_SEEDS_MIN: [(&str, u64); 9] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
@@ -307,7 +309,8 @@ impl RunnerResults {
     fn headline(&self) -> String {
         let seconds = self.elapsed.as_secs_f64().max(0.001);
         format!(
-            "{} seeds in {seconds:.0} s ({:.1} a minute), {:.2} simulated hours, {} operations acknowledged, {} failed",
+            "{} seeds in {seconds:.0} s ({:.1} a minute), {:.2} simulated hours, \
+             {} operations acknowledged, {} failed",
             self.seeds,
             self.seeds as f64 * 60.0 / seconds,
             self.simulated.as_secs_f64() / 3600.0,

@@ -58,9 +58,9 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     world.count("late_registrations", 1);
 }
 
-/// Replays acknowledged writes until `deadline`, from another client, seconds later, to the current leaders.
-/// This models a process that resumes the session of another. The history checkers detect a write that is
-/// applied twice.
+/// Replays acknowledged writes until `deadline`. Each is sent with its original write id, but from another
+/// host and up to seconds later, to the current leaders. The history checkers detect a write that is applied
+/// twice.
 pub async fn replay_writes(world: Arc<World>, rng: Rng, deadline: Instant) {
     world.net.writes.enable();
     // A replay that is in flight at the deadline is abandoned.
@@ -89,7 +89,7 @@ async fn replay_write(world: &Arc<World>, write: CommandRequest) {
         let response = timeout(RPC_TIMEOUT, grpc.command(with_identity(request, Some(CLUSTER)))).await;
         let response = response.ok().and_then(Result::ok);
         let code = response.and_then(|response| response.into_inner().reply).map(|reply| reply.code());
-        // These codes mean that the write reached the owner's session table.
+        // These codes mean that the serving group checked the write against its sessions.
         if matches!(code, Some(Code::Ok | Code::SessionExpired)) {
             world.count("late_writes", 1);
         }

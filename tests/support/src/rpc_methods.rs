@@ -45,7 +45,8 @@ fn parse_methods(text: &str) -> Vec<Method> {
 
 #[test]
 fn parses_streaming_methods_and_skips_comments() {
-    let text = "package flotilla.x.v1; // rpc No(A) returns (B);\nservice S {\n  rpc M(stream A) returns (stream B);\n}";
+    let text = "package flotilla.x.v1; // rpc No(A) returns (B);\n\
+        service S {\n  rpc M(stream A) returns (stream B);\n}";
     let found = parse_methods(text);
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].path, "/flotilla.x.v1.S/M");

@@ -182,7 +182,8 @@ fn request_bytes(port: u16, request_line: &str, body: &[u8]) -> Option<Vec<u8>> 
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     let length = body.len();
     let head = format!(
-        "{request_line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+        "{request_line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n\
+         Connection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).ok()?;
     stream.write_all(body).ok()?;

@@ -163,7 +163,7 @@ fn random_replica_change(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
         (Ordering::Less, _) | (Ordering::Equal, 0) => {
             rng.pick(&free).map(|node| AdminOp::AddReplica(gid, *node))
         }
-        // Always choose the newest replica, so that two admins with the same view do not remove one each.
+        // Always remove the newest replica, so that two concurrent admins choose the same one.
         (Ordering::Greater, 0 | 1) => {
             let newest = group.replicas.iter().max_by_key(|replica| replica.member);
             newest.map(|replica| AdminOp::RemoveReplica(gid, replica.node))

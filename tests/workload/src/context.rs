@@ -10,7 +10,7 @@ use flotilla_env::Environment;
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
 
-/// Creates the environment for a client number.
+/// Creates the environment for a client number (see the crate documentation).
 type EnvFactory = Arc<dyn Fn(u64) -> Environment + Send + Sync>;
 
 /// The connection options, clock and history sink of a run. Cheap to clone.

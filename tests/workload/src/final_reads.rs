@@ -19,7 +19,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The error returned when some keys cannot be read in time. A healed cluster must serve every key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} keys could not be read within {:.1} s, including {}: {reason}", keys.len(), timeout.as_secs_f64(), keys[0])]
+#[error(
+    "{} keys could not be read within {:.1} s, including {}: {reason}",
+    keys.len(),
+    timeout.as_secs_f64(),
+    keys[0]
+)]
 pub struct FinalReadError {
     /// The keys that were not read. Never empty.
     pub keys: Vec<String>,

@@ -24,6 +24,10 @@
 //!   and timestamps, a scan as a read of each key in its range, and a TTL expiry as a delete that may happen
 //!   at any time.
 //!
+//! Clients are identified in two ways. The *client number* is fixed for a worker and selects its environment,
+//! which in the simulator means its host. The *logical client id* appears in the history, like a Jepsen
+//! process.
+//!
 //! [`views`] converts node status reports for the history.
 //!
 //! Not generated: batches that repeat a key, keys-only scans and compare-and-sets with a TTL.

@@ -32,7 +32,7 @@ pub struct WorkloadOptions {
     /// The size range of the values of puts and compare-and-sets. A value starts with a unique token, even if
     /// that makes it longer.
     pub value_bytes: Range<u64>,
-    /// The range of the random minimum interval between the starts of a worker's operations.
+    /// The range from which the minimum interval between the starts of a worker's operations is drawn.
     pub think_time: Range<Duration>,
     /// The limit on operations per second for all workers together, or `None` for no limit.
     pub rate: Option<u32>,

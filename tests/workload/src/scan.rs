@@ -18,7 +18,8 @@ use crate::execute;
 use crate::keys::KeyRange;
 
 /// The timeout for a whole scan. A scan reads every shard, so one unavailable shard delays the recorded reads
-/// of all the others. The timeout keeps those from appearing unavailable too.
+/// of all the others. Without the timeout, the availability check would report those shards as unavailable
+/// too.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Scans `range` in pages of `page_size` rows. Returns no operations if the scan fails or times out.

@@ -59,8 +59,8 @@ pub(super) fn check_assigned(job: &Job, gid: u64, assignment: u64) -> Result<(),
     Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
-/// Appends files to a group's plan. `plan.offset` makes the command idempotent. A command without files only
-/// records that the worker has taken its checkpoint.
+/// Appends files to a group's plan. `plan.offset` makes the command idempotent. The command also marks the
+/// group as pinned, so a worker sends one without files to report that it has taken its checkpoint.
 pub(super) fn record_planned_files(
     store: &mut impl JobStore,
     command: &Command,

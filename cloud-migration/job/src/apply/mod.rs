@@ -26,7 +26,7 @@ pub struct ApplyResult {
     /// The id of the affected job, or 0 if there is none.
     pub id: u64,
     /// The new epoch for `Claim`, the assignment number for `Assign`, the freeze id for `PinConfig`, and the
-    /// restore's config number for `Restore`.
+    /// restore's config number for `Restore`. Other commands return their own epoch or 0.
     pub token: u64,
     /// The number of jobs cancelled for `Cancel`. For `Restore`, 1 if the restore is published and 0
     /// otherwise.

@@ -84,8 +84,8 @@ fn open(
 }
 
 /// Returns the restore that `request` refers to. Id 0 matches any open restore. All attempts to restore one
-/// dump share an id, so the config number must match too. This fences a coordinator that has not noticed that
-/// its attempt was abandoned and a new one started.
+/// dump share an id, so the config number must match too. This fences a driver (the node that coordinates the
+/// restore) that has not noticed that its attempt was abandoned and a new one started.
 fn matching_restore(
     request: &RestoreAction,
     latest: Option<RestoreRecord>,

@@ -4,7 +4,7 @@
 //! ```text
 //!   all files dumped --fail--> error, files kept --retry--> the new job inherits files and verified freeze
 //!                                   |
-//!                                   `--another job starts, or this one is forgotten--> nodes delete the files
+//!                                   `--a new job starts, or Forget--> nodes delete the files
 //! ```
 
 use crate::apply::{log_event, save_job, termination};

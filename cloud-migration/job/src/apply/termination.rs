@@ -56,8 +56,8 @@ pub(super) fn record_group_failure(
     let mut failure = validated_failure(&failed.failure.clone().unwrap_or_default(), job.state())?;
     let group = super::freeze::group_mut(job, failed.gid)?;
     if failure.code == "freeze_broken" && group.freeze_verified {
-        // The freeze was verified, so it held for as long as required. This node merely tried to read the
-        // group after the thaw.
+        // The freeze was verified, so it held for as long as required. The worker merely tried to take its
+        // checkpoint after the thaw, which is handled like a lost checkpoint.
         "pin_lost".clone_into(&mut failure.code);
     }
     if failure.code == "pin_lost" {

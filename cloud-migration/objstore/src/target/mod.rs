@@ -132,7 +132,7 @@ impl S3Op<'_> {
             Self::Head => format!("reading the metadata of {key}"),
             Self::Delete => format!("deleting {key}"),
             Self::Create => format!("starting the multipart upload of {key}"),
-            // Part number 0 stands for an unspecified one of several concurrent parts.
+            // The caller passes part number 0 if it does not know which of its concurrent parts failed.
             Self::Part { number: 0, .. } => format!("uploading a part of {key}"),
             Self::Part { number, .. } => format!("uploading part {number} of {key}"),
             Self::ListParts { .. } => format!("listing the parts of {key}"),

@@ -67,8 +67,7 @@ pub const PART_BYTES_MAX: u64 = 5 << 30;
 pub struct UploadLimits {
     /// Files larger than this use a multipart upload. The default is 100 MB.
     pub multipart_bytes: u64,
-    /// The part size. It is increased for a file that would exceed [`PARTS_MAX`] parts. The default is 16
-    /// MiB.
+    /// The part size, 16 MiB by default. It is increased for a file that would exceed [`PARTS_MAX`] parts.
     pub part_bytes: u64,
     /// The maximum number of PUT requests in flight across all files. The default is 4.
     pub parallel_parts: usize,

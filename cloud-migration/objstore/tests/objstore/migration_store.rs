@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Shorter than the server's 10 s header read timeout, so a connection closed within it was evicted.
-const PROMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn idle_connections_do_not_block_clients() {
@@ -41,11 +41,11 @@ async fn idle_connections_do_not_block_clients() {
         }
         client.check_writable().await.unwrap();
         let read =
-            timeout(PROMPT_TIMEOUT, idle_connections[0].read_u8()).await.expect("the oldest is evicted");
+            timeout(CLOSE_TIMEOUT, idle_connections[0].read_u8()).await.expect("the oldest is evicted");
         assert!(read.is_err(), "the incomplete request {sent:?} got a response");
     }
     stop.cancel();
-    timeout(PROMPT_TIMEOUT, serving).await.expect("idle connections do not delay shutdown").unwrap().unwrap();
+    timeout(CLOSE_TIMEOUT, serving).await.expect("idle connections do not delay shutdown").unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -269,8 +269,8 @@ async fn migration_store_requires_token_and_urls_expire() {
     .await;
     assert!(events.retries.lock().contains(&flotilla_objstore::FailureClass::Denied), "no URL expired");
     let other = Location { external_id: Some("0".repeat(32)), ..location };
-    let error = with("open sesame", &other).has_manifest().await.unwrap_or(false);
-    assert!(!error);
+    let has_manifest = with("open sesame", &other).has_manifest().await.unwrap_or(false);
+    assert!(!has_manifest);
     assert!(with("open sesame", &other).put("x", "x".into(), false).await.is_err());
 }
 

@@ -113,8 +113,8 @@ async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
 fn should_revoke_lease(job: &Job, node: u64, unrenewed_for: Duration) -> bool {
     // A lease held by this node dates from before a restart, or from an owner that has just stopped.
     let is_own_lease = job.owner.is_some_and(|owner| owner.node == node);
-    // The job has ended but still blocks writes, and thawing twice is harmless. The other cleanup steps still
-    // wait, until `OwnerLoop::cleanup_not_before`.
+    // If the job has ended but groups are still frozen, take over at once: writes are blocked, and a thaw by
+    // two owners is harmless. The other cleanup steps wait until `OwnerLoop::cleanup_not_before`.
     let urgent = job.state().is_terminal() && job.holds_freeze();
     is_own_lease || urgent || unrenewed_for >= OWNER_LEASE
 }
@@ -205,11 +205,19 @@ impl OwnerLoop {
                 Some(response) = renewals.next() => match response {
                     Ok(sent) => renewed = renewed.max(sent),
                     Err(error) if error.is_terminal_or_fenced() => {
-                        return warn!(migration = job.id, %error, "lease renewal refused; this node stops owning the migration");
+                        return warn!(
+                            migration = job.id,
+                            %error,
+                            "lease renewal refused; this node stops owning the migration"
+                        );
                     }
-                    Err(error) => debug!(migration = job.id, %error, "cannot renew the owner's lease; will retry"),
+                    Err(error) => {
+                        debug!(migration = job.id, %error, "cannot renew the owner's lease; will retry");
+                    }
                 },
-                Some((task, outcome)) = self.running.next() => self.on_task_finished(&job, task, outcome).await,
+                Some((task, outcome)) = self.running.next() => {
+                    self.on_task_finished(&job, task, outcome).await;
+                }
                 () = wait_for_change(&mut progress) => {}
                 () = sleep(POLL_INTERVAL) => {}
             }
@@ -285,7 +293,11 @@ impl OwnerLoop {
                     "owner task failed; failing the migration"
                 );
                 if let Err(error) = self.owner.propose(Kind::Fail(failure)).await {
-                    debug!(migration = self.owner.id, %error, "cannot record the failure in the job; will retry");
+                    debug!(
+                        migration = self.owner.id,
+                        %error,
+                        "cannot record the failure in the job; will retry"
+                    );
                     self.delayed.push((task, Instant::now() + TASK_RETRY_DELAY));
                 }
             }

@@ -53,8 +53,9 @@ impl StallDetector {
         previous.2 = previous.2.max(stall_timeout(job, to_plan > 0, status));
         (stalled_for > previous.2).then(|| {
             format!(
-                "node {node} is responding, but its dump of group {gid} has made no progress for {} s: check its log, \
-                 its disk and its connection to the controller, then retry; raise --node-timeout-ms to wait longer",
+                "node {node} is responding, but its dump of group {gid} has made no progress for {} s: check \
+                 its log, its disk and its connection to the controller, then retry; raise --node-timeout-ms \
+                 to wait longer",
                 stalled_for.as_secs()
             )
         })

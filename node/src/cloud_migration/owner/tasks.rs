@@ -95,7 +95,13 @@ impl JobOwner {
         let (state, progress) = (job.state(), job.progress);
         info!(migration = job.id, epoch = self.epoch, %state, progress, "migration entered a new state");
         if let Some(error) = job.error.as_ref().filter(|_| state == JobState::Error) {
-            warn!(migration = job.id, code = error.code, phase = %error.phase(), message = error.message, "migration failed");
+            warn!(
+                migration = job.id,
+                code = error.code,
+                phase = %error.phase(),
+                message = error.message,
+                "migration failed"
+            );
         }
         if state.is_terminal() {
             let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
@@ -251,7 +257,8 @@ impl JobOwner {
             }
             Ok(false) => {
                 let message = format!(
-                    "group {gid} was thawed or written to during the freeze: the dump would not be consistent; retry the migration"
+                    "group {gid} was thawed or written to during the freeze: the dump would not be \
+                     consistent; retry the migration"
                 );
                 TaskOutcome::Fail(job_failure("freeze_broken", job, message, true))
             }
@@ -290,7 +297,11 @@ impl JobOwner {
             match target::open_fail_fast(&self.env, job)?.abort_empty_uploads(&job.directory()).await {
                 Ok(aborted) => self.metrics.add_aborted_uploads(aborted),
                 Err(error) => {
-                    warn!(migration = job.id, %error, "cannot abort empty multipart uploads; remove them with `flotilla migration gc`")
+                    warn!(
+                        migration = job.id,
+                        %error,
+                        "cannot abort empty multipart uploads; remove them with `flotilla migration gc`"
+                    )
                 }
             }
             let target = target::open(&self.env, job)?;
@@ -303,7 +314,8 @@ impl JobOwner {
             Ok(()) => self.advance(JobState::Done).await,
             Err(error @ (ObjstoreError::NotFound { .. } | ObjstoreError::ManifestMismatch { .. })) => {
                 let message = format!(
-                    "an uploaded object is missing or was changed ({error}): check what else writes to or deletes from the target, then retry"
+                    "an uploaded object is missing or was changed ({error}): check what else writes to or \
+                     deletes from the target, then retry"
                 );
                 TaskOutcome::Fail(job_failure(error.code(), job, message, true))
             }

@@ -102,7 +102,7 @@ impl Importer {
             match peers.call(gid, config, |peer| peer.restore(request.clone())).await {
                 Ok(response) if response.code() == Code::Ok => return Ok(response),
                 Ok(response) => {
-                    let message = format!("group {gid} answered {:?}: {}", response.code(), response.message);
+                    let message = format!("group {gid} replied {:?}: {}", response.code(), response.message);
                     if matches!(response.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
                         return Err(RestoreError::Refused(message));
                     }

@@ -90,8 +90,8 @@ pub enum RestoreError {
     /// Wraps an error that is transient, or that the operator can fix. The imported data is kept, so that the
     /// restore can resume.
     #[error(
-        "{0}; the restore stays open and the cluster serves no requests: run the same command again to resume it, \
-         or abandon it with `flotilla restore --abandon`"
+        "{0}; the restore stays open and the cluster serves no requests: run the same command again to \
+         resume it, or abandon it with `flotilla restore --abandon`"
     )]
     LeftOpen(Box<Self>),
 }

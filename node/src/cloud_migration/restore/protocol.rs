@@ -67,7 +67,8 @@ impl RestoreRun {
             let (num, opened_at) = (restore.importer.config.num, opened.token);
             if num > opened_at {
                 let message = format!(
-                    "the restore opened at config {opened_at} has ended, and the cluster is now at config {num}; run `flotilla restore` again"
+                    "the restore opened at config {opened_at} has ended, and the cluster is now at config \
+                     {num}; run `flotilla restore` again"
                 );
                 return Err(RestoreError::Refused(message));
             }
@@ -229,7 +230,11 @@ impl RestoreRun {
             Ok(())
         };
         let timed_out = |_| {
-            ActionError("the restore is published, but some groups do not serve it yet; they will catch up by themselves".to_owned())
+            ActionError(
+                "the restore is published, but some groups do not serve it yet; they will catch up by \
+                 themselves"
+                    .to_owned(),
+            )
         };
         timeout(PUBLISH_TIMEOUT, served).await.map_err(timed_out)?
     }

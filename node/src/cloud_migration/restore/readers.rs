@@ -1,8 +1,8 @@
 //! Delegates each large file to the node that leads the group which imports it.
 //!
 //! The file then crosses the network only compressed, and all nodes read in parallel. Delegation is only an
-//! optimisation: afterwards the driver asks the shards what they have and imports the rest itself, so only
-//! the driver's errors fail a restore.
+//! optimisation: afterwards the driver queries the shards' progress and imports any missing batches itself,
+//! so only the driver's errors fail a restore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,8 +112,16 @@ impl<'r> ReaderPool<'r> {
             self.delegated_files.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        let hint = "the restore continues more slowly; check that the node is running, has the credentials and can reach the object store";
-        tracing::warn!(address, file = file.key, %error, cooldown_s = FAILURE_COOLDOWN.as_secs(), hint, "delegated read failed; the driver reads that node's files during the cooldown");
+        let hint = "the restore continues more slowly; check that the node is running, has the credentials \
+            and can reach the object store";
+        tracing::warn!(
+            address,
+            file = file.key,
+            %error,
+            cooldown_s = FAILURE_COOLDOWN.as_secs(),
+            hint,
+            "delegated read failed; the driver reads that node's files during the cooldown"
+        );
         if let Some(reader) = self.nodes.lock().get_mut(address) {
             reader.cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
         }
@@ -176,7 +184,8 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
     let ReadFileRequest { dump, restore, config: num, batching_version, shards, index, file } = request;
     if batching_version != u32::from(BATCHING_VERSION) || shards > SHARDS_MAX {
         let message = format!(
-            "unsupported batching version {batching_version} or shard count {shards}: this node supports version {BATCHING_VERSION} and at most {SHARDS_MAX} shards"
+            "unsupported batching version {batching_version} or shard count {shards}: this node supports \
+             version {BATCHING_VERSION} and at most {SHARDS_MAX} shards"
         );
         return Err(RestoreError::Refused(message));
     }

@@ -35,9 +35,9 @@ const ROW_OVERHEAD_BYTES: usize = 256;
 /// The maximum number of restores that this node drives concurrently. Any client can start one, and each
 /// holds an object store client and a manifest in memory, even after its client has disconnected.
 const CONCURRENT_RESTORES_MAX: usize = 8;
-/// The maximum number of delegated files that this node reads concurrently. Delegated files are large, so
-/// this is twice what one driver requests. The slack covers the reads of a failed driver, which take a moment
-/// to end.
+/// The maximum number of delegated files that this node reads concurrently. A driver counts each delegated
+/// file twice towards [`CONCURRENT_FILES_MAX`], so it requests at most half as many. The slack covers the
+/// reads of a failed driver, which take a moment to end.
 const DELEGATED_FILES_MAX: usize = CONCURRENT_FILES_MAX;
 
 /// The server side of `RestoreService`.
@@ -69,7 +69,8 @@ impl RestoreService for RestoreHandler {
         // limit.
         if permit.is_none() && !request.abandon {
             let message = format!(
-                "this node is already running the maximum of {CONCURRENT_RESTORES_MAX} restores: retry when one has finished"
+                "this node is already running the maximum of {CONCURRENT_RESTORES_MAX} restores: retry when \
+                 one has finished"
             );
             return Err(Status::resource_exhausted(message));
         }

@@ -55,6 +55,7 @@ impl HeartbeatReceiver {
 
     async fn next_replies(&mut self) -> Option<Vec<pb::HeartbeatReply>> {
         loop {
+            let has_capacity = self.pending.len() <= PENDING_REPLIES_MAX;
             tokio::select! {
                 biased;
                 Some(first) = self.pending.next() => {
@@ -67,7 +68,7 @@ impl HeartbeatReceiver {
                     }
                     return Some(replies);
                 }
-                message = self.heartbeats.message(), if self.pending.len() <= PENDING_REPLIES_MAX => self.dispatch(message.ok()??),
+                message = self.heartbeats.message(), if has_capacity => self.dispatch(message.ok()??),
                 () = sleep_until(self.hello_deadline), if self.last_heartbeat.is_empty() => return None,
             }
         }

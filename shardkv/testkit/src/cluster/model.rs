@@ -49,7 +49,10 @@ fn model_reply(code: Code, version: u64) -> ModelReply {
 /// Returns whether `op` is a get or a batch of gets.
 pub fn is_read(op: &OpKind) -> bool {
     matches!(op, OpKind::Get(_))
-        || matches!(op, OpKind::Batch(batch) if batch.ops.iter().all(|op| matches!(op.kind, Some(OpKind::Get(_)))))
+        || matches!(
+            op,
+            OpKind::Batch(batch) if batch.ops.iter().all(|op| matches!(op.kind, Some(OpKind::Get(_))))
+        )
 }
 
 impl ShardModel {

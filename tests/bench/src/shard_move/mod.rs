@@ -48,7 +48,7 @@ use report::MoveStats;
 const TAG: &str = "{bench-move}";
 /// The size of the prefilled values.
 const FILL_VALUE_BYTES: usize = 8 * 1024;
-/// The number of keys written in other shards, and the least that the moving shard gets by default.
+/// The number of keys written in the other shards, and the default minimum for the moving shard.
 const KEYS_MIN: u32 = 1000;
 /// The maximum number of keys written in the moving shard.
 const KEYS_MAX: u32 = 10_000_000;
@@ -210,7 +210,8 @@ impl ShardMover {
         }
         let (shard, seconds) = (self.shard, STALL_TIMEOUT.as_secs());
         Err(BenchError::Move(format!(
-            "shard {shard} {problem}, and no data was copied for {seconds} s: run `flotilla status` to find the cause"
+            "shard {shard} {problem}, and no data was copied for {seconds} s: \
+             run `flotilla status` to find the cause"
         )))
     }
 
@@ -222,8 +223,8 @@ impl ShardMover {
         replicas.filter_map(|shard| shard.moving).map(|moving| moving.bytes_done).max().unwrap_or(0)
     }
 
-    /// Returns the largest growth of any node's memory over its level after prefilling, in MiB, at its peak
-    /// since the previous call.
+    /// Returns the largest growth of any node's memory in MiB: its peak since the previous call, minus its
+    /// level after prefilling.
     fn memory_mib(&self) -> Option<f64> {
         let (base, sampler) = self.memory.as_ref()?;
         let peak = sampler.usage_since(base).memory_mib();

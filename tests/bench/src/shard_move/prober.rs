@@ -101,7 +101,7 @@ pub struct Window {
 /// The result of reading back the watched keys.
 #[derive(Clone, Debug)]
 pub struct VerifyResult {
-    /// The number of keys verified.
+    /// The number of keys that were read back and verified.
     pub checks: u64,
     /// The number of violations found.
     pub violations: u64,

@@ -41,10 +41,10 @@ impl fmt::Display for MoveStats {
         let [moving, others] = &self.during;
         write!(
             f,
-            "served by target after {:.2} s, settled after {:.2} s, cutover {:.1} ms; moving shard: longest gap \
-             {:.1} ms (baseline {:.1} ms); other shards: longest gap {:.1} ms ({:.1} ms), longest single-group \
-             gap {:.1} ms ({:.1} ms), p99 {:.1} ms ({:.1} ms), gaps over 15 ms {} ({}); longest host stall \
-             {:.1} ms ({:.1} ms)",
+            "served by target after {:.2} s, settled after {:.2} s, cutover {:.1} ms; \
+             moving shard: longest gap {:.1} ms (baseline {:.1} ms); \
+             other shards: longest gap {:.1} ms ({:.1} ms), longest single-group gap {:.1} ms ({:.1} ms), \
+             p99 {:.1} ms ({:.1} ms), gaps over 15 ms {} ({}); longest host stall {:.1} ms ({:.1} ms)",
             self.served_after.as_secs_f64(),
             self.settled_after.as_secs_f64(),
             ms(self.cutover),

@@ -82,8 +82,8 @@ impl AnyStore {
     }
 }
 
-// The futures are boxed because they are moved before their first poll. Unboxed, every call would copy as
-// many bytes as the largest of the three futures has.
+// The futures are boxed to keep the combined future small. Unboxed, it would be as large as the largest of
+// the three, and every call would copy that many bytes when it moves the future.
 macro_rules! dispatch {
     ($store:expr, $inner:ident => $call:expr) => {
         match $store {

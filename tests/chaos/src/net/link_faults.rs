@@ -14,8 +14,8 @@ pub(crate) enum LinkFault {
     /// Data is forwarded immediately.
     #[default]
     Healthy,
-    /// Each chunk is delayed by a random duration in this range. Order is preserved within a connection but
-    /// not across connections.
+    /// Each chunk of data (one read from the socket) is delayed by a random duration in this range. Order is
+    /// preserved within a connection but not across connections.
     Delayed(Range<Duration>),
     /// Data is held until the fault changes. New connections are accepted but not forwarded.
     Stalled,

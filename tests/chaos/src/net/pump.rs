@@ -41,7 +41,12 @@ pub(crate) async fn relay(mut downstream: TcpStream, mut upstream: TcpStream, li
         let (upstream_read, upstream_write) = upstream.split();
         tokio::select! {
             () = closed.cancelled() => false,
-            () = async { tokio::join!(forward.run(downstream_read, upstream_write), reverse.run(upstream_read, downstream_write)); } => false,
+            () = async {
+                tokio::join!(
+                    forward.run(downstream_read, upstream_write),
+                    reverse.run(upstream_read, downstream_write)
+                );
+            } => false,
             () = wait_for_reset(&mut forward_fault) => true,
             () = wait_for_reset(&mut reverse_fault) => true,
         }

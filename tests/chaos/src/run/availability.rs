@@ -27,8 +27,8 @@ const ONE_NODE_DOWN_SLOWDOWN_MAX: f64 = 2.0;
 /// dominate it.
 const ONE_NODE_DOWN_SAMPLE_NS_MIN: u64 = 20 * SECOND;
 
-/// The factor by which the minimum throughput is lowered for the run as a whole. Repeatedly killing all nodes
-/// leaves little more than this.
+/// The factor by which the minimum throughput is lowered for the run as a whole. A run that repeatedly kills
+/// all nodes only just exceeds the lowered minimum.
 const OVERALL_SLOWDOWN_MAX: f64 = 4.0;
 
 /// The longest allowed outage of a stable shard, when no fault is active or ended within [`FAULT_GRACE_NS`].

@@ -93,7 +93,8 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
     let stats = Workload::start(plan, client_factory).join().await;
     if stats.ok < expected {
         let message = format!(
-            "of {expected} final writes to the healed cluster, {} were acknowledged, {} were refused and {} have an unknown outcome",
+            "of {expected} final writes to the healed cluster, {} were acknowledged, \
+             {} were refused and {} have an unknown outcome",
             stats.ok, stats.failed, stats.unknown
         );
         ctx.recorder.violation("convergence", &message);

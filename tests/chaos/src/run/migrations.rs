@@ -287,7 +287,8 @@ fn write_credentials(dir: &Path, store: &ObjectStoreOptions, local_addr: SocketA
     let path = dir.join("store.env");
     let (id, secret) = &store.keys;
     let text = format!(
-        "AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{local_addr}\nAWS_ALLOW_HTTP=true\n"
+        "AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{local_addr}\n\
+         AWS_ALLOW_HTTP=true\n"
     );
     let mut options = std::fs::OpenOptions::new();
     let mut file = options.write(true).create_new(true).mode(0o600).open(&path)?;

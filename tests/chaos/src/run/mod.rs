@@ -201,6 +201,6 @@ fn check_availability(options: &ChaosOptions, ctx: &RunContext, healed_ns: u64) 
     availability
         .throughput_shortfalls(options.throughput_min)
         .iter()
-        .for_each(|message| ctx.recorder.violation("floor", message));
+        .for_each(|message| ctx.recorder.violation("min-throughput", message));
     availability
 }

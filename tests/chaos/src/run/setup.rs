@@ -139,8 +139,9 @@ impl RunParams {
 
     /// Returns the options of the admin workload.
     pub fn admin_plan(&self, options: &ChaosOptions) -> AdminOptions {
-        // The weights of joins, leaves, moves and replica changes. Replica changes are rare because the
-        // faults that destroy a disk can run only while none is in progress.
+        // The weights of joins, leaves, moves and other operations (replica changes, leader transfers, drains
+        // and cancelled moves). The last weight is low because the faults that destroy a disk cannot run
+        // during a replica change.
         let weights = [4, 4, 12, 2];
         AdminOptions { seed: options.seed, groups: self.groups.clone(), weights, ..AdminOptions::default() }
     }
@@ -170,7 +171,7 @@ pub(crate) async fn start_cluster(
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let network = params.create_network(tag, options.nodes).await?;
     let stopwatch = Stopwatch::start();
-    let history_path = options.history_path.clone().unwrap_or_else(|| dir.join("record.jsonl"));
+    let history_path = options.history_path.clone().unwrap_or_else(|| dir.join("history.jsonl"));
     let recorder = Arc::new(HistoryRecorder::create(&history_path, stopwatch.clone())?);
     recorder.put(HistoryLine::Run(params.run_info(options)));
     let nodes = NodeSet::start(&node_set_options(options, params, dir.clone()), network).await?;

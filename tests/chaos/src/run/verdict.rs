@@ -291,7 +291,7 @@ mod tests {
         dumps: &[DumpContents],
         parts: u32,
     ) -> (Vec<usize>, BTreeSet<String>) {
-        let path = std::env::temp_dir().join(format!("record-{}-in-{parts}", std::process::id()));
+        let path = std::env::temp_dir().join(format!("history-{}-in-{parts}", std::process::id()));
         let recorder = HistoryRecorder::create(&path, Stopwatch::start()).expect("a temporary file");
         history.iter().for_each(|operation| recorder.put(HistoryLine::Op(operation.clone())));
         let results =

@@ -67,7 +67,8 @@ impl UnexplainedOutage {
         let ms = |ns: u64| ns / 1_000_000;
         let Self { shard, outage, waited_ns } = *self;
         let message = format!(
-            "shard {shard} was not moving but was unavailable for {} ms (from {} to {} ms); the limit is {} ms",
+            "shard {shard} was not moving but was unavailable for {} ms (from {} to {} ms); \
+             the limit is {} ms",
             ms(outage.length()),
             ms(outage.from),
             ms(outage.to),
@@ -191,7 +192,8 @@ mod tests {
     fn outage_of_stable_shard_is_detected() {
         let found = check(&run(stable_views()), SECOND);
         assert!(
-            matches!(&found[..], [violation] if violation.check == "availability" && violation.message.contains("3000 ms")),
+            matches!(&found[..], [violation]
+                if violation.check == "availability" && violation.message.contains("3000 ms")),
             "{found:?}"
         );
         assert_eq!(check(&run(stable_views()), 4 * SECOND), []);

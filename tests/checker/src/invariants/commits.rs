@@ -2,7 +2,8 @@
 //! and it applies only committed entries.
 //!
 //! The indexes may decrease when the replica is restarted or reopened, because it relearns the commit index
-//! from the leader. That committed entries stay in the log is left to the digests and the history checkers.
+//! from the leader. The loss of a committed entry is detected by `replica-consistency` and the history
+//! checkers.
 
 use std::collections::BTreeMap;
 

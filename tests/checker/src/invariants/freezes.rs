@@ -4,8 +4,9 @@
 //! Each replica reports its active freezes and the sum of its shards' write counters. The checks are:
 //!
 //! - All replicas of a group report the same sum for the whole duration of a freeze.
-//! - A freeze does not start after it was thawed. A freeze that is already active may be reported as thawed,
-//!   because thawing a later freeze fences all earlier ids but ends only that later freeze.
+//! - A freeze does not start after it was thawed. A freeze that is already active may be reported as thawed:
+//!   thawing a freeze ends only that freeze, but also marks all lower ids as thawed so that none of them can
+//!   start.
 //! - A freeze that has ended on a replica does not become active again.
 //! - No leader is still frozen [`THAW_TIMEOUT_NS`] after the migration ended.
 //!
@@ -51,7 +52,8 @@ impl Invariant for FreezeSafety {
                 let (writes, node) = *self.writes.entry(key).or_insert((freeze.writes, view.node));
                 if writes != freeze.writes {
                     let message = format!(
-                        "{member} on node {} was written to during freeze {}: {} writes, but {writes} on node {node}",
+                        "{member} on node {} was written to during freeze {}: {} writes, \
+                         but {writes} on node {node}",
                         view.node, freeze.freeze, freeze.writes
                     );
                     violations.push(violation("dump-consistency", view, message));

@@ -47,7 +47,8 @@ pub fn check(usage: &ResourceCounts, bounds: &LeakBounds) -> Vec<Violation> {
     if usage.tasks > tasks {
         let ResourceCounts { nodes, replicas, clients, .. } = usage;
         found.push(format!(
-            "{} tasks are alive for {nodes} nodes, {replicas} replicas and {clients} clients; the limit is {tasks}",
+            "{} tasks are alive for {nodes} nodes, {replicas} replicas and {clients} clients; \
+             the limit is {tasks}",
             usage.tasks
         ));
     }

@@ -30,7 +30,8 @@ impl Invariant for SingleOwner {
                     *self.claims.entry((shard.shard, config)).or_insert((member.gid, view.node));
                 if gid != member.gid {
                     let message = format!(
-                        "two groups own shard {} at config {config}: group {gid} on node {node}, and {member} on node {}",
+                        "two groups own shard {} at config {config}: group {gid} on node {node}, \
+                         and {member} on node {}",
                         shard.shard, view.node
                     );
                     violations.push(violation("single-owner", view, message));

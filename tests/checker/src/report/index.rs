@@ -171,8 +171,10 @@ fn runs(soak: &SoakReport) -> String {
         String::new()
     };
     format!(
-        "<section><h2>Runs</h2><div class=\"wide\"><table id=\"runs\"><thead><tr><th>run</th><th>verdict</th><th>duration</th>\
-         <th>acknowledged</th><th>faults</th><th>first violation, and command to reproduce</th></tr></thead><tbody>{rows}</tbody></table></div>{more}</section>"
+        "<section><h2>Runs</h2><div class=\"wide\"><table id=\"runs\"><thead><tr><th>run</th><th>verdict</th>\
+         <th>duration</th>\
+         <th>acknowledged</th><th>faults</th><th>first violation, and command to reproduce</th></tr></thead>\
+         <tbody>{rows}</tbody></table></div>{more}</section>"
     )
 }
 
@@ -196,7 +198,8 @@ fn row(run: &RunSummary) -> String {
         ),
     };
     format!(
-        "<tr><td class=\"number\">{name}</td><td><span class=\"verdict {}\">{verdict}</span></td><td class=\"number\">{}</td>\
+        "<tr><td class=\"number\">{name}</td><td><span class=\"verdict {}\">{verdict}</span></td>\
+         <td class=\"number\">{}</td>\
          <td class=\"number\">{}</td><td class=\"number\">{}</td><td>{found}</td></tr>",
         run.verdict.class(),
         duration(run.span_ns),

@@ -46,7 +46,7 @@ pub(crate) struct FaultImpact<'a> {
     pub fault: Option<&'a Fault>,
     /// The longest outage of each shard.
     pub longest: BTreeMap<u32, Outage>,
-    /// The time from the fault's end until the last shard that was unavailable then recovered. For an
+    /// The time from the fault's end until all outages that were in progress at that moment had ended. For an
     /// instantaneous fault, the time until the last outage attributed to it ended. `None` if recovery was
     /// immediate.
     pub recovery: Option<Outage>,

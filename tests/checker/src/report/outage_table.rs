@@ -35,11 +35,12 @@ pub(super) fn table(history: &SortedHistory<'_>, impacts: &[FaultImpact<'_>]) ->
         String::new()
     };
     format!(
-        "<section><h2>Unavailability</h2><p class=\"note\">A shard is unavailable while clients wait for it and \
-         no request succeeds. An outage is attributed to every fault that was active during it or up to a second \
-         before it. Recovery is the time from the end of a fault until the last affected shard served a request \
-         again. An empty cell means that the shard received no requests.</p>\
-         <div class=\"wide\"><table id=\"outages\"><thead><tr><th colspan=\"4\"></th><th colspan=\"2\">longest</th><th></th>\
+        "<section><h2>Unavailability</h2><p class=\"note\">A shard is unavailable while clients wait for it \
+         and no request succeeds. An outage is attributed to every fault that was active during it or up to \
+         a second before it. Recovery is the time from the end of a fault until the last affected shard \
+         served a request again. An empty cell means that the shard received no requests.</p>\
+         <div class=\"wide\"><table id=\"outages\"><thead><tr><th colspan=\"4\"></th>\
+         <th colspan=\"2\">longest</th><th></th>\
          <th colspan=\"{}\">longest by shard, in seconds</th></tr>\
          <tr><th>start</th><th>duration</th><th>fault</th><th>evidence</th><th>outage</th><th>shard</th>\
          <th>recovery</th>{heads}</tr></thead><tbody>{rows}</tbody></table></div>{omitted}</section>",
@@ -76,7 +77,8 @@ fn row(impact: &FaultImpact<'_>, columns: &[u32]) -> String {
         .fault
         .map_or_else(|| "<td></td><td></td><td><i>no active fault</i></td><td></td>".to_owned(), fault_cells);
     format!(
-        "<tr>{fault}<td class=\"number\">{outage}</td><td class=\"number\">{shard}</td><td class=\"number\">{recovery}</td>{cells}</tr>"
+        "<tr>{fault}<td class=\"number\">{outage}</td><td class=\"number\">{shard}</td>\
+         <td class=\"number\">{recovery}</td>{cells}</tr>"
     )
 }
 
@@ -89,7 +91,8 @@ fn fault_cells(fault: &Fault) -> String {
         evidence => escape(&truncate(evidence, DETAIL_CHARS_MAX)),
     };
     format!(
-        "<td class=\"number\">{}</td><td class=\"number\">{}</td><td><b>{}</b>{} <small>{}</small></td><td><small>{evidence}</small></td>",
+        "<td class=\"number\">{}</td><td class=\"number\">{}</td><td><b>{}</b>{} <small>{}</small></td>\
+         <td><small>{evidence}</small></td>",
         timestamp(fault.at_ns),
         lasted.unwrap_or_else(|| "-".to_owned()),
         escape(&fault.kind),

@@ -73,7 +73,8 @@ pub(super) fn header(history: &SortedHistory<'_>) -> String {
     let version = history.run.map(|run| format!("<p class=\"version\">{}</p>", escape(&run.version)));
     let command = history.run.filter(|run| !run.command.is_empty()).map(|run| {
         format!(
-            "<p class=\"command\"><span>reproduce with</span><code id=\"command\">{}</code><button id=\"copy\" hidden>copy</button></p>",
+            "<p class=\"command\"><span>reproduce with</span><code id=\"command\">{}</code>\
+             <button id=\"copy\" hidden>copy</button></p>",
             escape(&run.command)
         )
     });
@@ -182,7 +183,8 @@ pub(super) fn violations(history: &SortedHistory<'_>) -> String {
     let more = match more.len() {
         0 => String::new(),
         _ => format!(
-            "<details><summary>{} more</summary><ol class=\"violations\" start=\"{}\">{}</ol>{omitted}</details>",
+            "<details><summary>{} more</summary><ol class=\"violations\" \
+             start=\"{}\">{}</ol>{omitted}</details>",
             history.violations.len() - first.len(),
             first.len() + 1,
             more.concat()

@@ -64,7 +64,7 @@ pub(super) const INVARIANTS: [CheckInfo; 13] = [
     check_info("convergence", &["convergence", "liveness"], "the healed cluster converges"),
     check_info("resource-bounds", &["resource-bounds"], "disk and memory stay bounded"),
     check_info("dump-consistency", &["dump-consistency"], "dumps are consistent and restorable"),
-    check_info("non-vacuity", &["non-vacuity", "floor"], "faults took effect under traffic"),
+    check_info("non-vacuity", &["non-vacuity", "min-throughput"], "faults took effect under traffic"),
     check_info("process-health", &["process-health", "panic"], "no panics or leaks"),
 ];
 

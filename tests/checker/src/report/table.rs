@@ -57,7 +57,8 @@ impl MarkdownTable {
         let rows: String = self.rows.iter().map(|cells| row(cells, "td")).collect();
         let header = row(&self.header, "th");
         format!(
-            "<div class=\"wide\"><table id=\"{id}\"><thead>{header}</thead><tbody>{rows}</tbody></table></div>"
+            "<div class=\"wide\"><table id=\"{id}\"><thead>{header}</thead>\
+             <tbody>{rows}</tbody></table></div>"
         )
     }
 }
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn table_is_found_below_heading() {
-        let text = "# Testing\n| a |\n|---|\n| 1 |\n\n## The bug ledger\nwords\n\n| seed | what |\n|:--|--:|\n| 7 | `x` \\| y |\n| 8 |\n\n## Next\n| no |\n";
+        let text = "# Testing\n| a |\n|---|\n| 1 |\n\n## The bug ledger\nwords\n\n| seed | what |\n\
+            |:--|--:|\n| 7 | `x` \\| y |\n| 8 |\n\n## Next\n| no |\n";
         let ledger = MarkdownTable::read(text, "bug LEDGER").expect("a table");
         assert_eq!(ledger.header, ["seed", "what"]);
         assert_eq!(ledger.rows, [["7", "x | y"], ["8", ""]]);

@@ -23,8 +23,8 @@
 //! checker accepts what it cannot refute:
 //!
 //! * One unknown delete may explain several absences.
-//! * An unknown swap is assumed to be applicable whatever its condition, so the checker cannot tell which of
-//!   several values expired.
+//! * An unknown swap is assumed to be applicable whatever its condition. An expiry is modelled as such a swap
+//!   (see [`crate::expiry`]), so the expiry of one value may also explain the disappearance of another.
 //! * Deletes, batch reads and scans carry no version if the key is absent. The checker looks for a version at
 //!   which the key was absent, but skips this if an unknown delete may have removed the key.
 //!

@@ -1,4 +1,4 @@
-//! Checks operations that found a key absent but carry no version.
+//! Checks *unversioned misses*: operations that found a key absent and whose reply carries no version.
 
 use crate::describe;
 use crate::history::Operation;

@@ -101,9 +101,9 @@ impl<'a> Replay<'a> {
         facts.iter().try_for_each(|fact| self.check_fact(fact))
     }
 
-    /// Checks that the key is not both absent and present at one version. A miss carries the shard's write
-    /// counter, which equals the version of a write to this key only if that write deleted it or the value
-    /// expired.
+    /// Checks that the key is not both absent and present at one version. A miss (a reply that finds the key
+    /// absent) carries the shard's write counter, which equals the version of a write to this key only if
+    /// that write deleted it or the value expired.
     fn check_absences(&self, facts: &[VersionedFact<'a>]) -> Result<(), OpViolation<'a>> {
         let Some(absent) = facts.iter().find(|fact| fact.fact == Fact::Absent) else { return Ok(()) };
         if self.unknown_ops.any_expiry_before(absent.op.returned_ns.unwrap_or(u64::MAX)) {

@@ -13,7 +13,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The total weight that may run for each CPU.
 const WEIGHT_PER_CPU: usize = 6;
-/// With two CPUs every weight fits. Beyond four, the disk that all nodes fsync to is the limit.
+/// The bounds on the CPU count. With the capacity of two CPUs, even the heaviest test can run. Beyond four,
+/// the bottleneck is the disk that all nodes fsync to.
 const CPUS_MIN: usize = 2;
 const CPUS_MAX: usize = 4;
 /// The limit on open files to request. Several tests at once hold a thousand connections each.

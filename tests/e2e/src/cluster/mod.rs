@@ -99,7 +99,7 @@ impl Cluster {
         self.nodes.values().map(|process| process.spec().advertise.clone()).collect()
     }
 
-    /// Connects a new client, which has its own session.
+    /// Connects a new client, which has its own client id and connections.
     pub async fn client(&self) -> Client {
         self.client_with_timeout(CLIENT_TIMEOUT).await
     }

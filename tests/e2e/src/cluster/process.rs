@@ -31,7 +31,7 @@ pub struct NodeSpec {
     pub advertise: String,
     /// The HTTP listen address, if HTTP is enabled.
     pub http: Option<String>,
-    /// Ids and addresses of the controllers.
+    /// The node ids and addresses of the controller's initial replicas.
     pub controllers: Vec<(u64, String)>,
     /// The number of shards. Only used for bootstrap.
     pub shards: u32,

@@ -104,7 +104,8 @@ impl ClusterView {
 fn describe_replica(replica: &ReplicaStatus) -> String {
     let ReplicaStatus { gid, member, role, term, applied, committed, leader_node, .. } = replica;
     let mut line = format!(
-        "  group {gid} member {member}: {role} of term {term}, leader n{leader_node}, applied {applied} of {committed}"
+        "  group {gid} member {member}: {role} of term {term}, leader n{leader_node}, \
+         applied {applied} of {committed}"
     );
     if !replica.last_error.is_empty() {
         line += &format!(", last error: {}", replica.last_error);

@@ -62,12 +62,12 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until a group has a leader and returns the leader's node.
+    /// Waits until a group has a leader and returns the leader's node. A newly elected leader may not be able
+    /// to serve reads yet.
     pub async fn wait_leader(&self, gid: u64) -> u64 {
         let description = format!("group {gid} has a leader");
         self.wait_view(&description, |view| {
             let leader = view.leader(gid).ok_or("no leader")?;
-            // A newly elected leader may not be able to serve reads yet.
             Ok(leader.node)
         })
         .await

@@ -1,9 +1,9 @@
 //! End-to-end tests: real `flotilla` processes, with real RocksDB and real gRPC on loopback.
 //!
 //! Run them with `cargo test --workspace --test e2e --test cli --test lab`, which also builds the two
-//! binaries. All tests are threads of this one process, so a test must not change its environment or working
-//! directory, takes its ports from `cluster::ports`, and starts no cluster without a permit of
-//! `cluster::limiter`.
+//! binaries. All tests are threads of this one process. A test must therefore not change the environment or
+//! the working directory, must take its ports from `cluster::ports`, and must hold a permit of
+//! `cluster::limiter` while it runs a cluster.
 
 mod bad_input;
 mod bench;

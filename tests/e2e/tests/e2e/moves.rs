@@ -1,7 +1,7 @@
 //! Shard moves: cancellation, progress reporting, rate limits, write throttling, and rebalancing by size and
 //! load.
 //!
-//! Nodes 1 to 3 run the controller and group 1; nodes 4 to 6 run group 2.
+//! In `TwoGroupFixture`, nodes 1 to 3 run the controller and group 1, and nodes 4 to 6 run group 2.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,11 +62,19 @@ impl TwoGroupFixture {
         self.cluster.flotilla(&["ctl", "cancel-move", &shard]).await.expect(code, expected_text);
     }
 
+    /// Sets the cluster's rate limit for moves (0: unlimited), and asserts that it has the new value.
+    async fn set_move_rate(&self, bytes_per_second: u64) {
+        let change = format!("move-bytes-per-second={bytes_per_second}");
+        let json = self.cluster.flotilla(&["--json", "ctl", "settings", &change]).await.expect(0, &[]).json();
+        let setting = &json["settings"]["move-bytes-per-second"];
+        assert_eq!(setting["value"], bytes_per_second, "{setting}");
+        assert_eq!(setting["source"], "cluster", "{setting}");
+    }
+
     /// Moves an empty shard from group 2 to group 1 while the fixture's shard is still moving the other way,
     /// and asserts that this second move cannot be cancelled once it has arrived.
     async fn assert_cancel_refused_after_arrival(&self) {
-        let throttle_output = self.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=100"]).await;
-        throttle_output.expect(0, &["move-bytes"]);
+        self.set_move_rate(100).await;
         let owned = shards_of(&self.cluster.config(&self.client).await, 2);
         let other = owned.into_iter().find(|shard| *shard != self.shard).expect("group 2 owns another shard");
         self.cluster.move_no_wait(&self.client, other, 1).await;
@@ -107,11 +115,7 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
     fixture.move_to_mid_copy().await;
     fixture.assert_cancel_refused_after_arrival().await;
     // At this rate the next chunk takes a quarter of an hour. Cancellation must not wait for it.
-    fixture
-        .cluster
-        .flotilla(&["ctl", "settings", "move-bytes-per-second=1"])
-        .await
-        .expect(0, &["move-bytes"]);
+    fixture.set_move_rate(1).await;
     fixture.cancel(0, &["committed"]).await;
     fixture.cluster.wait_settled(&fixture.client).await;
     // If the shard had moved to the target and back, all 60 kB would have been copied.
@@ -121,11 +125,7 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
     assert_eq!(view.phase(2, fixture.shard), ShardPhase::Absent, "{}", view.describe());
     fixture.cancel(1, &["not moving"]).await;
     // When requested again, the move completes and includes the writes made in the meantime.
-    fixture
-        .cluster
-        .flotilla(&["ctl", "settings", "move-bytes-per-second=0"])
-        .await
-        .expect(0, &["move-bytes"]);
+    fixture.set_move_rate(0).await;
     fixture.cluster.move_no_wait(&fixture.client, fixture.shard, 2).await;
     fixture.cluster.wait_settled(&fixture.client).await;
     appenders.wait_for_acks(10).await;
@@ -181,7 +181,7 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     }
     // At the old rate, the rest of the move would take more than ten seconds.
     let started = std::time::Instant::now();
-    fixture.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &[]);
+    fixture.set_move_rate(0).await;
     fixture.cluster.wait_settled(&fixture.client).await;
     assert!(
         started.elapsed() < Duration::from_secs(6),

@@ -17,6 +17,7 @@ use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::task::JoinSet;
 
 const ALL_NODES: &[u64] = &[1, 2, 3];
+
 /// Writes one key in a loop. Returns the longest gap between two acknowledgements, and all errors.
 async fn write_loop(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
     let (mut longest, mut failed, mut last) = (Duration::ZERO, Vec::new(), Instant::now());
@@ -134,7 +135,8 @@ async fn graceful_shutdown_completes_in_flight_calls() {
 }
 
 /// The kernel closes the connections of a killed process, so the followers can start an election immediately.
-/// Waiting for the leader lease to expire and then for an election timeout would take seven seconds here.
+/// Otherwise they would reject votes for `election_max_ms` and then wait for an election timeout, which takes
+/// seven seconds here.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_leader_is_replaced_before_election_timeout() {
     let builder = Cluster::builder().shards(4).setting("election_min_ms", 3000);

@@ -87,7 +87,8 @@ pub struct WorkloadArgs {
     #[arg(long, default_value = "2s", value_parser = parse_warm_up)]
     warm_up: Duration,
     /// Number of runs per target; the run with the median throughput is reported
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// Number of keys to check for lost writes and stale reads; 0 disables these checks
     #[arg(long, value_name = "N", default_value_t = 500)]

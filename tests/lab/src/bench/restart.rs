@@ -34,7 +34,8 @@ pub struct RestartArgs {
     #[arg(long, default_value = ".flotilla")]
     dir: PathBuf,
     /// Number of closed-loop writers per group
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
     writers: u32,
     /// Number of leader transfers
     #[arg(long, value_name = "N", default_value_t = 10)]
@@ -130,7 +131,8 @@ pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
     drop(bench.progress);
     if common.json {
         output::json(&json!({
-            "baseline": baseline.json(), "transfer": transferred.json(), "restart": restarted.json(), "kill": killed.json(),
+            "baseline": baseline.json(), "transfer": transferred.json(),
+            "restart": restarted.json(), "kill": killed.json(),
             "writes": totals.writes, "errors": totals.errors, "violations": violations.len(),
         }))?;
     } else {

@@ -144,7 +144,8 @@ fn show_others(report: &MoveReport) -> Result<()> {
         report.moves
     ))?;
     output::line(format_args!(
-        "other shards: longest gap of one group {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
+        "other shards: longest gap of one group {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, \
+         {:.1} ms",
         report.group_gap_p50_ms,
         report.group_gap_max_ms,
         report.baseline_group_gap_p50_ms,

@@ -41,7 +41,8 @@ impl GroupState {
 }
 
 impl MigrationModel {
-    /// Admits a client write. The admitting node may have a stale view of freezes, so it does not check them.
+    /// Admits a client write, that is, proposes it. The admitting node may have a stale view of freezes, so
+    /// it does not check them.
     pub(super) fn admit_write(&self, group: &GroupState) -> Option<GroupState> {
         let sent = group.counter + group.in_flight + group.refused;
         let rejected = group.is_frozen() && self.has_mutation(MigrationMutation::FreezeCheckedAtAdmission);

@@ -34,9 +34,10 @@ pub struct DiskState {
     pub rng: Rng,
     pub faults: DiskFaults,
     pub incarnation: u64,
+    /// The number of modifications that still succeed (see `SimDisk::fence_after`), or `None` for no limit.
     pub operations_left: Option<u64>,
     pub counts: DiskStats,
-    /// Set if the most recent modification completed a checkpoint.
+    /// The cached contents of a checkpoint, if the most recent modification completed one.
     pub checkpoint: Option<Checkpoint>,
     removals: u64,
     removed_bytes: usize,

@@ -43,8 +43,8 @@ impl IncarnationDir {
         self.0.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Returns the paths of all files except RocksDB's SSTs, WALs, manifests and options files. Their number
-    /// depends on the timing of RocksDB's threads and does not indicate a leak.
+    /// Returns the paths of all files except RocksDB's SSTs, WALs, manifests and options files. The number of
+    /// those depends on the timing of RocksDB's threads, so the leak check must not count them.
     pub fn paths(&self) -> Vec<String> {
         let tree = list_tree(&self.0).unwrap_or_default().into_iter();
         let files = tree.filter(|(path, bytes)| bytes.is_some() && !is_transient_file(path));

@@ -222,7 +222,7 @@ pub struct DiskStats {
     pub syncs: u64,
     /// Calls that failed because of an injected fault.
     pub errors: u64,
-    /// The number of times a log write found the disk stalled.
+    /// The number of times a log write found the disk stalled. A waiting write is counted at every poll.
     pub stalls: u64,
     /// Writes that a power cut left incomplete.
     pub torn_writes: u64,

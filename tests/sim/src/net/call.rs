@@ -47,6 +47,7 @@ pub(super) struct Connection {
     pub id: u64,
     pub client: HostId,
     pub server: HostId,
+    /// Cancelled when the connection is reset.
     pub broken: CancellationToken,
     pub method: Arc<str>,
 }

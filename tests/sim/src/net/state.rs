@@ -223,8 +223,8 @@ impl SimNet {
         }
     }
 
-    /// Stops all delivery to and from a host's current incarnation. Its calls are reset within milliseconds
-    /// if `reset_connections` is set, and after 2 to 8 seconds otherwise.
+    /// Stops all delivery to and from a host's current incarnation. Its calls are reset within 20 ms if
+    /// `reset_connections` is set (a kill), and after 2 to 8 seconds otherwise (a power cut).
     pub fn fence(&self, host: HostId, reset_connections: bool) {
         let mut state = self.state.lock();
         state.servers.retain(|_, server| server.host != host);

@@ -12,7 +12,7 @@ use flotilla_env::Rng;
 
 /// The number of most recent acknowledged writes that are kept, a few seconds' worth.
 const ACKED_MAX: usize = 300;
-/// The number of writes that may await a reply. The bound evicts those whose call was reset.
+/// The number of writes that may await a reply. Without a bound, the writes of reset calls would accumulate.
 const PENDING_MAX: usize = 3_000;
 
 /// The recent acknowledged writes of all clients. Disabled by default.

@@ -212,7 +212,8 @@ impl Bucket {
         let part = |(number, part): (&u32, &Object)| {
             let (etag, size) = (&part.etag, part.bytes.len());
             format!(
-                "<Part><PartNumber>{number}</PartNumber><ETag>&quot;{etag}&quot;</ETag><Size>{size}</Size></Part>"
+                "<Part><PartNumber>{number}</PartNumber><ETag>&quot;{etag}&quot;</ETag>\
+                 <Size>{size}</Size></Part>"
             )
         };
         let parts: String = upload.parts.iter().map(part).collect();
@@ -264,7 +265,8 @@ impl Bucket {
         let entries = self.uploads.iter().filter(|(_, upload)| upload.key.starts_with(prefix)).map(entry);
         let entries: String = entries.collect();
         let body = format!(
-            "<ListMultipartUploadsResult>{entries}<IsTruncated>false</IsTruncated></ListMultipartUploadsResult>"
+            "<ListMultipartUploadsResult>{entries}<IsTruncated>false</IsTruncated>\
+             </ListMultipartUploadsResult>"
         );
         xml(StatusCode::OK, body)
     }

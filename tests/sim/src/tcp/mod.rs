@@ -8,7 +8,7 @@
 //! ```text
 //!   n1 n2 n3   one node each, with the controller, two groups and a SimDisk   (node_host)
 //!              each node is polled, and the invariants are checked            (monitor)
-//!   clients    bootstrap, workload, admin operations, final reads             (driver)
+//!   clients    bootstrap, workload, admin operations, final reads             (client_host)
 //!   nemesis    between ticks: partitions, held links, latency, crashes and
 //!              graceful restarts, one at a time                               (nemesis)
 //! ```
@@ -62,7 +62,7 @@ const POLLS_MIN: u64 = 20;
 /// A run that exceeds this simulated time is considered stuck.
 const SIMULATED_TIME_MAX: Duration = Duration::from_secs(400);
 
-/// The state shared by the driver, the nodes and the nemesis.
+/// The state shared by the client host, the nodes and the nemesis.
 #[derive(Default)]
 pub(crate) struct SharedState {
     phase: AtomicU8,
@@ -275,7 +275,7 @@ fn finish(
         violations.extend(non_vacuity::check(&answered, &faults, floor));
         violations.extend(check_enough_decided(&verdicts.per_checker));
         let message = format!("only {polls} node polls were checked, so this run proves nothing");
-        let too_few_polls = Violation { at_ns: 0, check: "floor".to_owned(), message, key: None };
+        let too_few_polls = Violation { at_ns: 0, check: "non-vacuity".to_owned(), message, key: None };
         violations.extend((polls < POLLS_MIN).then_some(too_few_polls));
     }
     let hash = (history.iter().fold(0xcbf2_9ce4_8422_2325, hash_operation), history.len() as u64);

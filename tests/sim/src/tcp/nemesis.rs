@@ -13,10 +13,11 @@ use flotilla_env::Rng;
 /// The ranges of a fault's duration and of the interval before the next fault.
 const FAULT_DURATION_MS: (u64, u64) = (200, 4_000);
 const FAULT_INTERVAL_MS: (u64, u64) = (100, 3_000);
-/// The time limit for a graceful stop. Two leader transfers and draining requests take a few seconds at most.
+/// The time limit for a graceful stop. Transferring leadership and draining requests take a few seconds at
+/// most.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The source and duration of a run's faults.
+/// The RNG that chooses a run's faults, and the length of its fault phase.
 pub(super) struct FaultPlan {
     rng: Rng,
     /// The length of the fault phase.

@@ -173,7 +173,8 @@ impl Store {
         xml(
             200,
             format!(
-                "<ListPartsResult><IsTruncated>{truncated}</IsTruncated><NextPartNumberMarker>{marker}</NextPartNumberMarker>{rows}</ListPartsResult>"
+                "<ListPartsResult><IsTruncated>{truncated}</IsTruncated>\
+                 <NextPartNumberMarker>{marker}</NextPartNumberMarker>{rows}</ListPartsResult>"
             ),
         )
     }
@@ -215,7 +216,8 @@ impl Store {
         xml(
             200,
             format!(
-                "<ListMultipartUploadsResult><IsTruncated>false</IsTruncated>{rows}</ListMultipartUploadsResult>"
+                "<ListMultipartUploadsResult><IsTruncated>false</IsTruncated>\
+                 {rows}</ListMultipartUploadsResult>"
             ),
         )
     }
@@ -240,7 +242,8 @@ impl Store {
         xml(
             200,
             format!(
-                "<ListBucketResult><IsTruncated>{truncated}</IsTruncated><NextContinuationToken>{token}</NextContinuationToken>{rows}</ListBucketResult>"
+                "<ListBucketResult><IsTruncated>{truncated}</IsTruncated>\
+                 <NextContinuationToken>{token}</NextContinuationToken>{rows}</ListBucketResult>"
             ),
         )
     }

@@ -283,7 +283,8 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
     if broken {
         lines.extend(stale_read());
         let message = format!(
-            "key {KEY}: client 103 read \"blue\" (version 13), though \"red\" (version 14) was acknowledged to client 101 before the read was called"
+            "key {KEY}: client 103 read \"blue\" (version 13), \
+             though \"red\" (version 14) was acknowledged to client 101 before the read was called"
         );
         let [at_ns, by] = [26_009 * MS, 0];
         lines.push(HistoryLine::Violation(Violation {
@@ -314,7 +315,7 @@ pub fn history(operations: u64, broken: bool) -> Vec<HistoryLine> {
         ("checked_replica-consistency", 2000),
         ("checked_key-space", 1),
         ("checked_liveness", 1),
-        ("checked_floor", 1),
+        ("checked_min-throughput", 1),
         ("checked_terms", 2000),
     ];
     let counts = counts.map(|(name, count)| (name.to_owned(), count)).into();

@@ -156,11 +156,14 @@ fn write_sample_pages() {
     }
     std::fs::write(dir.join("big.html"), report::page(&fixture::large_history())).expect("a page");
     let bugs = MarkdownTable::read(
-        "| seed | what | why | fix |\n|---|---|---|---|\n| 4711 | a stale read after a pause | the lease outlived the pause | 1a2b3c4 |",
+        "| seed | what | why | fix |\n|---|---|---|---|\n| 4711 | a stale read after a pause | the lease \
+         outlived the pause | 1a2b3c4 |",
         "",
     );
     let mutants = MarkdownTable::read(
-        "| bug | found | seeds, median | by |\n|---|---|---|---|\n| acknowledge before quorum | 20 of 20 | 3 | version, replica-consistency |\n| vote not synced | 20 of 20 | 41 | leaders |",
+        "| bug | found | seeds, median | by |\n|---|---|---|---|\n\
+         | acknowledge before quorum | 20 of 20 | 3 | version, replica-consistency |\n\
+         | vote not synced | 20 of 20 | 41 | leaders |",
         "",
     );
     let expected = ["elected", "moved", "snapshot_installed", "dedup_hits", "upload_resumed"]

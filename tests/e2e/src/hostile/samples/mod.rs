@@ -1,6 +1,6 @@
 //! A valid request for every method of every gRPC service, and a mutator for fuzzing.
 //!
-//! A test in `tests/e2e/hostile/calls.rs` checks that no method is missing.
+//! The test `hostile::calls::every_method_has_a_sample_request` checks that no method is missing.
 
 mod ctrl;
 mod migration;

@@ -65,8 +65,8 @@ async fn short_run_passes_and_cleans_up() {
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
-/// Kills and pauses nodes, including the one that drives a migration. The freeze must not outlive the job,
-/// and the dumps must be consistent with the history.
+/// Kills and pauses nodes, including the owner of a cloud migration. The freeze must not outlive the job, and
+/// the dumps must be consistent with the history.
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_migrations_under_faults_produce_consistent_dumps() {
     let Some(store) = Seaweed::start("dumps") else { return };
@@ -96,10 +96,11 @@ async fn violation_fails_the_run_and_keeps_its_history() {
     let extra_args = ["--seconds", "1", "--faults", "", "--no-moves", "--min-throughput", "1e9"];
     run_chaos(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args])
         .await
-        .expect(1, &["floor", "expected at least", "logs and data are in"]);
+        .expect(1, &["min-throughput", "expected at least", "logs and data are in"]);
     let dirs = remaining_files(dir.path());
     assert_eq!(dirs.len(), 1, "{dirs:?}");
-    let history = fs::read_to_string(dir.path().join(&dirs[0]).join("record.jsonl")).expect("a history file");
+    let history =
+        fs::read_to_string(dir.path().join(&dirs[0]).join("history.jsonl")).expect("a history file");
     assert!(
         history.lines().next().is_some_and(|line| line.contains("\"line\":\"run\"")),
         "the first line must describe the run"
@@ -108,7 +109,7 @@ async fn violation_fails_the_run_and_keeps_its_history() {
     // Check the history offline, with and without the recorded violation.
     let file = dir.path().join("copy.jsonl").display().to_string();
     fs::write(&file, &history).expect("a new file");
-    run_lab(&["check", "--history", &file]).await.expect(1, &["result: FAILED", "floor"]);
+    run_lab(&["check", "--history", &file]).await.expect(1, &["result: FAILED", "min-throughput"]);
     let good = history.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
     fs::write(&file, good.collect::<String>()).expect("a new file");
     run_lab(&["check", "--history", &file]).await.expect(0, &["result: passed"]);

@@ -97,15 +97,15 @@ async fn cluster_survives_every_supported_fault() {
     // `all` excludes this fault because losing acknowledged entries is outside Raft's failure model.
     expected.remove("stale_disk");
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let history = dir.path().join("record");
+    let history = dir.path().join("history.jsonl");
     // Four nodes are needed: with three, `partition_ring` and `cut_move_links` have no link to cut.
     let cluster_args =
         ["--nodes", "4", "--groups", "2", "--seconds", "1", "--faults", "all", "--require-all-faults"];
     let floor = ["--min-throughput", THROUGHPUT_FLOOR];
-    let history_args = ["--record", history.to_str().expect("a UTF-8 path")];
+    let history_args = ["--history", history.to_str().expect("a UTF-8 path")];
     run_chaos(dir.path(), &[&cluster_args, &floor, &history_args]).await.expect(0, &["running"]);
     assert_eq!(faults_with_evidence(&history), expected.into_iter().map(str::to_owned).collect());
-    assert_eq!(remaining_files(dir.path()), ["record"]);
+    assert_eq!(remaining_files(dir.path()), ["history.jsonl"]);
 }
 
 /// Returns the names of the faults in a history file that have evidence.
@@ -155,7 +155,7 @@ async fn next_run_cleans_up_after_a_killed_run() {
             "the killed run should have left a {kind}: {remaining:?}"
         );
     }
-    run_lab(&["chaos", "--list-faults"]).await.expect(0, &[&format!("cleaned up after flc{pid}")]);
+    run_lab(&["chaos", "--list-faults"]).await.expect(0, &[&format!("earlier runs: flc{pid}")]);
     eventually("all leftovers are removed", CLEANUP_TIMEOUT, async || {
         let remaining = find_leftovers(pid, dir.path());
         if remaining.is_empty() { Ok(()) } else { Err(remaining.join("\n")) }
@@ -195,7 +195,7 @@ fn spawn_long_run(dir: &Path) -> Child {
 async fn start_and_wait_for_load(dir: &Path) -> (Child, u32) {
     let mut harness = spawn_long_run(dir);
     let pid = harness.id().expect("the harness is running");
-    let history = dir.join(format!("chaos-flc{pid}/record.jsonl"));
+    let history = dir.join(format!("chaos-flc{pid}/history.jsonl"));
     eventually("the workload has started", STARTUP_TIMEOUT, async || {
         let exit_status = harness.try_wait().expect("wait for the harness");
         let output = fs::read_to_string(dir.join("output")).unwrap_or_default();

@@ -48,8 +48,10 @@ async fn other_protocols(address: &str) {
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(100_000));
     for text in [
         "GET / HTTP/1.1\r\nhost: a\r\n\r\n",
-        "POST /flotilla.kv.v1.ShardKvService/Command HTTP/1.1\r\ncontent-length: 99999999999999999999\r\n\r\n",
-        "GET / HTTP/1.1\r\nupgrade: h2c\r\nconnection: upgrade, http2-settings\r\nhttp2-settings: AAA\r\n\r\n",
+        "POST /flotilla.kv.v1.ShardKvService/Command HTTP/1.1\r\n\
+         content-length: 99999999999999999999\r\n\r\n",
+        "GET / HTTP/1.1\r\nupgrade: h2c\r\nconnection: upgrade, http2-settings\r\n\
+         http2-settings: AAA\r\n\r\n",
         "PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n",
         "\x16\x03\x01\x02\x00\x01\x00\x01\u{fc}\x03\x03",
         "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nb\r\n",

@@ -16,7 +16,8 @@ const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 const PARTIAL_HEADERS: &str = "GET /healthz HTTP/1.1\r\nhost: a\r\nx: ";
-const PARTIAL_BODY: &str = "POST /api/cloud-migration HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
+const PARTIAL_BODY: &str = "POST /api/cloud-migration HTTP/1.1\r\nhost: a\r\n\
+    content-type: application/json\r\n\
                          content-length: 999999999\r\n\r\n{\"target\": \"";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Slow clients: connections that are silent or send one byte at a time, and streams that are never read.
+//! Slow clients: connections that are silent or send two bytes per second, and streams that are never read.
 
 use std::time::Duration;
 

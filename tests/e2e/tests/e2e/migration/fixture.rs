@@ -85,7 +85,8 @@ impl TestStore {
     /// path.
     pub fn write_credentials(&self, name: &str, secret: &str, address: &str) -> String {
         let text = format!(
-            "AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{address}\nAWS_ALLOW_HTTP=true\n"
+            "AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={secret}\n\
+             AWS_ENDPOINT_URL=http://{address}\nAWS_ALLOW_HTTP=true\n"
         );
         let (new, path) = (self.dir.path().join("new"), self.dir.path().join(name));
         let mut options = std::fs::OpenOptions::new();
@@ -196,6 +197,7 @@ impl MigrationFixture {
         Self { store, cluster }
     }
 
+    /// Imports the first `count` rows of [`row`].
     pub async fn fill(&self, count: u64) {
         let file = self.cluster.dir().join("rows.tsv");
         let lines: String = (0..count).map(row).map(|(key, value)| format!("{key}\t{value}\n")).collect();
@@ -203,6 +205,7 @@ impl MigrationFixture {
         self.cluster.flotilla(&["import", &file.display().to_string()]).await.expect(0, &[]);
     }
 
+    /// Starts a backup. With a migration store, also waits for the id that the store assigns to it.
     pub async fn start(&self, prefix: &str, extra_args: &[&str]) {
         self.try_start(prefix, extra_args).await.expect(0, &["started"]);
         if self.store.migration_store.is_some() {
@@ -258,6 +261,7 @@ impl MigrationFixture {
         }
     }
 
+    /// Waits until the latest job has ended and has no cleanup pending. Returns its status.
     pub async fn wait_finished(&self) -> Value {
         self.wait_status("finished and cleaned up", |status| {
             is_terminal(status) && status["cleanup_pending"] == Value::Array(Vec::new())
@@ -333,6 +337,7 @@ fn is_terminal(status: &Value) -> bool {
     ["done", "error", "cancelled"].contains(&status["state"].as_str().unwrap_or_default())
 }
 
+/// Returns whether the job is in `state`. For `upload`, some bytes must also have been uploaded.
 pub fn is_in_state(status: &Value, state: &str) -> bool {
     status["state"] == state && (state != "upload" || status["bytes_uploaded"].as_u64() > Some(0))
 }

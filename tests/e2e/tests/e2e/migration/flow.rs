@@ -93,7 +93,7 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
 }
 
-/// An uploader that dies between creating a multipart upload and recording it leaves such an orphan behind.
+/// A worker that dies between creating a multipart upload and recording it leaves an orphaned upload behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn unrecorded_multipart_upload_is_aborted() {
     let Some(fixture) = MigrationFixture::new().await else { return };

@@ -248,8 +248,8 @@ async fn keys_do_not_expire_during_freeze() {
     assert_eq!(manifest["sums"]["data"]["rows"], 8001, "{}", manifest["sums"]);
 }
 
-/// With `--freeze-until=pinned`, every replica keeps a checkpoint of the cut. When the node that dumps a
-/// group dies after the thaw, another replica dumps the files.
+/// With `--freeze-until=pinned`, every replica keeps a checkpoint of the frozen state. When a group's worker
+/// dies after the thaw, another replica dumps the files.
 #[tokio::test(flavor = "multi_thread")]
 async fn pinned_checkpoint_survives_loss_of_dumping_node() {
     let Some(fixture) = MigrationFixture::new().await else { return };

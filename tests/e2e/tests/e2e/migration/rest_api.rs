@@ -116,8 +116,8 @@ impl RestFixture {
         waited
     }
 
-    /// Waits until the in-flight parts gauge of group 2's uploader is nonzero, or zero if `expect_in_flight`
-    /// is false.
+    /// Waits until the in-flight parts gauge of group 2's worker is nonzero, or zero if `expect_in_flight` is
+    /// false.
     async fn wait_parts_in_flight(&self, expect_in_flight: bool) {
         eventually("the in-flight parts gauge has the expected value", TIMEOUT, async || {
             let (_, metrics) = self.fixture.cluster.http(self.group2_node, "GET /metrics", "").await;
@@ -130,7 +130,8 @@ impl RestFixture {
         .await;
     }
 
-    /// Starts a job and waits until it has frozen group 1. It then waits for group 2, whose node is down.
+    /// Starts a job and waits until it has frozen group 1. The job then waits for group 2, whose node is
+    /// down.
     async fn start_half_frozen(&self, prefix: &str) -> Value {
         self.fixture.start(prefix, &["--skip-preflight"]).await;
         let is_half_frozen =

@@ -13,7 +13,7 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1])]).await;
     let config = cluster.config(&client).await.num;
-    // The registry records that a group has settled a moment after the fact.
+    // The registry learns that a group has settled only from the group's next report.
     eventually("all groups have reported", Duration::from_secs(30), async || {
         let registry = cluster.registry(&client).await;
         let all = registry.groups.iter().all(|group| group.gid == 0 || group.settled == config);

@@ -189,7 +189,7 @@ async fn lost_node_is_replaced_during_a_replica_change() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 4])]).await;
     fill_and_purge_log(&cluster, &client).await;
-    // At this rate, a snapshot transfer takes half a minute.
+    // The wait per chunk is capped at 3 s, so at this rate a snapshot transfer takes half a minute.
     cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=1"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "add-replica", "1", "3"]).await.expect(0, &[]);
     cluster.kill9(&[4]);

@@ -183,8 +183,8 @@ async fn appends_apply_once_across_reconfiguration_and_crashes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_is_linearizable_on_unreliable_network() {
-    // A chunk can hold many messages and a cut loses everything in flight, so cutting on 1.5% of the chunks
-    // loses more than 10% of the messages.
+    // A proxy chunk (one TCP read) can hold many messages and a cut loses everything in flight, so cutting on
+    // 1.5% of the chunks loses more than 10% of the messages.
     let _permit = limiter::acquire(Weight::Medium).await;
     let link_faults = LinkFaults { delay_max: Duration::from_millis(26), cut_per_mille: 15 };
     let cluster = Cluster::builder()

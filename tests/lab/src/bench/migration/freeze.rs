@@ -56,7 +56,8 @@ pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> R
         baseline_gap_ms: baseline.gap_ms,
     };
     testbed.println(format_args!(
-        "freeze {number}: frozen after {:.0} ms, thawed after {:.0} ms; longest write gap {:.0} ms (baseline {:.0} ms)",
+        "freeze {number}: frozen after {:.0} ms, thawed after {:.0} ms; longest write gap {:.0} ms (baseline \
+         {:.0} ms)",
         result.barrier_ms, result.read_only_ms, result.client_gap_ms, result.baseline_gap_ms
     ));
     Ok(result)

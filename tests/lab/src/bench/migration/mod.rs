@@ -10,8 +10,8 @@
 //! | [`upload`] | none | a full backup, compared with a plain S3 client that uploads as many bytes |
 //! | [`restore`] | none | a restore into another cluster, until every replica has applied it |
 //!
-//! All objects are written under a random prefix below `--to`, which is deleted after a successful run unless
-//! `--keep` is given.
+//! All objects are written under a random prefix below `--to`. Unless `--keep` is given, the objects under
+//! that random prefix are deleted after a successful run.
 
 mod cancel;
 mod freeze;
@@ -41,8 +41,8 @@ const FILL_IN_FLIGHT: usize = 32;
 #[derive(Args, Debug)]
 #[command(
     after_help = "Use a dedicated cluster: this command fills it with data and freezes it repeatedly.\n\n\
-    As with `flotilla backup`, the nodes and this command each read credentials from their own environment or \
-    from --credentials-file.\n\n\
+    As with `flotilla backup`, the nodes and this command each read credentials from their own environment \
+    or from --credentials-file.\n\n\
     CPU and memory statistics come from /proc, so they are reported only if all nodes run on this host."
 )]
 pub struct MigrationBenchArgs {
@@ -53,19 +53,23 @@ pub struct MigrationBenchArgs {
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
     /// Total size of the values to prefill
-    #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = units::size_in::<u64>(1..=1 << 40))]
+    #[arg(long, value_name = "SIZE", default_value = "1GB")]
+    #[arg(value_parser = units::size_in::<u64>(1..=1 << 40))]
     bytes: u64,
     /// Size of each value. Values are random hexadecimal digits, which compress to half their size
-    #[arg(long, value_name = "SIZE", default_value = "4KiB", value_parser = units::size_in::<u32>(16..=1 << 20))]
+    #[arg(long, value_name = "SIZE", default_value = "4KiB")]
+    #[arg(value_parser = units::size_in::<u32>(16..=1 << 20))]
     value_size: u32,
-    /// Use values of random bytes written twice, which also compress to half but cost zstd far less CPU
+    /// Make each value two copies of the same random bytes, which also compresses to half but costs zstd far
+    /// less CPU
     #[arg(long)]
     repeated: bool,
     /// Skip prefilling, because an earlier run with the same --bytes and --value-size wrote the data
     #[arg(long)]
     prefilled: bool,
     /// Number of closed-loop writers per group during freezes and cancellations
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
     writers: u32,
     /// Number of freezes to measure; each ends as soon as every group holds a checkpoint
     #[arg(long, value_name = "N", default_value_t = 5)]
@@ -78,7 +82,8 @@ pub struct MigrationBenchArgs {
     rounds: u32,
     /// Number of parts that each node uploads concurrently; the baseline client uses the total of all
     /// uploading nodes
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=256))]
     parallel_parts: u32,
     /// Size of each part of a multipart upload
     #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = units::parse_size::<u64>)]

@@ -40,7 +40,8 @@ impl MigrationReport {
         self.show_freezes()?;
         for result in &self.cancels {
             output::line(format_args!(
-                "cancelled in {:<8} response after {:.0} ms, writable after {:.0} ms, cleaned up after {:.0} ms",
+                "cancelled in {:<8} response after {:.0} ms, writable after {:.0} ms, cleaned up after {:.0} \
+                 ms",
                 result.state, result.response_ms, result.writable_ms, result.cleanup_ms
             ))?;
         }

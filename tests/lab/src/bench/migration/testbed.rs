@@ -1,5 +1,5 @@
-//! The code that all steps share: starting, polling and cancelling jobs, sampling the nodes, and cleaning up
-//! the bucket.
+//! Helpers for all steps of `bench migration`: starting, polling and cancelling jobs, sampling the nodes, and
+//! cleaning up the bucket.
 
 use std::time::{Duration, Instant};
 

@@ -154,7 +154,8 @@ impl BackupResult {
         let format_optional =
             |value: Option<f64>, unit: &str| value.map_or("?".to_owned(), |f| format!("{f:.0}{unit}"));
         format!(
-            "dump {:.0} MiB/s ({} per core), upload {:.0} MiB/s, baseline {:.0} MiB/s, ratio {:.2}; memory growth {}",
+            "dump {:.0} MiB/s ({} per core), upload {:.0} MiB/s, baseline {:.0} MiB/s, ratio {:.2}; memory \
+             growth {}",
             self.dump_mib_per_s,
             format_optional(self.dump_mib_per_core_s, " MiB/s"),
             self.upload_mib_per_s,
