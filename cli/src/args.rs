@@ -69,7 +69,7 @@ pub struct GlobalArgs {
 pub struct Args {
     /// The global flags.
     #[command(flatten)]
-    pub common: GlobalArgs,
+    pub global: GlobalArgs,
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,

@@ -15,32 +15,32 @@ const OPERATION_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
 
 /// Returns a client for a single operation. Connecting and the operation share one `--timeout`.
-pub async fn for_one_operation(common: &GlobalArgs) -> Result<Client> {
+pub async fn for_one_operation(global: &GlobalArgs) -> Result<Client> {
     let started = Instant::now();
-    let client = connect(common, ClientOptions::default()).await?;
-    Ok(client.with_timeout(common.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN)))
+    let client = connect(global, ClientOptions::default()).await?;
+    Ok(client.with_timeout(global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN)))
 }
 
 /// Returns a client that runs up to `in_flight` operations concurrently, each with the full `--timeout`.
 ///
 /// # Errors
 /// Fails if no endpoint responds as a Flotilla node within `--timeout`.
-pub async fn for_many_operations(common: &GlobalArgs, in_flight: usize) -> Result<Client> {
+pub async fn for_many_operations(global: &GlobalArgs, in_flight: usize) -> Result<Client> {
     let options = ClientOptions { lanes: in_flight, max_in_flight: in_flight, ..ClientOptions::default() };
-    connect(common, options).await
+    connect(global, options).await
 }
 
-async fn connect(common: &GlobalArgs, options: ClientOptions) -> Result<Client> {
-    let endpoints = common.endpoints.0.clone();
-    let options = ClientOptions { endpoints, timeout: common.timeout, ..options };
+async fn connect(global: &GlobalArgs, options: ClientOptions) -> Result<Client> {
+    let endpoints = global.endpoints.0.clone();
+    let options = ClientOptions { endpoints, timeout: global.timeout, ..options };
     let environment = Environment::real();
     let connecting = Box::pin(Client::connect_with(options, &environment));
-    match tokio::time::timeout(common.timeout + TIMEOUT_GRACE, connecting).await {
+    match tokio::time::timeout(global.timeout + TIMEOUT_GRACE, connecting).await {
         Ok(client) => Ok(client?),
         Err(_) => Err(exit::unreachable(format!(
             "no response from {} within {}",
-            common.endpoints.0.join(", "),
-            crate::duration::format(common.timeout)
+            global.endpoints.0.join(", "),
+            crate::duration::format(global.timeout)
         ))),
     }
 }

@@ -84,16 +84,16 @@ pub struct ScanArgs {
 }
 
 /// Runs `flotilla get`.
-pub async fn get(common: &GlobalArgs, args: GetArgs) -> Result<()> {
+pub async fn get(global: &GlobalArgs, args: GetArgs) -> Result<()> {
     let key = argument_bytes(args.key.key);
-    let client = connect::for_one_operation(common).await?;
+    let client = connect::for_one_operation(global).await?;
     let found =
         if args.stale { client.get_stale(key.clone()).await? } else { client.get(key.clone()).await? };
     match found {
-        Some(found) if common.json => output::json(&versioned_json(&key, Some(&found))),
+        Some(found) if global.json => output::json(&versioned_json(&key, Some(&found))),
         Some(found) => output::raw(&[&found.value, b"\n"]),
         None => {
-            if common.json {
+            if global.json {
                 output::json(&versioned_json(&key, None))?;
             }
             Err(no_such_key(&key))
@@ -102,36 +102,36 @@ pub async fn get(common: &GlobalArgs, args: GetArgs) -> Result<()> {
 }
 
 /// Runs `flotilla put`.
-pub async fn put(common: &GlobalArgs, args: PutArgs) -> Result<()> {
+pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
     let WriteArgs { key, value } = args.write;
     let (key, value) = (argument_bytes(key.key), read_value(value)?);
-    let client = connect::for_one_operation(common).await?;
+    let client = connect::for_one_operation(global).await?;
     if args.if_absent {
         let outcome = client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?;
-        return report_cas(common, &key, outcome, "it already exists");
+        return report_cas(global, &key, outcome, "it already exists");
     }
     let written = match args.ttl {
         Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await?,
         None => client.put(key.clone(), value).await?,
     };
-    print_written(common, &key, &written)
+    print_written(global, &key, &written)
 }
 
 /// Runs `flotilla append`.
-pub async fn append(common: &GlobalArgs, args: WriteArgs) -> Result<()> {
+pub async fn append(global: &GlobalArgs, args: WriteArgs) -> Result<()> {
     let (key, suffix) = (argument_bytes(args.key.key), read_value(args.value)?);
-    let client = connect::for_one_operation(common).await?;
-    print_written(common, &key, &client.append(key.clone(), suffix).await?)
+    let client = connect::for_one_operation(global).await?;
+    print_written(global, &key, &client.append(key.clone(), suffix).await?)
 }
 
 /// Runs `flotilla delete`.
-pub async fn delete(common: &GlobalArgs, args: KeyArgs) -> Result<()> {
+pub async fn delete(global: &GlobalArgs, args: KeyArgs) -> Result<()> {
     let key = argument_bytes(args.key);
-    let client = connect::for_one_operation(common).await?;
+    let client = connect::for_one_operation(global).await?;
     match client.delete(key.clone()).await? {
-        Some(written) => print_written(common, &key, &written),
+        Some(written) => print_written(global, &key, &written),
         None => {
-            if common.json {
+            if global.json {
                 output::json(&versioned_json(&key, None))?;
             }
             Err(no_such_key(&key))
@@ -140,35 +140,35 @@ pub async fn delete(common: &GlobalArgs, args: KeyArgs) -> Result<()> {
 }
 
 /// Runs `flotilla cas`.
-pub async fn cas(common: &GlobalArgs, args: CasArgs) -> Result<()> {
+pub async fn cas(global: &GlobalArgs, args: CasArgs) -> Result<()> {
     if args.old == "-" && args.new == "-" {
         return Err(exit::usage_error("only one of OLD and NEW can be read from stdin"));
     }
     let key = argument_bytes(args.key.key);
     let (old, new) = (read_value(args.old)?, read_value(args.new)?);
-    let client = connect::for_one_operation(common).await?;
+    let client = connect::for_one_operation(global).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
-    report_cas(common, &key, outcome, "it does not exist or its value differs from OLD")
+    report_cas(global, &key, outcome, "it does not exist or its value differs from OLD")
 }
 
 /// Runs `flotilla scan`.
-pub async fn scan(common: &GlobalArgs, args: ScanArgs) -> Result<()> {
+pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
     let range = match args.prefix {
         Some(prefix) if !prefix.is_empty() => ScanRange::Prefix(argument_bytes(prefix)),
         _ => ScanRange::All,
     };
     let limit = args.limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let options = ScanOptions { keys_only: args.keys_only, limit, ..ScanOptions::default() };
-    let mut scan = connect::for_many_operations(common, 1).await?.scan(range, options);
+    let mut scan = connect::for_many_operations(global, 1).await?.scan(range, options);
     let mut rows = Vec::new();
     while let Some(page) = scan.next_page().await? {
-        if common.json {
+        if global.json {
             rows.extend(page.iter().map(|(key, found)| row_json(key, found, args.keys_only)));
         } else {
             output::raw(&[&format_page(&page, args.keys_only)])?;
         }
     }
-    if common.json { output::json(&json!({ "rows": rows })) } else { Ok(()) }
+    if global.json { output::json(&json!({ "rows": rows })) } else { Ok(()) }
 }
 
 fn row_json(key: &Bytes, found: &VersionedValue, keys_only: bool) -> Value {
@@ -207,8 +207,8 @@ fn versioned_json(key: &Bytes, found: Option<&VersionedValue>) -> Value {
     object.into()
 }
 
-fn print_written(common: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Result<()> {
-    if !common.json {
+fn print_written(global: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Result<()> {
+    if !global.json {
         return output::line("ok");
     }
     let WriteResult { version, config, gid, .. } = written;
@@ -221,12 +221,12 @@ fn print_written(common: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Res
     output::json(&object.into())
 }
 
-fn report_cas(common: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str) -> Result<()> {
+fn report_cas(global: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str) -> Result<()> {
     let version = match outcome {
-        CasResult::Done(written) => return print_written(common, key, &written),
+        CasResult::Done(written) => return print_written(global, key, &written),
         CasResult::Failed { version, .. } => version,
     };
-    if common.json {
+    if global.json {
         let mut object = Map::new();
         put_bytes(&mut object, "key", key);
         object.insert("done".into(), false.into());

@@ -22,28 +22,28 @@ pub struct DownArgs {
 }
 
 /// Runs `flotilla down`.
-pub async fn run(common: &GlobalArgs, args: &DownArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: &DownArgs) -> Result<()> {
     let name = args.dir.display();
     if ClusterDir::open(&args.dir)?.is_none() {
-        return print_result(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
+        return print_result(global, &[], &[], format!("nothing is running: there is no cluster in {name}"));
     }
     let _lock = ClusterDir::lock(&args.dir)?;
     let Some(dir) = ClusterDir::open(&args.dir)? else {
-        return print_result(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
+        return print_result(global, &[], &[], format!("nothing is running: there is no cluster in {name}"));
     };
     let running: Vec<_> =
         dir.nodes().filter_map(|node| Some((node, process::find_running(&dir.node_dir(node))?))).collect();
     if running.is_empty() {
-        return print_result(common, &[], &[], format!("nothing is running in {name}"));
+        return print_result(global, &[], &[], format!("nothing is running in {name}"));
     }
     let killed = stop::stop(&dir, &running).await?;
     let stopped: Vec<u32> = running.iter().map(|(node, _)| *node).collect();
     let count = stopped.len();
-    print_result(common, &stopped, &killed, format!("stopped {count} nodes; their data remains in {name}"))
+    print_result(global, &stopped, &killed, format!("stopped {count} nodes; their data remains in {name}"))
 }
 
-fn print_result(common: &GlobalArgs, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {
-    if common.json {
+fn print_result(global: &GlobalArgs, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {
+    if global.json {
         output::json(&json!({ "stopped": stopped, "killed": killed }))
     } else {
         output::line(text)

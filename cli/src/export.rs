@@ -33,11 +33,11 @@ enum ExportSink {
 }
 
 /// Runs `flotilla export`.
-pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<()> {
-    let client = connect::for_many_operations(common, 1).await?;
+pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
+    let client = connect::for_many_operations(global, 1).await?;
     let started = Instant::now();
     let mut sink = ExportSink::create(&args.file)?;
-    let copied = copy(common, &client, &mut sink).await;
+    let copied = copy(global, &client, &mut sink).await;
     let (keys, bytes) = match copied {
         Ok(copied) => copied,
         Err(error) => {
@@ -46,11 +46,11 @@ pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<()> {
         }
     };
     let to_file = sink.finish()?;
-    print_summary(common, to_file, keys, bytes, started.elapsed())
+    print_summary(global, to_file, keys, bytes, started.elapsed())
 }
 
-async fn copy(common: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Result<(u64, u64)> {
-    let progress = Progress::count(expected_keys(common).await);
+async fn copy(global: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Result<(u64, u64)> {
+    let progress = Progress::count(expected_keys(global).await);
     let (mut keys, mut bytes, mut text) = (0, 0, Vec::new());
     let mut scan = client.scan(ScanRange::All, ScanOptions::default());
     while let Some(page) = scan.next_page().await? {
@@ -72,15 +72,15 @@ async fn copy(common: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Re
 
 /// Returns the number of keys that the group leaders report. It only sizes the progress bar, so errors are
 /// ignored.
-async fn expected_keys(common: &GlobalArgs) -> Option<u64> {
+async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
     let view =
-        probe::cluster_view(&common.endpoints.0, common.timeout.min(Duration::from_secs(2))).await.ok()?;
+        probe::cluster_view(&global.endpoints.0, global.timeout.min(Duration::from_secs(2))).await.ok()?;
     Some(status::key_count(&view)).filter(|keys| *keys > 0)
 }
 
-fn print_summary(common: &GlobalArgs, to_file: bool, keys: u64, bytes: u64, elapsed: Duration) -> Result<()> {
+fn print_summary(global: &GlobalArgs, to_file: bool, keys: u64, bytes: u64, elapsed: Duration) -> Result<()> {
     let seconds = elapsed.as_secs_f64();
-    let text = match common.json {
+    let text = match global.json {
         true => json!({ "exported": keys, "bytes": bytes, "seconds": seconds }).to_string(),
         false => {
             format!("exported {keys} keys, {} in {}", table::format_bytes(bytes), duration::format(elapsed))

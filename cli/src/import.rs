@@ -63,10 +63,10 @@ struct Importer {
 }
 
 /// Runs `flotilla import`.
-pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
     let (mut lines, size) = LineReader::open(&args.file).await?;
     let in_flight_max = usize::from(args.in_flight);
-    let client = connect::for_many_operations(common, in_flight_max).await?;
+    let client = connect::for_many_operations(global, in_flight_max).await?;
     let started = Instant::now();
     let mut import = Importer {
         client,
@@ -82,7 +82,7 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<()> {
     let read_result = import.send_lines(&mut lines).await;
     import.drain().await?;
     import.check_result(&lines, read_result)?;
-    import.print_summary(common, started.elapsed())
+    import.print_summary(global, started.elapsed())
 }
 
 impl Importer {
@@ -164,9 +164,9 @@ impl Importer {
         })
     }
 
-    fn print_summary(&self, common: &GlobalArgs, elapsed: Duration) -> Result<()> {
+    fn print_summary(&self, global: &GlobalArgs, elapsed: Duration) -> Result<()> {
         let (lines, bytes) = (self.imported, self.imported_bytes);
-        if common.json {
+        if global.json {
             let seconds = elapsed.as_secs_f64();
             return output::json(&json!({ "imported": lines, "bytes": bytes, "seconds": seconds }));
         }

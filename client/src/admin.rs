@@ -14,14 +14,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
-use crate::call::{Request, call_with_retry, rpc};
+use crate::call::{RetryableRequest, call_with_retry, rpc};
 use crate::client::{Client, deadline_after};
 use crate::context::ClientContext;
 use crate::controller::{self, QueryCall};
 use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route, Target};
+use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
 use crate::topology::TopologyView;
 
 /// The delay before retrying a change that the controller has paused, for example during a cloud migration.
@@ -433,7 +433,7 @@ struct PlanRebalanceCall {
     request: PlanRebalanceRequest,
 }
 
-impl Request for PlanRebalanceCall {
+impl RetryableRequest for PlanRebalanceCall {
     type Response = PlanRebalanceResponse;
 
     fn describe(&self) -> String {
@@ -443,7 +443,7 @@ impl Request for PlanRebalanceCall {
     async fn attempt(
         &self,
         context: &ClientContext,
-        target: &Target,
+        target: &AttemptTarget,
     ) -> RetryDecision<PlanRebalanceResponse> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
@@ -461,7 +461,7 @@ impl Request for PlanRebalanceCall {
 /// The `GetSchedulerStatus` RPC.
 struct SchedulerStatusCall;
 
-impl Request for SchedulerStatusCall {
+impl RetryableRequest for SchedulerStatusCall {
     type Response = GetSchedulerStatusResponse;
 
     fn describe(&self) -> String {
@@ -471,7 +471,7 @@ impl Request for SchedulerStatusCall {
     async fn attempt(
         &self,
         context: &ClientContext,
-        target: &Target,
+        target: &AttemptTarget,
     ) -> RetryDecision<GetSchedulerStatusResponse> {
         let send = async || {
             let mut client = context.connections.ctrl(&target.address)?;
@@ -498,7 +498,7 @@ struct AdminCall {
     op: AdminOp,
 }
 
-impl Request for AdminCall {
+impl RetryableRequest for AdminCall {
     type Response = Response;
 
     fn describe(&self) -> String {
@@ -519,7 +519,7 @@ impl Request for AdminCall {
         }
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<Response> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Response> {
         let reply = match self.send(context, target).await {
             Ok(response) => response,
             Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
@@ -554,7 +554,11 @@ impl Request for AdminCall {
 }
 
 impl AdminCall {
-    async fn send(&self, context: &ClientContext, target: &Target) -> Result<AdminResponse, EndpointError> {
+    async fn send(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<AdminResponse, EndpointError> {
         let mut client = context.connections.ctrl(&target.address)?;
         let request_id = self.request_id;
         let budget = target.remaining();

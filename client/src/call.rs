@@ -12,11 +12,11 @@ use crate::context::ClientContext;
 use crate::decision::RetryDecision;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::retry::{CallOptions, RetryState, Target};
+use crate::retry::{AttemptTarget, CallOptions, RetryState};
 
 /// A request that can be retried. Every attempt sends the same message, except for the fields taken from its
-/// [`Target`].
-pub(crate) trait Request: Sync {
+/// [`AttemptTarget`].
+pub(crate) trait RetryableRequest: Sync {
     /// The response of a successful attempt.
     type Response: Send;
 
@@ -27,12 +27,12 @@ pub(crate) trait Request: Sync {
     fn attempt(
         &self,
         context: &ClientContext,
-        target: &Target,
+        target: &AttemptTarget,
     ) -> impl Future<Output = RetryDecision<Self::Response>> + Send;
 }
 
 /// Retries `request` until it succeeds, is refused or reaches the deadline in `options`.
-pub(crate) async fn call_with_retry<E: Request>(
+pub(crate) async fn call_with_retry<E: RetryableRequest>(
     context: &ClientContext,
     request: &E,
     options: CallOptions,
@@ -59,7 +59,7 @@ pub(crate) async fn wait_until<T>(deadline: Instant, future: impl Future<Output 
 
 /// Awaits a unary RPC until the target's deadline.
 pub(crate) async fn rpc<T>(
-    target: &Target,
+    target: &AttemptTarget,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, EndpointError> {
     match timeout_at(target.deadline, call).await {
@@ -69,7 +69,7 @@ pub(crate) async fn rpc<T>(
     }
 }
 
-impl Target {
+impl AttemptTarget {
     /// Returns the time left until the attempt's deadline.
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())

@@ -1,14 +1,14 @@
-//! The [`Request`] for a single key-value operation or batch.
+//! The [`RetryableRequest`] for a single key-value operation or batch.
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
 
-use crate::call::Request;
+use crate::call::RetryableRequest;
 use crate::clock::SessionClock;
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
-use crate::retry::Target;
+use crate::retry::AttemptTarget;
 use crate::validate::first_key;
 
 pub(crate) struct CommandCall<'a> {
@@ -19,14 +19,14 @@ pub(crate) struct CommandCall<'a> {
     pub clock: &'a SessionClock,
 }
 
-impl Request for CommandCall<'_> {
+impl RetryableRequest for CommandCall<'_> {
     type Response = Reply;
 
     fn describe(&self) -> String {
         describe(&self.op)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<Reply> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Reply> {
         match self.send(context, target).await {
             Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => RetryDecision::Unknown {
                 reason: "the batch reply is missing the result of an operation".to_owned(),
@@ -41,7 +41,7 @@ impl Request for CommandCall<'_> {
 }
 
 impl CommandCall<'_> {
-    async fn send(&self, context: &ClientContext, target: &Target) -> Result<Reply, EndpointError> {
+    async fn send(&self, context: &ClientContext, target: &AttemptTarget) -> Result<Reply, EndpointError> {
         let request = |now| CommandRequest {
             gid: target.gid,
             id: self.id,

@@ -7,12 +7,12 @@ use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig};
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
-use crate::call::{Request, call_with_retry, rpc};
+use crate::call::{RetryableRequest, call_with_retry, rpc};
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route, Target};
+use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
 
 /// The timeout of the first attempt of a stale query. It is short, because any other node can serve the
 /// query.
@@ -32,7 +32,7 @@ impl QueryCall {
     }
 }
 
-impl Request for QueryCall {
+impl RetryableRequest for QueryCall {
     type Response = QueryResponse;
 
     fn describe(&self) -> String {
@@ -42,7 +42,7 @@ impl Request for QueryCall {
         }
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<QueryResponse> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<QueryResponse> {
         match self.send(context, target).await {
             Ok(response) => self.classify(context, target, response),
             Err(failure) => RetryDecision::Failed(failure),
@@ -51,7 +51,11 @@ impl Request for QueryCall {
 }
 
 impl QueryCall {
-    async fn send(&self, context: &ClientContext, target: &Target) -> Result<QueryResponse, EndpointError> {
+    async fn send(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<QueryResponse, EndpointError> {
         let mut client = context.connections.ctrl(&target.address)?;
         let request = context.connections.request(self.request, target.remaining());
         rpc(target, client.query(request)).await
@@ -60,7 +64,7 @@ impl QueryCall {
     fn classify(
         &self,
         context: &ClientContext,
-        target: &Target,
+        target: &AttemptTarget,
         response: QueryResponse,
     ) -> RetryDecision<QueryResponse> {
         if let Some(leader) = response.leader {
@@ -104,16 +108,16 @@ pub(crate) async fn refresh_topology(
     Ok(())
 }
 
-/// Finds the latest config before `below` in which `shard` had a different owner than in config `below`.
+/// Finds the latest config before `start_config` in which `shard` had a different owner than in config `start_config`.
 /// Returns that config's number and the owner's gid.
 pub(crate) async fn find_previous_owner(
     context: &ClientContext,
     shard: ShardId,
-    below: u64,
+    start_config: u64,
     deadline: Instant,
 ) -> Option<(u64, u64)> {
     let mut owner = None;
-    for num in (below.saturating_sub(OWNER_SEARCH_CONFIGS_MAX)..=below).rev() {
+    for num in (start_config.saturating_sub(OWNER_SEARCH_CONFIGS_MAX)..=start_config).rev() {
         let earlier = fetch_config(context, num, deadline).await?.owner(shard).get();
         match owner {
             None => owner = Some(earlier),

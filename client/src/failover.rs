@@ -21,7 +21,7 @@ use tonic::{Response, Status};
 use crate::call::rpc;
 use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
-use crate::retry::Target;
+use crate::retry::AttemptTarget;
 
 /// The time without a reply after which the other replicas are probed. It is longer than almost every write
 /// and shorter than the election timeout.
@@ -48,7 +48,7 @@ pub(crate) async fn find_new_leaders(
     let others: BTreeSet<_> = others.filter(|address| **address != *silent).collect();
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let probes = others.into_iter().map(|address| async move {
-        let target = Target { gid: 0, address, deadline, maybe_duplicate: false };
+        let target = AttemptTarget { gid: 0, address, deadline, maybe_duplicate: false };
         let led_gids = list_leaders(context, &target).await.unwrap_or_default();
         (target.address, led_gids)
     });
@@ -65,7 +65,7 @@ pub(crate) async fn find_new_leaders(
 }
 
 /// Returns the groups that the target node leads.
-async fn list_leaders(context: &ClientContext, target: &Target) -> Result<Vec<u64>, EndpointError> {
+async fn list_leaders(context: &ClientContext, target: &AttemptTarget) -> Result<Vec<u64>, EndpointError> {
     let request = context.connections.request(ListLeadersRequest {}, target.remaining());
     Ok(rpc(target, context.connections.kv(&target.address)?.list_leaders(request)).await?.gids)
 }
@@ -74,7 +74,7 @@ async fn list_leaders(context: &ClientContext, target: &Target) -> Result<Vec<u6
 /// another replica is the leader.
 pub(crate) async fn rpc_to_leader<T>(
     context: &ClientContext,
-    target: &Target,
+    target: &AttemptTarget,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, EndpointError> {
     let started = Instant::now();

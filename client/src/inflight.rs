@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
 /// The maximum number of operations in one stream message.
-const BATCH_COMMANDS_MAX: usize = 256;
+const MESSAGE_COMMANDS_MAX: usize = 256;
 /// The size at which a stream message stops growing. Its last operation may exceed this, but even the largest
 /// one keeps the message below the gRPC size limit.
-const BATCH_BYTES_MAX: usize = 1024 * 1024;
+const MESSAGE_FULL_BYTES: usize = 1024 * 1024;
 
 /// An operation queued for the stream worker.
 pub(crate) struct QueuedCommand {
@@ -70,9 +70,9 @@ impl InFlight {
 
     /// Moves queued operations into the next message until it is full or the queue is empty.
     pub fn fill_batch(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) {
-        self.batch.reserve(queue.len().min(BATCH_COMMANDS_MAX));
-        while self.batch.len() < BATCH_COMMANDS_MAX
-            && self.batch_bytes < BATCH_BYTES_MAX
+        self.batch.reserve(queue.len().min(MESSAGE_COMMANDS_MAX));
+        while self.batch.len() < MESSAGE_COMMANDS_MAX
+            && self.batch_bytes < MESSAGE_FULL_BYTES
             && let Ok(queued) = queue.try_recv()
         {
             self.add(queued);

@@ -98,12 +98,12 @@ impl Admin {
     ) -> Result<LockGrant, ClientError> {
         let mut attempt = 0;
         loop {
-            let refused = match self.lock(name, holder, options.ttl, options.timeout).await {
+            let error = match self.lock(name, holder, options.ttl, options.timeout).await {
                 Err(error) if attempt < options.retries && should_retry(&error) => error,
                 result => return result,
             };
             attempt += 1;
-            tracing::debug!(name, holder, attempt, %refused, "failed to acquire the lock; retrying");
+            tracing::debug!(name, holder, attempt, %error, "failed to acquire the lock; retrying");
             tokio::time::sleep(options.jittered_delay(self.random_below(1001))).await;
         }
     }

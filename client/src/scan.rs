@@ -12,14 +12,14 @@ use flotilla_types::{Bytes, ShardId};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use crate::call::{Request, call_with_retry};
+use crate::call::{RetryableRequest, call_with_retry};
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
-use crate::retry::Target;
+use crate::retry::AttemptTarget;
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 
@@ -285,7 +285,7 @@ struct ScanPageCall {
     request: ScanRequest,
 }
 
-impl Request for ScanPageCall {
+impl RetryableRequest for ScanPageCall {
     /// The gid of the group that responded, and its response.
     type Response = (u64, ScanResponse);
 
@@ -293,7 +293,11 @@ impl Request for ScanPageCall {
         format!("the scan of shard {}", self.shard)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<(u64, ScanResponse)> {
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> RetryDecision<(u64, ScanResponse)> {
         match self.send(context, target).await {
             Err(failure) => RetryDecision::Failed(failure),
             Ok(mut response) => match response.refusal.take().map(classify_reply) {
@@ -305,7 +309,11 @@ impl Request for ScanPageCall {
 }
 
 impl ScanPageCall {
-    async fn send(&self, context: &ClientContext, target: &Target) -> Result<ScanResponse, EndpointError> {
+    async fn send(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<ScanResponse, EndpointError> {
         let mut client = context.connections.kv(&target.address)?;
         let timeout_ms = target.server_timeout_ms(Instant::now());
         let request = ScanRequest { gid: target.gid, timeout_ms, ..self.request.clone() };

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::EndpointError;
-use crate::retry::Target;
+use crate::retry::AttemptTarget;
 
 /// The maximum number of nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 64;
@@ -80,8 +80,12 @@ pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
     let view = context.topology.view();
     let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
     let nodes = view.registry.nodes.clone().into_iter().map(|record| async move {
-        let target =
-            Target { gid: 0, address: record.address.as_str().into(), deadline, maybe_duplicate: false };
+        let target = AttemptTarget {
+            gid: 0,
+            address: record.address.as_str().into(),
+            deadline,
+            maybe_duplicate: false,
+        };
         let response = fetch_node_status(context, &target).await;
         NodeStatus { node: record.node, address: record.address, zone: record.zone, response }
     });
@@ -91,7 +95,7 @@ pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
 
 async fn fetch_node_status(
     context: &ClientContext,
-    target: &Target,
+    target: &AttemptTarget,
 ) -> Result<GetStatusResponse, EndpointError> {
     let request = context.connections.request(GetStatusRequest { gid: None }, target.remaining());
     rpc(target, context.connections.kv(&target.address)?.get_status(request)).await
@@ -106,14 +110,15 @@ pub(crate) async fn digests(client: &Client, gid: u64) -> Vec<ReplicaDigest> {
         let address = view.address(replica.node).unwrap_or_default();
         async move {
             let response =
-                fetch_digest(context, &Target { gid, address, deadline, maybe_duplicate: false }).await;
+                fetch_digest(context, &AttemptTarget { gid, address, deadline, maybe_duplicate: false })
+                    .await;
             ReplicaDigest { node: replica.node, response }
         }
     });
     stream::iter(requests).buffered(CONCURRENT_NODES_MAX).collect().await
 }
 
-async fn fetch_digest(context: &ClientContext, target: &Target) -> Result<Digest, EndpointError> {
+async fn fetch_digest(context: &ClientContext, target: &AttemptTarget) -> Result<Digest, EndpointError> {
     let request = context.connections.request(GetDigestRequest { gid: target.gid }, target.remaining());
     let response = rpc(target, context.connections.kv(&target.address)?.get_digest(request)).await?;
     Ok(Digest { found: response.found, applied: response.applied, digest: response.digest })

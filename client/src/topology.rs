@@ -54,11 +54,11 @@ pub(crate) struct TopologyCache {
     views: watch::Sender<TopologyView>,
     /// Tells the `watch` task to query the controller for the latest topology.
     pub refresh_needed: Notify,
-    cache: Mutex<LeaderCache>,
+    cache: Mutex<RoutingCache>,
 }
 
 #[derive(Default)]
-struct LeaderCache {
+struct RoutingCache {
     /// The address of each group's last known leader, by gid.
     leaders: BTreeMap<u64, Arc<str>>,
     /// The serving group of each shard that is served by a group other than its owner in the config, usually

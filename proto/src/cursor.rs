@@ -28,7 +28,7 @@ pub enum CursorError {
     Version(u8),
     /// The cursor is malformed or too long.
     #[error("scan cursor is malformed or longer than {CURSOR_BYTES_MAX} bytes: restart the scan")]
-    Damaged(#[source] Option<bincode::Error>),
+    Malformed(#[source] Option<bincode::Error>),
 }
 
 fn codec() -> impl Options {
@@ -39,23 +39,23 @@ impl ScanCursor {
     /// Encodes the cursor.
     ///
     /// # Errors
-    /// Returns [`CursorError::Damaged`] if the key is too long.
+    /// Returns [`CursorError::Malformed`] if the key is too long.
     pub fn encode(&self) -> Result<Vec<u8>, CursorError> {
-        let body = codec().serialize(self).map_err(|error| CursorError::Damaged(Some(error)))?;
+        let body = codec().serialize(self).map_err(|error| CursorError::Malformed(Some(error)))?;
         Ok([&[VERSION], body.as_slice()].concat())
     }
 
     /// Decodes a cursor. The input may be untrusted, because the size limit bounds the allocation.
     ///
     /// # Errors
-    /// Returns [`CursorError::Version`] for another format version, and [`CursorError::Damaged`] if `bytes`
+    /// Returns [`CursorError::Version`] for another format version, and [`CursorError::Malformed`] if `bytes`
     /// is empty, malformed or too long.
     pub fn decode(bytes: &[u8]) -> Result<Self, CursorError> {
-        let (version, body) = bytes.split_first().ok_or(CursorError::Damaged(None))?;
+        let (version, body) = bytes.split_first().ok_or(CursorError::Malformed(None))?;
         if *version != VERSION {
             return Err(CursorError::Version(*version));
         }
-        codec().deserialize(body).map_err(|error| CursorError::Damaged(Some(error)))
+        codec().deserialize(body).map_err(|error| CursorError::Malformed(Some(error)))
     }
 }
 

@@ -14,8 +14,8 @@ use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
 use crate::log::sideload::SideloadDir;
 use crate::state::engine::DataEngine;
-use crate::state::memory::SharedResources;
 use crate::state::rocks::RocksDataEngine;
+use crate::state::shared_resources::SharedResources;
 
 /// A node's storage backend: opens its databases and provides its file system.
 pub trait Disk: Send + Sync + 'static {
@@ -77,7 +77,7 @@ impl Default for RocksOptions {
 
 /// The production [`Disk`]: RocksDB databases on the OS file system.
 pub struct RocksDisk {
-    memory: SharedResources,
+    shared: SharedResources,
     fsync: bool,
     sideload_dir: SideloadDir,
 }
@@ -86,8 +86,8 @@ impl RocksDisk {
     /// Creates a backend whose data databases share one block cache and one memtable budget.
     pub fn new(options: &RocksOptions) -> Self {
         crate::rocks::configure_flush_threads();
-        let memory = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
-        Self { memory, fsync: !options.unsafe_no_fsync, sideload_dir: SideloadDir::default() }
+        let shared = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
+        Self { shared, fsync: !options.unsafe_no_fsync, sideload_dir: SideloadDir::default() }
     }
 }
 
@@ -97,11 +97,11 @@ impl Disk for RocksDisk {
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(RocksDataEngine::open(dir, &self.memory, &self.sideload_dir)?))
+        Ok(Arc::new(RocksDataEngine::open(dir, &self.shared, &self.sideload_dir)?))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.memory)?))
+        Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.shared)?))
     }
 
     fn stage_sst(&self, sst: Bytes) -> Bytes {

@@ -64,7 +64,7 @@ pub enum StoreError {
     /// The Raft log has lost writes that were fsynced, so the node may have forgotten votes or acknowledged
     /// entries.
     #[error(
-        "Raft log in {dir} is corrupt: batch {marked} was fsynced but recovery ended at batch {recovered}. \
+        "Raft log in {dir} is corrupt: batch {synced} was fsynced but recovery ended at batch {recovered}. \
          Votes or acknowledged entries may be lost; refusing to start: {}",
         WIPE_NODE_ADVICE
     )]
@@ -74,7 +74,7 @@ pub enum StoreError {
         /// Sequence number of the last write batch that was recovered.
         recovered: u64,
         /// Sequence number of the last write batch that the sync marker records as fsynced.
-        marked: u64,
+        synced: u64,
     },
     /// Stored data fails its checksum, cannot be decoded or is inconsistent.
     #[error("{what} is corrupt: {detail}; refusing to use it: {advice}")]

@@ -61,9 +61,9 @@ mod raft_types;
 mod rocks;
 mod runtime;
 mod state;
-mod store;
 #[cfg(test)]
-mod suite_test;
+mod storage_tests;
+mod store;
 #[doc(hidden)]
 pub mod test_machine;
 mod transport;

@@ -472,7 +472,7 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
         StoreError::from_io(format!("the sync marker in {}", dir.display()), io::Error::new(kind, error))
             .node_wide()
     };
-    let (marker, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(marker_failed)?;
+    let (marker, synced) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(marker_failed)?;
     let log = disk.open_log(&path).map_err(corrupt)?;
     let key = LogKey::Format.encode();
     let format = log.get(&key).map_err(corrupt)?;
@@ -484,8 +484,8 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
     };
     let version =
         format.map(|stored| decode_record::<FormatVersion>(&key, &stored)).transpose().map_err(corrupt)?;
-    if recovered < marked || version.is_none() {
-        return Err(StoreError::LogCorrupted { dir: path.clone(), recovered, marked });
+    if recovered < synced || version.is_none() {
+        return Err(StoreError::LogCorrupted { dir: path.clone(), recovered, synced });
     }
     match version.map_or(0, |format| format.version) {
         FORMAT_VERSION => {

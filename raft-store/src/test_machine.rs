@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use flotilla_types::state_machine::Sideloaded;
-use flotilla_types::{EngineError, Hints, Reader, StateMachine, Txn, Wire};
+use flotilla_types::{EngineError, PerformanceHints, Reader, StateMachine, Txn, Wire};
 
 /// A write command of [`TestKv`].
 #[derive(Clone, PartialEq, prost::Message)]
@@ -126,7 +126,7 @@ fn storage_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
-impl Hints<Command, Query> for TestKv {
+impl PerformanceHints<Command, Query> for TestKv {
     fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {
         let is_large = command.op == FILL && command.value.len() * FILL_VALUE_BYTES >= bytes_min;
         let stripped = Command { op: FILL_SIDELOADED, ..command.clone() };

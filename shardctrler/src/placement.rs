@@ -47,7 +47,7 @@ pub struct PlacementPlan {
     /// Messages for the operator: why a needed change is not made, or which nodes share an address.
     pub blockers: Vec<String>,
     /// The number of additional groups that may start a change after those in `changes`.
-    pub free_slots: usize,
+    pub changes_available: usize,
 }
 
 /// Plans the replica changes to propose now, with at most `changes_max` groups changing at a time. A node
@@ -91,7 +91,7 @@ pub fn plan(
                         replaced; raise it with flotilla ctl settings";
         plan.blockers.push(disabled.to_owned());
     }
-    let mut free_slots = changes_max.saturating_sub(in_flight.len());
+    let mut changes_available = changes_max.saturating_sub(in_flight.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
     // Repair lost replicas first, because a replica on a drained node still counts toward its quorum.
     groups.sort_by_key(|group| {
@@ -107,10 +107,10 @@ pub fn plan(
             deferred.map_or(Ok(change), Err)
         });
         match change {
-            Ok(Some(change)) if free_slots > 0 => {
+            Ok(Some(change)) if changes_available > 0 => {
                 *counts.entry(change.add).or_default() += 1;
                 plan.changes.push(change);
-                free_slots -= 1;
+                changes_available -= 1;
             }
             Ok(change) => waiting = waiting.or(change.filter(|change| change.cause() == ChangeCause::Lost)),
             Err(blocker) => plan.blockers.push(blocker),
@@ -119,7 +119,7 @@ pub fn plan(
     plan.blockers.extend(
         waiting.filter(|_| !in_flight.is_empty()).map(|change| describe_queued_repair(&change, &in_flight)),
     );
-    plan.free_slots = free_slots;
+    plan.changes_available = changes_available;
     plan
 }
 

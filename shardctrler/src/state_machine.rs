@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::{Job, RestoreRecord};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::{Bytes, ConfigNum, EngineError, Hints, Reader, ShardConfig, StateMachine, Txn, Wire};
+use flotilla_types::{
+    Bytes, ConfigNum, EngineError, PerformanceHints, Reader, ShardConfig, StateMachine, Txn, Wire,
+};
 
 use crate::api::command::Bootstrap;
 use crate::api::{Command, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response};
@@ -103,7 +105,7 @@ impl ShardCtrler {
     }
 }
 
-impl Hints<Command, Query> for ShardCtrler {}
+impl PerformanceHints<Command, Query> for ShardCtrler {}
 
 impl StateMachine for ShardCtrler {
     type Options = Options;

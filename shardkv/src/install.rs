@@ -55,7 +55,7 @@ impl ShardKv {
         let mut txn = self.begin_txn(rows, shard);
         match &chunk.sideloaded {
             Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
-            None => checked_rows.into_iter().try_for_each(|validated| txn.install(validated))?,
+            None => checked_rows.into_iter().try_for_each(|checked_row| txn.install(checked_row))?,
         }
         if ends_data_rows(&chunk) {
             txn.wait_for_ingest()?;
@@ -75,7 +75,7 @@ impl ShardKv {
         start_serving(&mut state, last);
         self.store_shard(rows, shard, state);
         self.add_pending_source_gc(rows, config, shard, from);
-        self.advance(rows, shard, config);
+        self.resume_reconfiguration(rows, shard, config);
         Ok(ok_reply())
     }
 
@@ -142,16 +142,16 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
 // Checks what the shard's invariants depend on. Corruption in transit is already covered by checksums.
 fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
     let cursor = chunk.cursor.clone().unwrap_or_default();
-    let mut base = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
+    let mut new_keys_from = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
     let mut checked_rows = Vec::with_capacity(chunk.rows.len());
     for row in &chunk.rows {
         checked_rows.push(match RowKind::try_from(row.kind) {
-            Ok(RowKind::Data) => check_data_row(row, chunk.shard, shards, &mut base)?,
+            Ok(RowKind::Data) => check_data_row(row, chunk.shard, shards, &mut new_keys_from)?,
             Ok(RowKind::Session) => {
-                base = None;
-                let (lane, row) =
+                new_keys_from = None;
+                let (session_id, row) =
                     decode_session(&row.key, row.value.as_ref()).ok_or("cannot decode a session row")?;
-                CheckedRow::Session(lane, row)
+                CheckedRow::Session(session_id, row)
             }
             Err(_) => return Err("unknown row kind (this node may need an upgrade)"),
         });
@@ -170,36 +170,36 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
 
 /// Returns the rows of `chunk` if it is valid and contains only new data rows, so that it can be sideloaded.
 pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
-    let new = |validated| match validated {
+    let new = |checked_row| match checked_row {
         CheckedRow::New(key, row, stored) => Some((key, row, stored)),
         CheckedRow::Data(..) | CheckedRow::Session(..) => None,
     };
     validate_chunk(chunk, shards).ok()?.into_iter().map(new).collect()
 }
 
-// `base` is the smallest key that is known not to exist at the target, or `None` if no key is known to be
+// `new_keys_from` is the smallest key that is known not to exist at the target, or `None` if no key is known to be
 // new.
 fn check_data_row(
     row: &Row,
     shard: u32,
     shards: u32,
-    base: &mut Option<Bytes>,
+    new_keys_from: &mut Option<Bytes>,
 ) -> Result<CheckedRow, &'static str> {
     if check_key(&row.key).is_err() || shard_of_key(&row.key, shards).get() != shard {
         return Err("a key is invalid or belongs to another shard");
     }
     let Some(value) = &row.value else {
-        *base = None;
+        *new_keys_from = None;
         return Ok(CheckedRow::Data(row.key.clone(), None));
     };
     let data = DataRow::decode(value).ok_or("cannot decode a data row")?;
-    let is_new = base.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
+    let is_new = new_keys_from.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
     if is_new {
         // The next new key must be greater. Appending a zero byte gives this key's immediate successor.
-        *base = Some([&row.key[..], &[0]].concat().into());
+        *new_keys_from = Some([&row.key[..], &[0]].concat().into());
         return Ok(CheckedRow::New(row.key.clone(), data, value.clone()));
     }
-    *base = None;
+    *new_keys_from = None;
     Ok(CheckedRow::Data(row.key.clone(), Some(data)))
 }
 
@@ -220,8 +220,8 @@ fn is_behind_rows(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
 }
 
 impl ShardTxn<'_, '_> {
-    fn install(&mut self, validated: CheckedRow) -> Result<(), EngineError> {
-        match validated {
+    fn install(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
+        match checked_row {
             CheckedRow::New(key, row, stored) => {
                 self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)))
             }
@@ -229,9 +229,9 @@ impl ShardTxn<'_, '_> {
                 let location = self.locate(&key)?;
                 self.set_data(&key, location, row.as_ref());
             }
-            CheckedRow::Session(lane, row) => {
-                let before = self.session(lane)?;
-                self.set_session(lane, before.as_ref(), row.as_ref());
+            CheckedRow::Session(session_id, row) => {
+                let before = self.session(session_id)?;
+                self.set_session(session_id, before.as_ref(), row.as_ref());
             }
         }
         Ok(())

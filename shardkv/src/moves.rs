@@ -83,7 +83,7 @@ impl ShardKv {
                 self.store_shard(rows, shard, state);
                 let gc_epoch = self.group.gc_epoch.saturating_add(1);
                 self.store_group(rows, GroupRow { gc_epoch, ..self.group });
-                self.advance(rows, shard, config);
+                self.resume_reconfiguration(rows, shard, config);
                 ok_reply()
             }
         }
@@ -106,7 +106,7 @@ impl ShardKv {
         self.store_shard(rows, shard, state);
         let gc_epoch = self.group.gc_epoch.saturating_add(1);
         self.store_group(rows, GroupRow { gc_epoch, ..self.group });
-        self.advance(rows, shard, config);
+        self.resume_reconfiguration(rows, shard, config);
         ok_reply()
     }
 

@@ -44,7 +44,7 @@ impl ShardKv {
         if !is_base {
             (0..self.options.shards)
                 .map(ShardId)
-                .for_each(|shard| self.advance_from(rows, shard, num.previous()));
+                .for_each(|shard| self.process_configs_after(rows, shard, num.previous()));
         }
         self.compact_configs(rows);
         ok_reply()
@@ -68,14 +68,19 @@ impl ShardKv {
 
     /// Processes the configs that were adopted while `shard` was moving. Called when its move at config
     /// `processed` has ended.
-    pub(crate) fn advance(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
-        self.advance_from(rows, shard, processed);
+    pub(crate) fn resume_reconfiguration(
+        &mut self,
+        rows: &mut Txn<'_>,
+        shard: ShardId,
+        processed: ConfigNum,
+    ) {
+        self.process_configs_after(rows, shard, processed);
         self.compact_configs(rows);
     }
 
     // Steps through the configs after `processed` until the shard starts a move or reaches the latest config.
     // An unsealed move that a later config reverses is rolled back on the way.
-    fn advance_from(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
+    fn process_configs_after(&mut self, rows: &mut Txn<'_>, shard: ShardId, processed: ConfigNum) {
         let mut processed = processed;
         loop {
             if let Some(rollback) = self.rollback_config(shard) {

@@ -55,7 +55,7 @@ impl ShardKv {
     }
 
     /// Returns the id of the open restore, or 0 if there is none.
-    pub fn restoring_id(&self) -> u64 {
+    pub fn open_restore_id(&self) -> u64 {
         self.group.open_restore_id
     }
 
@@ -296,7 +296,7 @@ fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'
             Ok(CheckedRow::Data(row.key.clone(), data, value.clone()))
         }
         Ok(RowKind::Session) => match decode_session(&row.key, Some(value)) {
-            Some((lane, Some(session))) => Ok(CheckedRow::Session(lane, session)),
+            Some((session_id, Some(session))) => Ok(CheckedRow::Session(session_id, session)),
             _ => Err("cannot decode a session row"),
         },
         Err(_) => Err("unknown row kind (this node may need an upgrade)"),
@@ -312,11 +312,11 @@ impl ShardTxn<'_, '_> {
                 // log was replayed.
                 self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)));
             }
-            CheckedRow::Session(lane, row) => {
+            CheckedRow::Session(session_id, row) => {
                 // Several dumped shards may each contribute a row for this lane. The highest `seq` wins.
-                let before = self.session(lane)?;
+                let before = self.session(session_id)?;
                 if before.as_ref().is_none_or(|before| before.seq < row.seq) {
-                    self.set_session(lane, before.as_ref(), Some(&row));
+                    self.set_session(session_id, before.as_ref(), Some(&row));
                 }
             }
         }

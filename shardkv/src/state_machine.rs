@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{
-    ConfigNum, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+    ConfigNum, EngineError, GroupId, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
 };
 
 use crate::actions::{Action, Outcome};
@@ -194,9 +194,9 @@ impl StateMachine for ShardKv {
             Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config),
             Some(Kind::InsertShards(chunk)) => self.insert_shards(rows, chunk)?,
             Some(Kind::Seal(seal)) => self.seal(rows, seal),
-            Some(Kind::DeleteShards(at)) => self.delete_shards(rows, at),
-            Some(Kind::AckSourceGc(at)) => self.ack_source_gc(rows, at),
-            Some(Kind::AbandonMove(at)) => self.abandon_move(rows, at),
+            Some(Kind::DeleteShards(move_id)) => self.delete_shards(rows, move_id),
+            Some(Kind::AckSourceGc(move_id)) => self.ack_source_gc(rows, move_id),
+            Some(Kind::AbandonMove(move_id)) => self.abandon_move(rows, move_id),
             Some(Kind::Tick(tick)) => self.tick(rows, tick),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
             Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
@@ -258,7 +258,7 @@ impl StateMachine for ShardKv {
     }
 }
 
-impl Hints<Command, Query> for ShardKv {
+impl PerformanceHints<Command, Query> for ShardKv {
     // Only a batch can nest, and so exceed the protobuf decoder's recursion limit. A single operation always
     // decodes.
     fn skip_decode_check(command: &Command) -> bool {

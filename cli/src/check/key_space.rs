@@ -18,10 +18,10 @@ const ATTEMPTS_MAX: u32 = 20;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns a description of each violation. The list is empty if the invariant holds.
-pub async fn find_problems(common: &GlobalArgs) -> Result<Vec<String>> {
+pub async fn find_problems(global: &GlobalArgs) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for attempt in 1..=ATTEMPTS_MAX {
-        problems = problems_in(&probe::cluster_view(&common.endpoints.0, common.timeout).await?);
+        problems = problems_in(&probe::cluster_view(&global.endpoints.0, global.timeout).await?);
         if problems.is_empty() || attempt == ATTEMPTS_MAX {
             break;
         }

@@ -29,9 +29,9 @@ pub struct CheckArgs {
 }
 
 /// Runs `flotilla check`.
-pub async fn run(common: &GlobalArgs, args: CheckArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: CheckArgs) -> Result<()> {
     match args.history {
         Some(_) => Err(exit::lab_command_error("check --history")),
-        None => replicas::run(common).await,
+        None => replicas::run(global).await,
     }
 }

@@ -53,14 +53,14 @@ enum Comparison {
 }
 
 /// Runs both checks and prints the results.
-pub async fn run(common: &GlobalArgs) -> Result<()> {
-    let view = probe::cluster_view(&common.endpoints.0, common.timeout).await?;
+pub async fn run(global: &GlobalArgs) -> Result<()> {
+    let view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
     if view.registry.groups.is_empty() {
         return Err(exit::unreachable(
             "no controller replica is reachable, so the replicas cannot be listed",
         ));
     }
-    let prober = Prober::new(common.timeout);
+    let prober = Prober::new(global.timeout);
     let mut results = Vec::new();
     let progress = Progress::count(Some(active_groups(&view).count() as u64));
     for group in active_groups(&view) {
@@ -69,8 +69,8 @@ pub async fn run(common: &GlobalArgs) -> Result<()> {
         progress.advance(1);
     }
     drop(progress);
-    let problems = key_space::find_problems(common).await?;
-    print_results(common, &results, &problems)
+    let problems = key_space::find_problems(global).await?;
+    print_results(global, &results, &problems)
 }
 
 async fn check_group(
@@ -155,12 +155,12 @@ fn find_mismatch(replicas: &[ReplicaDigests]) -> Option<Comparison> {
 }
 
 fn print_results(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     results: &[(u64, (Comparison, Vec<ReplicaDigests>))],
     problems: &[String],
 ) -> Result<()> {
     let equal = results.iter().all(|(_, (comparison, _))| matches!(comparison, Comparison::Equal { .. }));
-    if common.json {
+    if global.json {
         let groups: Vec<_> = results
             .iter()
             .map(|(gid, (comparison, replicas))| group_json(*gid, comparison, replicas))

@@ -150,45 +150,45 @@ pub enum CtlCommand {
 }
 
 /// Runs a subcommand of `flotilla ctl`.
-pub async fn run(common: &GlobalArgs, command: CtlCommand) -> Result<()> {
-    let client = connect::for_one_operation(common).await?;
+pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
+    let client = connect::for_one_operation(global).await?;
     match command {
-        CtlCommand::Query { num } => query(common, &client, num).await,
+        CtlCommand::Query { num } => query(global, &client, num).await,
         CtlCommand::Join { groups, wait } => {
             let committed = client.admin().join(groups).await?;
-            settle::report_committed(common, committed.config, &[], &wait).await
+            settle::report_committed(global, committed.config, &[], &wait).await
         }
         CtlCommand::Leave { gids, wait } => {
             let committed = client.admin().leave(gids.clone()).await?;
             let gids: Vec<u64> = gids.into_iter().map(GroupId::get).collect();
-            settle::report_committed(common, committed.config, &gids, &wait).await
+            settle::report_committed(global, committed.config, &gids, &wait).await
         }
         CtlCommand::Move { shard, gid, wait } => {
             let committed = client.admin().move_shard(shard, gid).await?;
-            settle::report_committed(common, committed.config, &[], &wait).await
+            settle::report_committed(global, committed.config, &[], &wait).await
         }
         CtlCommand::CancelMove { shard, wait } => {
             let committed = client.admin().cancel_move(shard).await?;
-            settle::report_committed(common, committed.config, &[], &wait).await
+            settle::report_committed(global, committed.config, &[], &wait).await
         }
-        CtlCommand::Rebalance(args) => rebalance::run(common, &client, args).await,
-        CtlCommand::Settings { changes } => settings::run(common, &client, changes).await,
+        CtlCommand::Rebalance(args) => rebalance::run(global, &client, args).await,
+        CtlCommand::Settings { changes } => settings::run(global, &client, changes).await,
         CtlCommand::AddReplica { gid, node, wait } => {
-            replicas::change(common, &client, gid, node.get(), 0, &wait).await
+            replicas::change(global, &client, gid, node.get(), 0, &wait).await
         }
         CtlCommand::RemoveReplica { gid, node, to, wait } => {
             let to = to.map_or(0, NodeId::get);
-            replicas::change(common, &client, gid, to, node.get(), &wait).await
+            replicas::change(global, &client, gid, to, node.get(), &wait).await
         }
-        CtlCommand::TransferLeader { gid, node } => replicas::transfer(common, &client, gid, node).await,
-        CtlCommand::Drain { node, wait } => replicas::drain(common, &client, node, &wait).await,
-        CtlCommand::Undrain { node } => replicas::undrain(common, &client, node).await,
-        CtlCommand::Nodes => nodes(common, &client).await,
-        CtlCommand::Groups => groups(common, &client).await,
+        CtlCommand::TransferLeader { gid, node } => replicas::transfer(global, &client, gid, node).await,
+        CtlCommand::Drain { node, wait } => replicas::drain(global, &client, node, &wait).await,
+        CtlCommand::Undrain { node } => replicas::undrain(global, &client, node).await,
+        CtlCommand::Nodes => nodes(global, &client).await,
+        CtlCommand::Groups => groups(global, &client).await,
     }
 }
 
-async fn query(common: &GlobalArgs, client: &Client, num: Option<u64>) -> Result<()> {
+async fn query(global: &GlobalArgs, client: &Client, num: Option<u64>) -> Result<()> {
     let ConfigQueryResult { config, latest, oldest } = client.admin().query(num).await?;
     let config = config.ok_or_else(|| {
         let description = num.map_or_else(|| "the config".to_owned(), |num| format!("config {num}"));
@@ -197,17 +197,17 @@ async fn query(common: &GlobalArgs, client: &Client, num: Option<u64>) -> Result
         ))
     })?;
     let registry = client.admin().registry().await?;
-    if common.json {
+    if global.json {
         output::json(&show::config_json(&config, &registry))
     } else {
         output::raw(&[show::config_text(&config, &registry).as_bytes()])
     }
 }
 
-async fn nodes(common: &GlobalArgs, client: &Client) -> Result<()> {
+async fn nodes(global: &GlobalArgs, client: &Client) -> Result<()> {
     let registry = client.admin().registry().await?;
     let scheduler = client.admin().scheduler_status().await?;
-    if common.json {
+    if global.json {
         output::json(
             &json!({ "nodes": show::nodes_json(&registry, &scheduler), "blockers": scheduler.blockers }),
         )
@@ -216,9 +216,9 @@ async fn nodes(common: &GlobalArgs, client: &Client) -> Result<()> {
     }
 }
 
-async fn groups(common: &GlobalArgs, client: &Client) -> Result<()> {
+async fn groups(global: &GlobalArgs, client: &Client) -> Result<()> {
     let registry = client.admin().registry().await?;
-    if common.json {
+    if global.json {
         output::json(&json!({ "groups": show::groups_json(&registry) }))
     } else {
         output::raw(&[show::groups_text(&registry).as_bytes()])

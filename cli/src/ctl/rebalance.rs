@@ -32,15 +32,15 @@ pub struct RebalanceArgs {
 }
 
 /// Runs `flotilla ctl rebalance`.
-pub async fn run(common: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
     let plan = client.admin().plan_rebalance(args.tolerance.unwrap_or(0)).await?;
     if !plan.refusal.is_empty() {
         return Err(exit::failure(format!("cannot plan a rebalance: {}", plan.refusal)));
     }
     if args.dry_run || plan.moves.is_empty() {
-        return print_plan(common, &plan, 0);
+        return print_plan(global, &plan, 0);
     }
-    if !common.json {
+    if !global.json {
         output::raw(&[format_plan(&plan)?.as_bytes()])?;
     }
     let (mut base, mut moved) = (plan.config, 0);
@@ -51,20 +51,20 @@ pub async fn run(common: &GlobalArgs, client: &Client, args: RebalanceArgs) -> R
             exit::failure(format!("stopped with {remaining} of {total} moves left: {error}"))
         })?;
         base = committed.config;
-        settle::wait_until_settled(common, base, &[], args.wait_timeout).await?;
+        settle::wait_until_settled(global, base, &[], args.wait_timeout).await?;
         moved += batch.len();
-        if !common.json {
+        if !global.json {
             output::line(format_args!(
                 "{moved} of {} shards moved, config {base} is settled",
                 plan.moves.len()
             ))?;
         }
     }
-    if common.json { print_plan(common, &plan, moved) } else { Ok(()) }
+    if global.json { print_plan(global, &plan, moved) } else { Ok(()) }
 }
 
-fn print_plan(common: &GlobalArgs, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {
-    if common.json {
+fn print_plan(global: &GlobalArgs, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {
+    if global.json {
         output::json(&plan_json(plan, moved)?)
     } else {
         output::raw(&[format_plan(plan)?.as_bytes()])

@@ -28,7 +28,7 @@ pub struct WaitArgs {
 
 /// Adds a replica of `gid` on node `add` and removes the one on node `remove`. Either may be 0 for none.
 pub async fn change(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     client: &Client,
     gid: GroupId,
     add: u64,
@@ -38,14 +38,14 @@ pub async fn change(
     client.admin().change_replicas(gid, add, remove).await?;
     if wait.wait {
         let subject = format!("group {gid}");
-        wait_until_done(common, &subject, wait, |view| pending_group_change(view, gid.get())).await?;
+        wait_until_done(global, &subject, wait, |view| pending_group_change(view, gid.get())).await?;
     }
     let registry = client.admin().registry().await?;
     let group = registry.group(gid.get());
     let nodes: Vec<u64> =
         group.into_iter().flat_map(|group| &group.replicas).map(|replica| replica.node).collect();
     let changing = group.is_some_and(|group| group.change.is_some());
-    if common.json {
+    if global.json {
         return output::json(&json!({ "gid": gid, "nodes": nodes, "changing": changing }));
     }
     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
@@ -54,24 +54,24 @@ pub async fn change(
 }
 
 /// Runs `flotilla ctl transfer-leader`.
-pub async fn transfer(common: &GlobalArgs, client: &Client, gid: GroupId, node: NodeId) -> Result<()> {
+pub async fn transfer(global: &GlobalArgs, client: &Client, gid: GroupId, node: NodeId) -> Result<()> {
     client.admin().transfer_leader(gid, node.get()).await?;
-    if common.json {
+    if global.json {
         return output::json(&json!({ "gid": gid, "leader": node }));
     }
     output::line(format_args!("node {node} leads group {gid}"))
 }
 
 /// Runs `flotilla ctl drain`.
-pub async fn drain(common: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
+pub async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
     client.admin().drain(node.get(), false).await?;
     if wait.wait {
         let subject = format!("node {node}");
-        wait_until_done(common, &subject, wait, |view| pending_drain(view, node.get())).await?;
+        wait_until_done(global, &subject, wait, |view| pending_drain(view, node.get())).await?;
     }
     let registry = client.admin().registry().await?;
     let remaining = groups_on_node(&registry, node.get());
-    if common.json {
+    if global.json {
         return output::json(
             &json!({ "node": node, "groups": remaining, "safe_to_stop": remaining.is_empty() }),
         );
@@ -86,9 +86,9 @@ pub async fn drain(common: &GlobalArgs, client: &Client, node: NodeId, wait: &Wa
 }
 
 /// Runs `flotilla ctl undrain`.
-pub async fn undrain(common: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
+pub async fn undrain(global: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
     client.admin().drain(node.get(), true).await?;
-    if common.json {
+    if global.json {
         return output::json(&json!({ "node": node, "drained": false }));
     }
     output::line(format_args!("node {node} may host replicas again"))
@@ -98,7 +98,7 @@ pub async fn undrain(common: &GlobalArgs, client: &Client, node: NodeId) -> Resu
 pub type PendingWork = Option<String>;
 
 async fn wait_until_done(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     subject: &str,
     wait: &WaitArgs,
     pending_work: impl Fn(&probe::ClusterView) -> PendingWork,
@@ -106,7 +106,7 @@ async fn wait_until_done(
     let progress = Progress::spinner();
     let started = Instant::now();
     loop {
-        let waiting = match probe::cluster_view_with_scheduler(&common.endpoints.0, common.timeout).await {
+        let waiting = match probe::cluster_view_with_scheduler(&global.endpoints.0, global.timeout).await {
             Ok(view) => match pending_work(&view) {
                 Some(waiting) => waiting,
                 None => return Ok(()),

@@ -66,7 +66,7 @@ pub fn parse(text: &str) -> Result<SettingChange, String> {
 }
 
 /// Commits `changes` one at a time, then prints every setting.
-pub async fn run(common: &GlobalArgs, client: &Client, changes: Vec<SettingChange>) -> Result<()> {
+pub async fn run(global: &GlobalArgs, client: &Client, changes: Vec<SettingChange>) -> Result<()> {
     for (applied, SettingChange { name, value }) in changes.iter().enumerate() {
         client.admin().configure(name, value).await.with_context(|| {
             format!("failed to set {name} after applying {applied} of {} changes", changes.len())
@@ -74,9 +74,9 @@ pub async fn run(common: &GlobalArgs, client: &Client, changes: Vec<SettingChang
     }
     let configured = client.admin().registry().await?.settings.unwrap_or_default();
     // The changes are committed, so a failed probe must not fail the command. Node settings are then unknown.
-    let view = probe::cluster_view(&common.endpoints.0, common.timeout).await.unwrap_or_default();
+    let view = probe::cluster_view(&global.endpoints.0, global.timeout).await.unwrap_or_default();
     let resolved = SETTINGS.iter().map(|setting| (setting, Effective::resolve(setting, &configured, &view)));
-    if common.json {
+    if global.json {
         let settings: Map<String, Value> = resolved
             .map(|(setting, effective)| (setting.name.to_owned(), effective.to_json(Unit::of(setting.name))))
             .collect();

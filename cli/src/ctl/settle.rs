@@ -28,15 +28,15 @@ pub struct WaitArgs {
 
 /// Reports that `config` is committed. With `--wait`, first calls [`wait_until_settled`].
 pub async fn report_committed(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     config: u64,
     leaving: &[u64],
     wait: &WaitArgs,
 ) -> Result<()> {
     if wait.wait {
-        wait_until_settled(common, config, leaving, wait.wait_timeout).await?;
+        wait_until_settled(global, config, leaving, wait.wait_timeout).await?;
     }
-    match (common.json, wait.wait) {
+    match (global.json, wait.wait) {
         (true, false) => output::json(&json!({ "config": config })),
         (true, true) => output::json(&json!({ "config": config, "settled": true })),
         (false, false) => output::line(format_args!("config {config} is committed")),
@@ -46,7 +46,7 @@ pub async fn report_committed(
 
 /// Waits, showing progress, until every group has settled `config` and the groups in `leaving` are torn down.
 pub async fn wait_until_settled(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     config: u64,
     leaving: &[u64],
     timeout: Option<Duration>,
@@ -54,7 +54,7 @@ pub async fn wait_until_settled(
     let progress = Progress::bytes_with_changing_total();
     let (started, mut copied) = (Instant::now(), CopyProgress::default());
     loop {
-        let waiting = match probe::cluster_view(&common.endpoints.0, common.timeout).await {
+        let waiting = match probe::cluster_view(&global.endpoints.0, global.timeout).await {
             Ok(view) => {
                 let (done, total) = copied.update(&active_moves(&view));
                 progress.set_position(done, total);

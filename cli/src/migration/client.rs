@@ -33,9 +33,9 @@ pub struct MigrationClient {
 
 impl MigrationClient {
     /// Creates a client that uses `--endpoints` and `--timeout`.
-    pub fn new(common: &GlobalArgs) -> Self {
-        let endpoints = common.endpoints.0.clone();
-        Self { environment: Environment::real(), endpoints, timeout: common.timeout }
+    pub fn new(global: &GlobalArgs) -> Self {
+        let endpoints = global.endpoints.0.clone();
+        Self { environment: Environment::real(), endpoints, timeout: global.timeout }
     }
 
     /// Returns the environment whose network this client uses.

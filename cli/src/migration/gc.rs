@@ -33,14 +33,14 @@ pub struct GcArgs {
 }
 
 /// Runs `flotilla migration gc`.
-pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };
     let orphans = target.find_orphans(&active).await.map_err(|error| target::to_exit_error(&error))?;
     if args.delete {
         target.delete_orphans(&orphans).await.map_err(|error| target::to_exit_error(&error))?;
     }
-    print_orphans(common, &orphans, args.delete)
+    print_orphans(global, &orphans, args.delete)
 }
 
 /// Returns the prefixes of the jobs that are still running or cleaning up.
@@ -53,12 +53,12 @@ async fn active_prefixes(client: &MigrationClient) -> Result<BTreeSet<String>> {
     Ok(response.jobs.iter().filter(|job| job.has_pending_work()).map(|job| job.directory()).collect())
 }
 
-fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Result<()> {
+fn print_orphans(global: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Result<()> {
     let bytes: u64 = orphans.objects.iter().map(|object| object.size).sum();
-    if common.json {
+    if global.json {
         let objects: Vec<_> =
             orphans.objects.iter().map(|object| json!({ "key": object.key, "bytes": object.size })).collect();
-        let [uploads, skipped]: [Vec<_>; 2] = [&orphans.uploads, &orphans.spared].map(|uploads| {
+        let [uploads, skipped]: [Vec<_>; 2] = [&orphans.uploads, &orphans.skipped].map(|uploads| {
             uploads.iter().map(|upload| json!({ "key": upload.key, "upload": upload.upload_id })).collect()
         });
         return output::json(&json!({
@@ -71,7 +71,7 @@ fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Resul
     for upload in &orphans.uploads {
         output::line(format!("upload  {}  {}", upload.key, upload.upload_id))?;
     }
-    for upload in &orphans.spared {
+    for upload in &orphans.skipped {
         let reason =
             "its parts may hold the backup's data; it becomes an orphan when the manifest is deleted";
         output::line(format!("skipped {}  {}: {reason}", upload.key, upload.upload_id))?;

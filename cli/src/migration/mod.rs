@@ -87,20 +87,20 @@ pub enum MigrationCommand {
 }
 
 /// Runs a subcommand of `flotilla migration`.
-pub async fn run(common: &GlobalArgs, command: MigrationCommand) -> Result<()> {
-    let client = MigrationClient::new(common);
+pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
+    let client = MigrationClient::new(global);
     match command {
-        MigrationCommand::Preflight(args) => start::preflight(common, &client, args).await,
-        MigrationCommand::Start(args) => start::start(common, &client, *args).await,
-        MigrationCommand::Status { id } => status(common, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Watch { id } => watch::follow(common, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Cancel { id, all: _ } => cancel(common, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Retry { id, wait } => retry(common, &client, id.unwrap_or(0), wait).await,
-        MigrationCommand::List => list(common, &client).await,
-        MigrationCommand::Forget { id, force } => forget(common, &client, id, force).await,
-        MigrationCommand::Verify(args) => verify::run(common, args).await,
-        MigrationCommand::Restore(args) => restore::run(common, &client, args).await,
-        MigrationCommand::Gc(args) => gc::run(common, &client, args).await,
+        MigrationCommand::Preflight(args) => start::preflight(global, &client, args).await,
+        MigrationCommand::Start(args) => start::start(global, &client, *args).await,
+        MigrationCommand::Status { id } => status(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Watch { id } => watch::follow(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Cancel { id, all: _ } => cancel(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Retry { id, wait } => retry(global, &client, id.unwrap_or(0), wait).await,
+        MigrationCommand::List => list(global, &client).await,
+        MigrationCommand::Forget { id, force } => forget(global, &client, id, force).await,
+        MigrationCommand::Verify(args) => verify::run(global, args).await,
+        MigrationCommand::Restore(args) => restore::run(global, &client, args).await,
+        MigrationCommand::Gc(args) => gc::run(global, &client, args).await,
     }
 }
 
@@ -109,50 +109,50 @@ async fn get(client: &MigrationClient, id: u64) -> Result<GetResponse> {
     client.call_leader(|mut grpc| async move { grpc.get(request).await }).await
 }
 
-async fn status(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+async fn status(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
     let GetResponse { job, workers, .. } = get(client, id).await?;
     match job {
-        Some(job) if common.json => output::json(&show::json(&job, &workers)),
+        Some(job) if global.json => output::json(&show::json(&job, &workers)),
         Some(job) => output::raw(&[show::text(&job, &workers).as_bytes()]),
         None if id > 0 => Err(exit::failure(format!("migration {id} not found"))),
-        None if common.json => output::json(&json!(null)),
+        None if global.json => output::json(&json!(null)),
         None => output::line("no migrations; start one with `flotilla backup s3://bucket/prefix`"),
     }
 }
 
-async fn cancel(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+async fn cancel(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
     let response =
         client.call_leader(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await?;
     let count = ensure_accepted(response)?.count;
     match count {
-        _ if common.json => output::json(&json!({ "cancelled": count })),
+        _ if global.json => output::json(&json!({ "cancelled": count })),
         0 => output::line("nothing to cancel"),
         1 => output::line("cancelled 1 migration"),
         count => output::line(format!("cancelled {count} migrations")),
     }
 }
 
-async fn retry(common: &GlobalArgs, client: &MigrationClient, id: u64, wait: bool) -> Result<()> {
+async fn retry(global: &GlobalArgs, client: &MigrationClient, id: u64, wait: bool) -> Result<()> {
     let request = RetryRequest { request_id: client.request_id(), id };
     let response =
         ensure_accepted(client.call_leader(|mut grpc| async move { grpc.retry(request).await }).await?)?;
-    start::report_started(common, client, &response, wait).await
+    start::report_started(global, client, &response, wait).await
 }
 
-async fn list(common: &GlobalArgs, client: &MigrationClient) -> Result<()> {
+async fn list(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     let request = ListRequest::default();
     let response = client.call_leader(|mut grpc| async move { grpc.list(request).await }).await?;
-    if common.json {
+    if global.json {
         let all: Vec<_> = response.jobs.iter().map(|job| show::json(job, &[])).collect();
         return output::json(&all.into());
     }
     output::raw(&[show::list(&response.jobs).as_bytes()])
 }
 
-async fn forget(common: &GlobalArgs, client: &MigrationClient, id: u64, force: bool) -> Result<()> {
+async fn forget(global: &GlobalArgs, client: &MigrationClient, id: u64, force: bool) -> Result<()> {
     let request = ForgetRequest { id, force };
     ensure_accepted(client.call_leader(|mut grpc| async move { grpc.forget(request).await }).await?)?;
-    if common.json {
+    if global.json {
         output::json(&json!({ "forgotten": id }))
     } else {
         output::line(format!("removed migration {id} from the list"))

@@ -58,7 +58,7 @@ enum AttemptOutcome {
 }
 
 /// Runs `flotilla restore`.
-pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: RestoreArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArgs) -> Result<()> {
     let request = RunRequest {
         url: args.url.unwrap_or_default(),
         credentials_file: args.credentials_file.unwrap_or_default(),
@@ -66,9 +66,9 @@ pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: RestoreArg
         abandon: args.abandon,
     };
     let bar = Progress::spinner();
-    let step = run_with_failover(client, &common.endpoints.0, &request, &bar).await?;
+    let progress = run_with_failover(client, &global.endpoints.0, &request, &bar).await?;
     drop(bar);
-    report_result(common, &request, &step)
+    report_result(global, &request, &progress)
 }
 
 /// Runs a restore on the first of `endpoints` that accepts it, and fails over to another if that node fails.
@@ -88,7 +88,7 @@ pub async fn run_with_failover(
         let mut last_error = "no endpoints given".to_owned();
         for address in endpoints {
             match attempt_on_node(client, address, request.clone(), bar).await {
-                AttemptOutcome::Finished(step) => return Ok(step),
+                AttemptOutcome::Finished(progress) => return Ok(progress),
                 AttemptOutcome::Interrupted(reason) => {
                     bar.set_status(format!(
                         "restore on {address} was interrupted: {reason}; resuming on another node"
@@ -132,14 +132,14 @@ async fn attempt_on_node(
     let mut last = RestoreProgress::default();
     loop {
         match stream.message().await {
-            Ok(Some(step)) => {
+            Ok(Some(progress)) => {
                 // Without a terminal, print only one line per phase.
-                if step.phase == last.phase {
-                    bar.set_label(format_progress(&step))
+                if progress.phase == last.phase {
+                    bar.set_label(format_progress(&progress))
                 } else {
-                    bar.set_status(format_progress(&step))
+                    bar.set_status(format_progress(&progress))
                 }
-                last = step;
+                last = progress;
             }
             Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
             Ok(None) => {
@@ -152,12 +152,12 @@ async fn attempt_on_node(
     }
 }
 
-fn format_progress(step: &RestoreProgress) -> String {
-    let (bytes, total) = (table::format_bytes(step.bytes), table::format_bytes(step.bytes_total));
-    format!("{}  {}/{} files  {bytes}/{total}", step.phase, step.files, step.files_total)
+fn format_progress(progress: &RestoreProgress) -> String {
+    let (bytes, total) = (table::format_bytes(progress.bytes), table::format_bytes(progress.bytes_total));
+    format!("{}  {}/{} files  {bytes}/{total}", progress.phase, progress.files, progress.files_total)
 }
 
-fn report_result(common: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
+fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
     if !last.failure.is_empty() {
         let retry_hint = if last.retryable { "; a retry may succeed" } else { "" };
         return Err(exit::failure(format!(
@@ -165,7 +165,7 @@ fn report_result(common: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
             last.failure, last.failure_code, last.phase
         )));
     }
-    if common.json {
+    if global.json {
         return output::json(&json!({
             "done": true, "phase": last.phase, "files": last.files, "bytes": last.bytes, "keys": last.keys,
         }));

@@ -140,7 +140,7 @@ impl JobArgs {
 }
 
 /// Runs `flotilla migration preflight`.
-pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
+pub async fn preflight(global: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
     let (target, options) = args.into_target_and_options()?;
     let request = PreflightRequest { target: Some(target), options: Some(options) };
     let call = |mut grpc: super::client::MigrationGrpc| {
@@ -149,7 +149,7 @@ pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobA
     };
     let response = client.call_leader(call).await?;
     let all_passed = response.checks.iter().all(|check| check.ok);
-    if common.json {
+    if global.json {
         let checks: Vec<_> = response.checks.iter().map(check_json).collect();
         output::json(&json!({
             "ok": all_passed, "checks": checks, "bytes": response.bytes, "seconds": response.seconds,
@@ -180,7 +180,7 @@ fn check_json(check: &PreflightCheck) -> serde_json::Value {
 }
 
 /// Runs `flotilla backup` and `flotilla migration start`.
-pub async fn start(common: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
+pub async fn start(global: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
     let (target, options) = args.job.into_target_and_options()?;
     let request = StartRequest {
         request_id: client.request_id(),
@@ -193,23 +193,23 @@ pub async fn start(common: &GlobalArgs, client: &MigrationClient, args: StartArg
         async move { grpc.start(request).await }
     };
     let response = ensure_accepted(client.call_leader(call).await?)?;
-    report_started(common, client, &response, args.wait).await
+    report_started(global, client, &response, args.wait).await
 }
 
 /// Reports that a job has started and, if `wait` is set, follows it until it finishes.
 pub async fn report_started(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     client: &MigrationClient,
     response: &ChangeResponse,
     wait: bool,
 ) -> Result<()> {
     if wait {
         output::stderr_line(format_args!("migration {} started", response.id));
-        return watch::follow(common, client, response.id).await;
+        return watch::follow(global, client, response.id).await;
     }
     match &response.job {
-        Some(job) if common.json => output::json(&show::json(job, &[])),
-        _ if common.json => output::json(&json!({ "id": response.id })),
+        Some(job) if global.json => output::json(&show::json(job, &[])),
+        _ if global.json => output::json(&json!({ "id": response.id })),
         _ => output::line(format!(
             "migration {} started; follow it with `flotilla migration watch`",
             response.id

@@ -48,7 +48,7 @@ pub struct StoreArgs {
 }
 
 /// Runs `flotilla migration-store` until SIGTERM or SIGINT.
-pub async fn run(common: &GlobalArgs, args: StoreArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
     log::init(args.log_json)?;
     let credentials =
         Credentials::load(args.credentials_file.as_deref()).map_err(|error| target::to_exit_error(&error))?;
@@ -57,7 +57,7 @@ pub async fn run(common: &GlobalArgs, args: StoreArgs) -> Result<()> {
     let listener =
         TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     let address = listener.local_addr()?;
-    if common.json {
+    if global.json {
         output::json(&serde_json::json!({ "url": format!("http://{address}") }))?;
     } else {
         output::line(format!(

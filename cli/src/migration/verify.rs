@@ -39,13 +39,13 @@ impl VerifyEvents for VerifyProgress {
 }
 
 /// Runs `flotilla migration verify`.
-pub async fn run(common: &GlobalArgs, args: VerifyArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = VerifyProgress(Progress::bytes(None).into());
     let verified =
         target.verify(args.deep, &progress).await.map_err(|error| explain_error(&args.target.url, &error))?;
     drop(progress);
-    if common.json {
+    if global.json {
         output::json(&as_json(&verified))?
     } else {
         output::raw(&[as_text(&verified).as_bytes()])?

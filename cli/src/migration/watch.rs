@@ -21,7 +21,7 @@ const CLEANUP_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Follows job `id` until it has finished and its cleanup is complete or stalled. With `--json`, prints one
 /// line per change. Fails unless the job succeeded.
-pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+pub async fn follow(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
     let Some(first) = get(client, id).await?.job else {
         return Err(exit::failure(if id == 0 {
             "no migrations".to_owned()
@@ -29,13 +29,13 @@ pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> R
             format!("migration {id} not found")
         }));
     };
-    let mut printer = ProgressPrinter { json: common.json, ..ProgressPrinter::default() };
+    let mut printer = ProgressPrinter { json: global.json, ..ProgressPrinter::default() };
     let id = first.id;
     printer.update(&first, &[])?;
     let mut attempt = 0usize;
     let mut last = first;
     while printer.should_continue(&last) {
-        let address = &common.endpoints.0[attempt % common.endpoints.0.len()];
+        let address = &global.endpoints.0[attempt % global.endpoints.0.len()];
         attempt = attempt.wrapping_add(1);
         if let Some(newest) = watch_node(client, address, id, &mut printer).await? {
             last = newest;
@@ -51,7 +51,7 @@ pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> R
         }
     }
     drop(printer);
-    report_result(common, &last)
+    report_result(global, &last)
 }
 
 /// Prints the updates of one node until its stream ends or idles, and returns the last state of the job.
@@ -77,8 +77,8 @@ async fn watch_node(
     Ok(last)
 }
 
-fn report_result(common: &GlobalArgs, job: &Job) -> Result<()> {
-    if !common.json {
+fn report_result(global: &GlobalArgs, job: &Job) -> Result<()> {
+    if !global.json {
         output::raw(&[show::text(job, &[]).as_bytes()])?;
     }
     if job.state() == JobState::Done { Ok(()) } else { Err(exit::silent_failure()) }

@@ -18,10 +18,10 @@ pub use moves::{ActiveMove, active_moves, finished_moves};
 pub use text::state_name;
 
 /// Runs `flotilla status`. Fails with exit code 1 if the cluster is unhealthy.
-pub async fn run(common: &GlobalArgs) -> Result<()> {
-    let view = probe::cluster_view_with_scheduler(&common.endpoints.0, common.timeout).await?;
+pub async fn run(global: &GlobalArgs) -> Result<()> {
+    let view = probe::cluster_view_with_scheduler(&global.endpoints.0, global.timeout).await?;
     let (health, moving) = (assess(&view), active_moves(&view));
-    if common.json {
+    if global.json {
         output::json(&json::render(&view, &health, &moving))?;
     } else {
         output::raw(&[text::render(&view, &health, &moving).as_bytes()])?;

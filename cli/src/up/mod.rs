@@ -64,7 +64,7 @@ pub struct UpArgs {
 }
 
 /// Runs `flotilla up`.
-pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
     let mut signals = stop::ShutdownSignals::listen()?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let (mut dir, lock) = create::open(&args).await?;
@@ -92,7 +92,7 @@ pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
         }
     }
     drop(lock);
-    summary::print(common, &dir, &nodes, args.detach)?;
+    summary::print(global, &dir, &nodes, args.detach)?;
     if args.detach { Ok(()) } else { supervise::run(&dir, nodes, signals).await }
 }
 

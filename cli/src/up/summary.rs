@@ -13,8 +13,8 @@ use crate::output;
 use crate::table::{self, table};
 
 /// Prints the nodes of the cluster and some commands to try.
-pub fn print(common: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> Result<()> {
-    if common.json {
+pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> Result<()> {
+    if global.json {
         return print_json(dir, nodes);
     }
     let record = &dir.record;

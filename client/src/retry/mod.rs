@@ -54,7 +54,7 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The destination and deadline of one attempt.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct AttemptTarget {
     pub gid: u64,
     pub address: Arc<str>,
     pub deadline: Instant,
@@ -125,7 +125,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Waits for any pending backoff and returns the next target, or `None` if the call must fail.
-    pub async fn next_target(&mut self) -> Option<Target> {
+    pub async fn next_target(&mut self) -> Option<AttemptTarget> {
         loop {
             let now = self.wait().await?;
             let Some(gid) = self.target_gid() else {
@@ -133,7 +133,7 @@ impl<'a> RetryState<'a> {
                 continue;
             };
             if let Some(address) = self.pick_replica(gid) {
-                return Some(Target {
+                return Some(AttemptTarget {
                     gid,
                     address,
                     deadline: self.attempt_deadline(now),
@@ -155,7 +155,7 @@ impl<'a> RetryState<'a> {
     /// retry.
     pub fn on_decision<T>(
         &mut self,
-        target: &Target,
+        target: &AttemptTarget,
         decision: RetryDecision<T>,
         operation: &dyn Fn() -> String,
     ) -> Option<Result<T, ClientError>> {

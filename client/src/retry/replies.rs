@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::Hint;
 
-use super::{Attempt, RetryState, Route, Target};
+use super::{Attempt, AttemptTarget, RetryState, Route};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 
 impl RetryState<'_> {
-    pub(super) fn on_success(&self, target: &Target) {
+    pub(super) fn on_success(&self, target: &AttemptTarget) {
         let topology = &self.context.topology;
         if !self.options.any_replica {
             topology.set_leader(target.gid, &target.address);
@@ -29,14 +29,14 @@ impl RetryState<'_> {
         ClientError::Unknown { operation, after: self.started.elapsed(), last_error: refused.to_string() }
     }
 
-    pub(super) fn on_response(&mut self, target: &Target, reason: String, knows_shard: bool) {
+    pub(super) fn on_response(&mut self, target: &AttemptTarget, reason: String, knows_shard: bool) {
         self.got_response = true;
         self.endpoint_errors.remove(&target.address);
         self.last_error = format!("{}: {reason}", target.address);
         self.record_attempt(target, knows_shard, None);
     }
 
-    pub(super) fn on_wrong_leader(&mut self, target: &Target, hint: &Hint, reason: String) {
+    pub(super) fn on_wrong_leader(&mut self, target: &AttemptTarget, hint: &Hint, reason: String) {
         self.on_response(target, reason, false);
         let topology = &self.context.topology;
         match self.hint_address(hint) {
@@ -48,7 +48,13 @@ impl RetryState<'_> {
         }
     }
 
-    pub(super) fn on_wrong_group(&mut self, target: &Target, hint: &Hint, config: u64, reason: String) {
+    pub(super) fn on_wrong_group(
+        &mut self,
+        target: &AttemptTarget,
+        hint: &Hint,
+        config: u64,
+        reason: String,
+    ) {
         self.on_response(target, reason, true);
         let Route::Shard(shard) = self.options.route else { return };
         let topology = &self.context.topology;
@@ -73,7 +79,7 @@ impl RetryState<'_> {
         }
     }
 
-    pub(super) fn on_endpoint_error(&mut self, target: &Target, failure: EndpointError) {
+    pub(super) fn on_endpoint_error(&mut self, target: &AttemptTarget, failure: EndpointError) {
         self.outcome_unknown |= failure.sent && self.options.is_write;
         self.last_error = failure.to_string();
         self.record_attempt(target, false, Some(failure.kind));
@@ -84,7 +90,12 @@ impl RetryState<'_> {
         topology.refresh_needed.notify_one();
     }
 
-    fn record_attempt(&mut self, target: &Target, knows_shard: bool, error: Option<EndpointErrorKind>) {
+    fn record_attempt(
+        &mut self,
+        target: &AttemptTarget,
+        knows_shard: bool,
+        error: Option<EndpointErrorKind>,
+    ) {
         self.attempts.push(Attempt { gid: target.gid, address: target.address.clone(), knows_shard, error });
     }
 

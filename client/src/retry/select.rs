@@ -136,13 +136,14 @@ impl RetryState<'_> {
         if self.rounds < rounds_min || of_gid().any(|attempt| attempt.knows_shard) {
             return None;
         }
-        let below = self.owner_search_config.unwrap_or_else(|| self.context.topology.view().config.num);
+        let start_config =
+            self.owner_search_config.unwrap_or_else(|| self.context.topology.view().config.num);
         let deadline = self.options.deadline.min(Instant::now() + OWNER_SEARCH_TIMEOUT);
         let is_tried = |gid: u64| {
             self.attempts.iter().any(|attempt| attempt.gid == gid) || self.denied_gids.contains(&gid)
         };
         // Boxed because it is recursive: the query to the controller runs this same retry loop.
-        let search = controller::find_previous_owner(self.context, shard, below, deadline);
+        let search = controller::find_previous_owner(self.context, shard, start_config, deadline);
         let found = Box::pin(search).await;
         self.owner_search_config = found.map(|(num, _)| num);
         found.map(|(_, owner)| owner).filter(|owner| !is_tried(*owner))

@@ -279,7 +279,7 @@ pub struct FileDone {
 pub struct CompensationDone {
     /// The kind of step.
     #[prost(enumeration = "crate::job::CompensationKind", tag = "1")]
-    pub undo: i32,
+    pub kind: i32,
     /// The gid or node id that the step applies to, or 0.
     #[prost(uint64, tag = "2")]
     pub id: u64,

@@ -228,7 +228,7 @@ pub struct JobTotals {
 pub struct Compensation {
     /// The kind of step.
     #[prost(enumeration = "CompensationKind", tag = "1")]
-    pub undo: i32,
+    pub kind: i32,
     /// The gid for `Thaw`, the node id for `CleanNode`, and 0 for `CleanStore`.
     #[prost(uint64, tag = "2")]
     pub id: u64,
@@ -298,9 +298,9 @@ impl JobGroup {
 }
 
 impl Compensation {
-    /// Returns the cleanup step of kind `undo` for `id`.
-    pub fn new(undo: CompensationKind, id: u64) -> Self {
-        Self { undo: undo.into(), id }
+    /// Returns the cleanup step of kind `kind` for `id`.
+    pub fn new(kind: CompensationKind, id: u64) -> Self {
+        Self { kind: kind.into(), id }
     }
 }
 
@@ -337,13 +337,13 @@ impl Job {
     }
 
     /// Returns whether the given cleanup step is pending.
-    pub fn has_compensation(&self, undo: CompensationKind, id: u64) -> bool {
-        self.compensations.contains(&Compensation::new(undo, id))
+    pub fn has_compensation(&self, kind: CompensationKind, id: u64) -> bool {
+        self.compensations.contains(&Compensation::new(kind, id))
     }
 
     /// Returns whether any group may still be read-only because of this job.
     pub fn holds_freeze(&self) -> bool {
-        let thaw_pending = self.compensations.iter().any(|step| step.undo() == CompensationKind::Thaw);
+        let thaw_pending = self.compensations.iter().any(|step| step.kind() == CompensationKind::Thaw);
         thaw_pending || self.needs_freeze()
     }
 

@@ -37,7 +37,7 @@ pub enum Transition {
     /// Legal: the state stays the same, as in a progress update or a retried command.
     Repeat,
     /// Illegal: the change goes back or skips a state.
-    Backward,
+    OutOfOrder,
     /// Illegal: the job is in a terminal state, which cannot even be repeated.
     Terminal,
 }
@@ -67,7 +67,7 @@ impl JobState {
             (Init, Setup) | (Setup, Dump) | (Dump, Upload) | (Upload, Done) => Transition::Forward,
             (_, Error | Cancelled) => Transition::Forward,
             (Init, Init) | (Setup, Setup) | (Dump, Dump) | (Upload, Upload) => Transition::Repeat,
-            _ => Transition::Backward,
+            _ => Transition::OutOfOrder,
         }
     }
 
@@ -134,7 +134,7 @@ mod tests {
                 let expected = match j.cast_signed() - i.cast_signed() {
                     0 => Transition::Repeat,
                     1 => Transition::Forward,
-                    _ => Transition::Backward,
+                    _ => Transition::OutOfOrder,
                 };
                 assert_eq!(from.transition_to(*to), expected, "{from} -> {to}");
             }

@@ -174,7 +174,7 @@ fn failure_view(failure: &JobFailure) -> FailureView {
 
 /// Returns a human-readable description of each pending cleanup step.
 pub fn describe_pending_cleanup(job: &Job) -> Vec<String> {
-    let describe = |compensation: &crate::job::Compensation| match compensation.undo() {
+    let describe = |compensation: &crate::job::Compensation| match compensation.kind() {
         CompensationKind::Thaw => format!("thaw group {}", compensation.id),
         CompensationKind::CleanNode => format!("delete local files on node {}", compensation.id),
         CompensationKind::CleanStore => "clean up the object store".to_owned(),

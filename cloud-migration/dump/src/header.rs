@@ -38,7 +38,7 @@ pub struct FileHeader {
     /// The uncompressed size at which a block is closed, from 1 byte to 16 MiB.
     pub block_bytes: u32,
     /// The shard's metadata at the time of the freeze.
-    pub facts: ShardFacts,
+    pub facts: ShardMetadata,
 }
 
 impl FileHeader {
@@ -48,7 +48,7 @@ impl FileHeader {
 
 /// A shard's metadata at the time of the freeze. It is the same in every file of the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ShardFacts {
+pub struct ShardMetadata {
     /// The shard's write counter. No key in the shard has a greater version.
     pub counter: u64,
     /// The shard's replicated time, in Unix milliseconds. TTLs are measured against it.

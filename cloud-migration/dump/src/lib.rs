@@ -48,7 +48,7 @@ mod writer;
 pub use block::Codec;
 pub use error::{DumpError, FileSection};
 pub use footer::Footer;
-pub use header::{FORMAT, FileHeader, ShardFacts};
+pub use header::{FORMAT, FileHeader, ShardMetadata};
 pub use hex::{Digest, FileHasher};
 pub use index::IndexEntry;
 pub use manifest::{MANIFEST_NAME, Manifest, ManifestError, ManifestFile};

@@ -92,7 +92,7 @@ pub enum ManifestError {
 }
 
 #[derive(Deserialize)]
-struct FormatProbe {
+struct FormatVersion {
     format: u32,
 }
 
@@ -138,7 +138,7 @@ impl Manifest {
     pub fn from_json(bytes: &[u8]) -> Result<Self, ManifestError> {
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
         // Check the version first, because a newer format may have different fields.
-        let FormatProbe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
+        let FormatVersion { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT {
             return Err(ManifestError::UnsupportedFormat { found: format });
         }
@@ -233,9 +233,9 @@ impl ManifestFile {
 
     fn from_file(file: &DumpFile) -> Result<Self, ManifestError> {
         let missing = || ManifestError::NotDumped(file.key.clone());
-        let dumped = file.meta.as_ref().ok_or_else(missing)?;
-        let blake3 = dumped.blake3.as_ref().try_into().map(Digest).map_err(|_| missing())?;
-        let sums = Sums::from_bytes(&dumped.row_checksum).ok_or_else(missing)?;
+        let meta = file.meta.as_ref().ok_or_else(missing)?;
+        let blake3 = meta.blake3.as_ref().try_into().map(Digest).map_err(|_| missing())?;
+        let sums = Sums::from_bytes(&meta.row_checksum).ok_or_else(missing)?;
         let (start, end) = position_range(file);
         Ok(Self {
             key: file.key.clone(),
@@ -243,10 +243,10 @@ impl ManifestFile {
             shard: file.shard,
             start,
             end,
-            length: dumped.length,
+            length: meta.length,
             blake3,
             etag: file.etag.clone(),
-            raw_bytes: dumped.raw_bytes,
+            raw_bytes: meta.raw_bytes,
             sums,
         })
     }

@@ -217,7 +217,7 @@ fn read_header<R: Read>(input: &mut HashingReader<R>) -> Result<FileHeader, Dump
     }
     let payload = input.read_section_payload(tag)?;
     // Check the version first, because a newer format may have different fields.
-    let FormatProbe { format } = input.decode(&payload)?;
+    let FormatVersion { format } = input.decode(&payload)?;
     if format > FORMAT {
         return Err(DumpError::UnsupportedFormat {
             file: input.name.clone(),
@@ -229,7 +229,7 @@ fn read_header<R: Read>(input: &mut HashingReader<R>) -> Result<FileHeader, Dump
 }
 
 #[derive(serde::Deserialize)]
-struct FormatProbe {
+struct FormatVersion {
     format: u32,
 }
 

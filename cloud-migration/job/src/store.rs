@@ -59,7 +59,7 @@ pub trait JobStore {
     }
 
     /// Replaces the latest restore.
-    fn put_restore_job(&mut self, _restore: RestoreRecord) {}
+    fn set_latest_restore(&mut self, _restore: RestoreRecord) {}
 
     /// Creates a new config with the same shard assignment as the latest one, and returns its number.
     fn new_config(&mut self) -> u64 {

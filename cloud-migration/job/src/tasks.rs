@@ -35,7 +35,7 @@ pub fn owner_tasks(job: &Job) -> Vec<OwnerTask> {
         JobState::Upload => upload_tasks(job),
         JobState::Done | JobState::Error | JobState::Cancelled => Vec::new(),
     };
-    let pending = job.compensations.iter().filter(|pending| pending.undo() != CompensationKind::CleanNode);
+    let pending = job.compensations.iter().filter(|pending| pending.kind() != CompensationKind::CleanNode);
     tasks.extend(pending.cloned().map(OwnerTask::Compensate));
     tasks
 }

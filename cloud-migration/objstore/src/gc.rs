@@ -21,7 +21,7 @@ pub struct Orphans {
     ///
     /// A store that crashed while completing an upload may still list it. Its parts then hold the data of the
     /// finished object, and aborting the upload could delete that data.
-    pub spared: Vec<ListedUpload>,
+    pub skipped: Vec<ListedUpload>,
 }
 
 impl Target {
@@ -41,15 +41,15 @@ impl Target {
         objects.retain(|object| is_collectable(&object.key) && !referenced.contains(&object.key));
         let mut found = self.list_uploads("").await?;
         found.retain(|upload| is_collectable(&upload.key));
-        let (mut uploads, mut spared) = (Vec::new(), Vec::new());
+        let (mut uploads, mut skipped) = (Vec::new(), Vec::new());
         for upload in found {
             if referenced.contains(&upload.key) && !self.is_upload_empty(&upload).await? {
-                spared.push(upload);
+                skipped.push(upload);
             } else {
                 uploads.push(upload);
             }
         }
-        Ok(Orphans { objects, uploads, spared })
+        Ok(Orphans { objects, uploads, skipped })
     }
 
     /// Returns the keys of the dump files and plans that the manifest references.

@@ -158,7 +158,7 @@ type Hook = Arc<dyn Fn(&'static str) + Send + Sync>;
 /// The state of one failpoint. Each has its own RNG, so calls to other failpoints do not affect when it
 /// fires.
 struct FailpointState {
-    active: bool,
+    enabled: bool,
     random: Rng,
     fired: u64,
 }
@@ -190,9 +190,9 @@ impl Failpoints {
 
     /// Returns an instance that counts probes. Its failpoints fire only if they are forced.
     pub fn probes_only() -> Self {
-        let faults = Self::seeded(0);
-        faults.set_quiet(true);
-        faults
+        let failpoints = Self::seeded(0);
+        failpoints.set_quiet(true);
+        failpoints
     }
 
     /// Makes `failpoint` fire on half of its calls, regardless of the seed and of [`Failpoints::set_quiet`].
@@ -289,7 +289,7 @@ impl SeededState {
         let fires = match self.forced.contains(name) {
             true => failpoint.random.next_u64().is_multiple_of(2),
             false => {
-                !self.quiet && failpoint.active && failpoint.random.next_u64().is_multiple_of(FIRE_ONE_IN)
+                !self.quiet && failpoint.enabled && failpoint.random.next_u64().is_multiple_of(FIRE_ONE_IN)
             }
         };
         if !fires {
@@ -304,7 +304,7 @@ impl FailpointState {
     fn new(seed: u64, name: &str) -> Self {
         let failpoint_seed = name.bytes().fold(seed, |hash, byte| mix(hash ^ u64::from(byte)));
         let random = Rng::new(failpoint_seed);
-        Self { active: random.next_u64().is_multiple_of(ENABLE_ONE_IN), random, fired: 0 }
+        Self { enabled: random.next_u64().is_multiple_of(ENABLE_ONE_IN), random, fired: 0 }
     }
 }
 
@@ -313,8 +313,8 @@ mod tests {
     use super::*;
 
     fn firings(seed: u64, name: &'static str) -> Vec<bool> {
-        let faults = Failpoints::seeded(seed);
-        (0..2000).map(|_| faults.fires(name)).collect()
+        let failpoints = Failpoints::seeded(seed);
+        (0..2000).map(|_| failpoints.fires(name)).collect()
     }
 
     #[test]
@@ -331,32 +331,32 @@ mod tests {
     fn firing_is_deterministic_and_independent_per_failpoint() {
         let seed =
             (0..100).find(|seed| firings(*seed, failpoint::TINY_ENTRY).contains(&true)).expect("a seed");
-        let faults = Failpoints::seeded(seed);
+        let failpoints = Failpoints::seeded(seed);
         let between = (0..2000).map(|_| {
-            faults.fires(failpoint::TINY_LOG_READ);
-            faults.fires(failpoint::TINY_ENTRY)
+            failpoints.fires(failpoint::TINY_LOG_READ);
+            failpoints.fires(failpoint::TINY_ENTRY)
         });
         assert_eq!(between.collect::<Vec<_>>(), firings(seed, failpoint::TINY_ENTRY));
-        faults.set_quiet(true);
-        assert!((0..2000).all(|_| !faults.fires(failpoint::TINY_ENTRY)));
+        failpoints.set_quiet(true);
+        assert!((0..2000).all(|_| !failpoints.fires(failpoint::TINY_ENTRY)));
     }
 
     #[test]
     fn production_neither_fires_nor_counts() {
-        let faults = Failpoints::none();
-        faults.hit(probe::DEDUP_HIT);
-        assert!(failpoint::ALL.iter().all(|failpoint| !faults.fires(failpoint)));
-        assert!(faults.probes().is_empty() && faults.fired().is_empty());
+        let failpoints = Failpoints::none();
+        failpoints.hit(probe::DEDUP_HIT);
+        assert!(failpoint::ALL.iter().all(|failpoint| !failpoints.fires(failpoint)));
+        assert!(failpoints.probes().is_empty() && failpoints.fired().is_empty());
     }
 
     #[test]
     fn hooks_run_in_registration_order() {
-        let (faults, called) = (Failpoints::probes_only(), Arc::new(Mutex::new(Vec::new())));
+        let (failpoints, called) = (Failpoints::probes_only(), Arc::new(Mutex::new(Vec::new())));
         for number in 0..3 {
             let called = called.clone();
-            faults.on_probe(move |probe| called.lock().push((number, probe)));
+            failpoints.on_probe(move |probe| called.lock().push((number, probe)));
         }
-        faults.hit(probe::MOVE_SEALED);
+        failpoints.hit(probe::MOVE_SEALED);
         assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, probe::MOVE_SEALED)));
     }
 

@@ -107,7 +107,7 @@ pub struct Environment {
     /// The spawner of background tasks.
     pub spawner: Spawner,
     /// Failpoints and code probes. They are disabled in production.
-    pub faults: Failpoints,
+    pub failpoints: Failpoints,
 }
 
 impl Environment {
@@ -118,7 +118,7 @@ impl Environment {
             random: Arc::new(ThreadRandom),
             network: Arc::new(TcpNetwork::default()),
             spawner: Spawner::default(),
-            faults: Failpoints::none(),
+            failpoints: Failpoints::none(),
         }
     }
 

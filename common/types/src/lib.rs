@@ -35,6 +35,6 @@ pub use ids::{
     ClientId, ClusterId, ConfigNum, DiskId, GroupId, Incarnation, MemberId, NodeId, ShardId, Version,
 };
 pub use slot::{Slot, shard_of_key, slot_of_key};
-pub use state_machine::{Hints, StateMachine};
+pub use state_machine::{PerformanceHints, StateMachine};
 pub use txn::Txn;
 pub use wire::{Wire, WireError};

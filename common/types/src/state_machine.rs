@@ -14,7 +14,7 @@
 //! again. The leader's reconciler performs it and proposes the command that [`StateMachine::resolve`]
 //! returns.
 //!
-//! Correctness depends only on [`StateMachine`]. [`Hints`] holds the optional performance hooks.
+//! Correctness depends only on [`StateMachine`]. [`PerformanceHints`] holds the optional performance hooks.
 
 use std::fmt::Debug;
 
@@ -37,7 +37,11 @@ use crate::wire::Wire;
 /// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep
 /// the version they hold.
 pub trait StateMachine:
-    Hints<<Self as StateMachine>::Command, <Self as StateMachine>::Query> + Clone + Send + Sync + 'static
+    PerformanceHints<<Self as StateMachine>::Command, <Self as StateMachine>::Query>
+    + Clone
+    + Send
+    + Sync
+    + 'static
 {
     /// Settings that `open` needs. They must be the same on every replica.
     type Options: Clone + Send + Sync + 'static;
@@ -99,8 +103,8 @@ pub trait StateMachine:
     }
 }
 
-/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl Hints<C, Q> for M {}` will do.
-pub trait Hints<Command, Query> {
+/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl PerformanceHints<C, Q> for M {}` will do.
+pub trait PerformanceHints<Command, Query> {
     /// Whether `command` is certain to decode, because it contains no recursive message that could exceed the
     /// decoder's nesting limit. The leader test-decodes all other commands before it proposes them.
     fn skip_decode_check(_command: &Command) -> bool {
@@ -120,12 +124,12 @@ pub trait Hints<Command, Query> {
     }
 
     /// Splits a command's bulk key-value pairs off for sideloading as an SST. Returns `None` if they total
-    /// less than `bytes_min` bytes. Implement it together with [`Hints::is_sideloaded`].
+    /// less than `bytes_min` bytes. Implement it together with [`PerformanceHints::is_sideloaded`].
     fn split_sideloaded(&self, _command: &Command, _bytes_min: usize) -> Option<Sideloaded<Command>> {
         None
     }
 
-    /// Whether `command` came from [`Hints::split_sideloaded`]. Such a command is refused without its SST.
+    /// Whether `command` came from [`PerformanceHints::split_sideloaded`]. Such a command is refused without its SST.
     fn is_sideloaded(_command: &Command) -> bool {
         false
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::Job;
-use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardFacts};
+use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardMetadata};
 use flotilla_env::RateLimiter;
 use flotilla_objstore::with_cpu_permit;
 use flotilla_raft_store::{ExportCheckpoint, File as DiskFile, OpenMode};
@@ -82,13 +82,13 @@ impl DumpFileWriter {
             let bytes_max = rate_limiter.chunk_bytes(STEP_BYTES) as u64;
             let step = run_blocking(move || with_cpu_permit(|| self.step(bytes_max))).await;
             match step.map_err(|error| DumpError::from_cause(gid, &error))? {
-                StepOutcome::Finished(file, dumped, bytes) => {
+                StepOutcome::Finished(file, meta, bytes) => {
                     // The fsync holds no CPU permit, so another file can be compressed meanwhile.
                     let synced = run_blocking(move || file.sync()).await;
                     synced.map_err(|error| DumpError::from_cause(gid, &StepError::from(error)))?;
                     metrics.add_dumped_bytes(bytes);
                     rate_limiter.acquire(bytes).await;
-                    return Ok(dumped);
+                    return Ok(meta);
                 }
                 StepOutcome::More(writer, bytes) => {
                     self = *writer;
@@ -121,7 +121,7 @@ impl DumpFileWriter {
 
     fn finish(self, bytes: u64) -> Result<StepOutcome, StepError> {
         let (out, summary) = self.writer.finish()?;
-        let dumped = FileMeta {
+        let meta = FileMeta {
             length: summary.length,
             rows: summary.sums.rows(),
             raw_bytes: summary.raw_bytes,
@@ -129,7 +129,7 @@ impl DumpFileWriter {
             blake3: bytes::Bytes::copy_from_slice(&summary.blake3.0),
             row_checksum: bytes::Bytes::copy_from_slice(&summary.sums.to_bytes()),
         };
-        Ok(StepOutcome::Finished(out.file, dumped, bytes))
+        Ok(StepOutcome::Finished(out.file, meta, bytes))
     }
 }
 
@@ -180,6 +180,6 @@ fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv
         end: (!file.end.is_empty()).then(|| Position(file.end.to_vec())),
         codec: if uncompressed { Codec::None } else { Codec::Zstd },
         block_bytes: FileHeader::BLOCK_BYTES,
-        facts: ShardFacts { counter, time_ms, floor_ms },
+        facts: ShardMetadata { counter, time_ms, floor_ms },
     })
 }

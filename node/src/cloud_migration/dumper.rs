@@ -214,9 +214,9 @@ impl Dumper {
         stop: &CancellationToken,
     ) -> Result<FileMeta, DumpError> {
         let (gid, id, staging) = (GroupId(file.gid), job.dump_id(), &self.staging);
-        let existing = file.meta.as_ref().filter(|dumped| staging.has_file(id, file.index, dumped.length));
-        if let Some(dumped) = existing {
-            return Ok(dumped.clone());
+        let existing = file.meta.as_ref().filter(|meta| staging.has_file(id, file.index, meta.length));
+        if let Some(meta) = existing {
+            return Ok(meta.clone());
         }
         let checkpoint =
             match self.replicas.shard_group(gid).filter(|_| mutants::is_injected(Mutant::DumpReadsLate)) {
@@ -226,9 +226,9 @@ impl Dumper {
         let writer = DumpFileWriter::create(staging, job, file, checkpoint)
             .map_err(|error| DumpError::from_cause(gid, &error))?;
         let written = writer.run(&staging.rate_limiter(job), &self.metrics, stop).await;
-        let written = written.and_then(|dumped| match &file.meta {
-            Some(first) => verify_identical(file.index, first, &dumped).map(|()| dumped),
-            None => Ok(dumped),
+        let written = written.and_then(|meta| match &file.meta {
+            Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
+            None => Ok(meta),
         });
         let (staging, index) = (staging.clone(), file.index);
         if written.is_err() {

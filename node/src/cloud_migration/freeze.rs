@@ -76,7 +76,7 @@ pub async fn thaw(
 ///
 /// # Errors
 /// Fails if no leader responds, or the leader cannot serve a linearizable read.
-pub async fn prove(
+pub async fn verify(
     peers: &GroupClient,
     gid: GroupId,
     config: ConfigNum,

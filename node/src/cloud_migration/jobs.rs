@@ -118,9 +118,9 @@ fn snapshot_from_response(response: ListResponse) -> JobsSnapshot {
 }
 
 async fn watch_local_replica(group: &Group<ShardCtrler>, jobs: &JobCache) {
-    let mut progress = group.watch();
+    let mut raft_state = group.watch();
     loop {
-        progress.mark_unchanged();
+        raft_state.mark_unchanged();
         let machine = group.machine();
         if machine.is_bootstrapped() {
             jobs.update(machine.migrations_revision(), || JobsSnapshot {
@@ -131,7 +131,7 @@ async fn watch_local_replica(group: &Group<ShardCtrler>, jobs: &JobCache) {
             });
         }
         let changed =
-            timeout_at(group.store().aligned_deadline(LOCAL_POLL_INTERVAL), progress.changed()).await;
+            timeout_at(group.store().aligned_deadline(LOCAL_POLL_INTERVAL), raft_state.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {
             return;
         }

@@ -73,8 +73,8 @@ impl MigrationMetrics {
     }
 
     /// Sets the worker's most recent transient error. An empty string clears it.
-    pub fn set_last_error(&self, problem: &str) {
-        problem.clone_into(&mut self.0.last_error.lock());
+    pub fn set_last_error(&self, error: &str) {
+        error.clone_into(&mut self.0.last_error.lock());
     }
 
     /// Records the outcome and duration of a finished migration that this node owned.

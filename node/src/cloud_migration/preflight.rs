@@ -151,11 +151,11 @@ pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<
     };
     let stuck = replica.moves.iter().find(is_stuck).map(|progress| {
         let MoveProgress { shard, from, retries, last_error, .. } = progress;
-        let what = match progress.step.as_str() {
+        let problem = match progress.step.as_str() {
             STEP_DELETING => format!("has not been deleted by group {from}"),
             _ => format!("has not arrived at group {gid}"),
         };
-        format!("shard {shard} {what} after {retries} attempts: {last_error}")
+        format!("shard {shard} {problem} after {retries} attempts: {last_error}")
     });
     let bytes = shards.iter().map(|shard| shard.bytes).sum();
     Some(HostedGroup {

@@ -289,7 +289,7 @@ impl MigrationService for MigrationHandler {
             // Take the revision and the jobs from the same version of the state machine.
             let jobs = machine.migrations().values().cloned().collect();
             let (revision, last_id) = (machine.migrations_revision(), machine.last_migration_id());
-            let restore = machine.latest_restore().map(|restoring| (**restoring).clone());
+            let restore = machine.latest_restore().map(|record| (**record).clone());
             return Ok(Response::new(ListResponse { leader: None, jobs, revision, last_id, restore }));
         }
         let Some(cached) = self.read_jobs(stale).await? else {

@@ -28,7 +28,7 @@ use super::staging::StagingArea;
 use super::target;
 
 /// How often finished parts are recorded in the job, as one batch.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
+const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The maximum number of parts per file when the `TINY_PARTS` failpoint fires.
 const TINY_PARTS_MAX: u64 = 20;
@@ -86,7 +86,7 @@ impl FileUploader {
         let permits = Arc::new(Semaphore::new(2 * limits.parallel_parts.max(1)));
         let uploader = Uploader::new(target, limits).with_files(files);
         Ok(Self {
-            faults: env.faults.clone(),
+            faults: env.failpoints.clone(),
             staging: staging.clone(),
             metrics: metrics.clone(),
             job_client: job_client.clone(),
@@ -109,13 +109,13 @@ impl FileUploader {
         assignment: u32,
         stop: &CancellationToken,
     ) -> Result<(), UploadError> {
-        let dumped = file.meta.as_ref().ok_or(UploadError::NotDumped(file.index))?;
+        let meta = file.meta.as_ref().ok_or(UploadError::NotDumped(file.index))?;
         let blake3: [u8; 32] =
-            dumped.blake3.as_ref().try_into().map_err(|_| UploadError::NotDumped(file.index))?;
+            meta.blake3.as_ref().try_into().map_err(|_| UploadError::NotDumped(file.index))?;
         let upload_job = UploadJob {
             key: file.key.clone(),
             path: self.staging.path(job.dump_id(), file.index),
-            length: dumped.length,
+            length: meta.length,
             blake3: Digest(blake3),
             resume: self.resume_state(job, file).await?,
         };
@@ -123,7 +123,7 @@ impl FileUploader {
             self.metrics.inc_resumes();
             self.faults.hit(probe::UPLOAD_RESUMED);
         }
-        let checkpoint = Arc::new(UploadCheckpoint {
+        let recorder = Arc::new(UploadRecorder {
             job_client: self.job_client.clone(),
             metrics: self.metrics.clone(),
             id: job.id,
@@ -133,20 +133,20 @@ impl FileUploader {
             pending_parts: Mutex::default(),
         });
         let uploader = match self.faults.fires(failpoint::TINY_PARTS) {
-            true => self.uploader.with_parts(dumped.length.div_ceil(TINY_PARTS_MAX).max(1), 1),
+            true => self.uploader.with_parts(meta.length.div_ceil(TINY_PARTS_MAX).max(1), 1),
             false => self.uploader.clone(),
         };
         let permit = self.permits.acquire().await;
         let sent = tokio::select! {
-            sent = uploader.upload(&upload_job, checkpoint.clone(), stop) => sent,
-            never = checkpoint.flush_periodically() => match never {},
+            sent = uploader.upload(&upload_job, recorder.clone(), stop) => sent,
+            never = recorder.flush_periodically() => match never {},
         };
         drop(permit);
-        let flushed = checkpoint.flush().await;
+        let flushed = recorder.flush().await;
         let sent = sent?;
         flushed?;
         let done = FileDone { file: file.index, etag: sent.etag };
-        checkpoint.propose(Kind::FileDone(done)).await?;
+        recorder.propose(Kind::FileDone(done)).await?;
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl FileUploader {
 }
 
 /// Records the progress of one file's upload in the job.
-struct UploadCheckpoint {
+struct UploadRecorder {
     job_client: JobClient,
     metrics: MigrationMetrics,
     id: u64,
@@ -169,7 +169,7 @@ struct UploadCheckpoint {
     pending_parts: Mutex<Vec<UploadedPart>>,
 }
 
-impl UploadCheckpoint {
+impl UploadRecorder {
     async fn propose(&self, kind: Kind) -> Result<(), JobRpcError> {
         let command = Command { id: self.id, epoch: self.assignment.into(), kind: Some(kind) };
         self.job_client.propose(command).await.map(drop)
@@ -177,7 +177,7 @@ impl UploadCheckpoint {
 
     async fn flush_periodically(&self) -> std::convert::Infallible {
         loop {
-            sleep(CHECKPOINT_INTERVAL).await;
+            sleep(RECORD_INTERVAL).await;
             // A failure loses nothing, because the object store has the parts. A later flush records them, or
             // the worker that resumes the upload does.
             if let Err(error) = self.flush().await {
@@ -212,7 +212,7 @@ impl UploadCheckpoint {
 }
 
 #[async_trait]
-impl UploadEvents for UploadCheckpoint {
+impl UploadEvents for UploadRecorder {
     async fn created(&self, started: &MultipartUpload) -> Result<(), String> {
         let replaces = self.upload_id.lock().clone();
         let created = UploadCreated {

@@ -170,7 +170,7 @@ impl MigrationWorker {
             .filter(|job| tasks::can_discard(job) && job.has_compensation(CompensationKind::CleanNode, node))
         {
             let done = CompensationDone {
-                undo: CompensationKind::CleanNode.into(),
+                kind: CompensationKind::CleanNode.into(),
                 id: node,
                 thaw_unconfirmed: false,
             };
@@ -408,9 +408,7 @@ impl Assignment {
     async fn dump(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
         let staging = &self.worker.dumper.staging;
         let is_staged = |file: &DumpFile| {
-            file.meta
-                .as_ref()
-                .is_some_and(|dumped| staging.has_file(job.dump_id(), file.index, dumped.length))
+            file.meta.as_ref().is_some_and(|meta| staging.has_file(job.dump_id(), file.index, meta.length))
         };
         let dumps: Vec<BoxFuture<'_, Result<(), WorkerError>>> = files
             .iter()
@@ -426,10 +424,10 @@ impl Assignment {
 
     /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
-        let dumped = self.worker.dumper.dump_file(job, file, &self.stop).await;
-        let dumped = dumped.map_err(|error| self.classify_dump_error(&error, job))?;
+        let meta = self.worker.dumper.dump_file(job, file, &self.stop).await;
+        let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
         self.worker.dumper.metrics.set_last_error("");
-        self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(dumped) })).await?;
+        self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;
         Ok(())
     }
 
@@ -464,7 +462,7 @@ impl Assignment {
     ) -> Result<(), WorkerError> {
         let (id, assignment) = (job.dump_id(), self.key.2);
         let staging = &self.worker.dumper.staging;
-        let length = file.meta.as_ref().map_or(0, |dumped| dumped.length);
+        let length = file.meta.as_ref().map_or(0, |meta| meta.length);
         if !staging.has_file(id, file.index, length) {
             self.dump_file(job, file).await?;
         }

@@ -62,7 +62,7 @@ pub async fn check_not_wiped(
 
 /// Proposes the idempotent bootstrap command whenever this replica is the leader, until it is applied.
 pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clock: Arc<dyn Clock>) {
-    let mut progress = group.watch();
+    let mut raft_state = group.watch();
     while !group.machine().is_bootstrapped() {
         if group.is_leader() {
             match group.propose(bootstrap_command(&options, clock.now_ms())).await {
@@ -77,7 +77,7 @@ pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clo
                 Err(_) => {}
             }
         }
-        let changed = timeout(POLL_INTERVAL, progress.changed()).await;
+        let changed = timeout(POLL_INTERVAL, raft_state.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return;
         }

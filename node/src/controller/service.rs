@@ -98,12 +98,18 @@ impl ControllerHandler {
     ///
     /// If all controller nodes restart at new addresses, the registry cannot be updated until they elect a
     /// leader, and they cannot elect one until they know the new addresses. This breaks the cycle.
-    fn learn_peer_address(&self, other: &Register) {
+    fn learn_peer_address(&self, peer_registration: &Register) {
         let is_leaderless = self.replicas.controller().is_some_and(|group| group.leader().is_none());
         // Accept only registered nodes, which bounds the address table.
         let cached = self.topology.current();
-        if is_leaderless && cached.registry.node(other.node).is_some_and(|record| record.disk == other.disk) {
-            self.store.update_addresses([(NodeId(other.node), other.address.clone())]);
+        if is_leaderless
+            && cached
+                .registry
+                .node(peer_registration.node)
+                .is_some_and(|record| record.disk == peer_registration.disk)
+        {
+            self.store
+                .update_addresses([(NodeId(peer_registration.node), peer_registration.address.clone())]);
         }
     }
 
@@ -243,10 +249,10 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
         let register = request.into_inner().register;
-        register.iter().for_each(|other| self.learn_peer_address(other));
-        let heartbeat = register.as_ref().map(|own| NodeHeartbeat {
-            node: own.node,
-            disk: own.disk,
+        register.iter().for_each(|peer_registration| self.learn_peer_address(peer_registration));
+        let heartbeat = register.as_ref().map(|registration| NodeHeartbeat {
+            node: registration.node,
+            disk: registration.disk,
             ..NodeHeartbeat::default()
         });
         let response = self.propose_admin(0, register.map(Kind::Register)).await?;
@@ -394,9 +400,9 @@ impl ShardCtrlerService for ControllerHandler {
         };
         if let Some(group) = self.replicas.controller() {
             let raft = group.status();
-            response.role = role_name(raft.progress.role).to_owned();
-            (response.term, response.applied) = (raft.progress.term, raft.progress.applied.unwrap_or(0));
-            response.committed = raft.progress.committed.unwrap_or(0);
+            response.role = role_name(raft.raft_state.role).to_owned();
+            (response.term, response.applied) = (raft.raft_state.term, raft.raft_state.applied.unwrap_or(0));
+            response.committed = raft.raft_state.committed.unwrap_or(0);
             response.last_log = raft.last_log.unwrap_or(0);
             if let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) {
                 let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = status;

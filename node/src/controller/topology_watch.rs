@@ -127,9 +127,9 @@ impl TopologyWatcher {
 }
 
 async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
-    let mut progress = group.watch();
+    let mut raft_state = group.watch();
     loop {
-        progress.mark_unchanged();
+        raft_state.mark_unchanged();
         let machine = group.machine();
         if machine.is_bootstrapped() {
             let cached = topology.current();
@@ -140,7 +140,7 @@ async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
                 topology.update(Some((**machine.latest_config()).clone()), Some((**registry).clone()));
             }
         }
-        let changed = timeout_at(group.store().aligned_deadline(POLL_INTERVAL), progress.changed()).await;
+        let changed = timeout_at(group.store().aligned_deadline(POLL_INTERVAL), raft_state.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {
             return;
         }

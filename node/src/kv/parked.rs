@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use crate::shard_move::Cutovers;
 
 /// How long a request waits for a shard that is about to arrive.
-const CUTOVER_TIMEOUT: Duration = Duration::from_secs(1);
+const CUTOVER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for an election or a leader transfer to make progress.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(900);
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The maximum number of parked requests on this node. Further requests get their refusal at once.
 const PARKED_MAX: usize = 4096;
 
@@ -31,7 +31,7 @@ pub struct ParkedRequests(Arc<Semaphore>);
 /// The state that one request keeps between its retries.
 #[derive(Default)]
 pub struct ParkState {
-    progress: Option<RaftState>,
+    raft_state: Option<RaftState>,
     retried_after_arrival: bool,
     queued_behind_cutover: bool,
 }
@@ -54,20 +54,20 @@ impl ParkedRequests {
 
     async fn wait_for_raft_change(
         &self,
-        mut progress: watch::Receiver<RaftState>,
+        mut raft_state: watch::Receiver<RaftState>,
         is_leader_missing: impl Fn() -> bool,
         state: &mut ParkState,
     ) -> bool {
-        let current = progress.borrow_and_update().clone();
+        let current = raft_state.borrow_and_update().clone();
         if !is_between_leaders(&current) && !is_leader_missing() {
             return false;
         }
-        if state.progress.as_ref() != Some(&current) {
-            state.progress = Some(current);
+        if state.raft_state.as_ref() != Some(&current) {
+            state.raft_state = Some(current);
             return true;
         }
         let Ok(_permit) = self.0.try_acquire() else { return false };
-        timeout(ELECTION_TIMEOUT, progress.changed()).await.is_ok_and(|changed| changed.is_ok())
+        timeout(ELECTION_WAIT_TIMEOUT, raft_state.changed()).await.is_ok_and(|changed| changed.is_ok())
     }
 
     /// Parks a request that was refused because the shard is not served here, if the shard's cutover to this
@@ -94,29 +94,29 @@ impl ParkedRequests {
         }
         let Ok(_permit) = self.0.try_acquire() else { return false };
         let may_queue_behind_cutover = is_write && !std::mem::replace(&mut state.queued_behind_cutover, true);
-        let (mut progress, mut cutover) = (group.watch(), cutovers.watch());
+        let (mut raft_state, mut cutover) = (group.watch(), cutovers.watch());
         let arrived = async {
             while is_arriving(group, shard)
                 && !(may_queue_behind_cutover && cutovers.contains(group.id().gid, shard))
             {
                 tokio::select! {
                     biased;
-                    changed = progress.changed() => if changed.is_err() { return false },
+                    changed = raft_state.changed() => if changed.is_err() { return false },
                     Ok(()) = cutover.changed() => {}
                 }
             }
             true
         };
-        timeout(CUTOVER_TIMEOUT, arrived).await.unwrap_or(false)
+        timeout(CUTOVER_WAIT_TIMEOUT, arrived).await.unwrap_or(false)
     }
 }
 
 /// Returns whether a replica that refused a request is in an election or a leader transfer. A leader refuses
 /// requests only while it is transferring leadership or has not heard from a quorum.
-fn is_between_leaders(progress: &RaftState) -> bool {
-    match progress.role {
+fn is_between_leaders(raft_state: &RaftState) -> bool {
+    match raft_state.role {
         Role::Leader | Role::Candidate => true,
-        Role::Follower => progress.leader.is_none(),
+        Role::Follower => raft_state.leader.is_none(),
         Role::Starting | Role::Learner | Role::Stopped => false,
     }
 }
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    fn progress(role: Role, term: u64, leader: Option<u64>) -> RaftState {
+    fn raft_state(role: Role, term: u64, leader: Option<u64>) -> RaftState {
         let peer = Peer { node: NodeId(9), address: String::new() };
         let leader = leader.map(|leader| (MemberId(leader), peer));
         RaftState { role, term, leader, ..RaftState::default() }
@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn request_refused_just_before_election_win_retries_at_once() {
         let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
-        let leader = progress(Role::Leader, 4, Some(1));
+        let leader = raft_state(Role::Leader, 4, Some(1));
         let (sender, receiver) = watch::channel(leader.clone());
         assert!(parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await);
         assert_eq!(started.elapsed(), Duration::ZERO);
@@ -172,14 +172,14 @@ mod tests {
             "the Raft state has changed since the last refusal"
         );
         assert!(!parked.wait_for_raft_change(receiver, || false, &mut state).await, "the wait times out");
-        assert_eq!(started.elapsed(), Duration::from_millis(3) + ELECTION_TIMEOUT);
+        assert_eq!(started.elapsed(), Duration::from_millis(3) + ELECTION_WAIT_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn contact_from_new_leader_unparks_request() {
         let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
         // The follower knows the new leader's id, but has not heard from it yet.
-        let follower = progress(Role::Follower, 5, Some(2));
+        let follower = raft_state(Role::Follower, 5, Some(2));
         let (sender, receiver) = watch::channel(follower.clone());
         let leader_missing = Cell::new(true);
         assert!(parked.wait_for_raft_change(receiver.clone(), || leader_missing.get(), &mut state).await);

@@ -76,12 +76,12 @@ async fn read(
     let stale = consistency == Consistency::Stale;
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
     let run_query = || async {
-        let answer = if stale { group.read_local(query(now_ms)) } else { group.read(query(now_ms)).await };
-        answer.map_err(|error| read_refusal(gid, error))
+        let result = if stale { group.read_local(query(now_ms)) } else { group.read(query(now_ms)).await };
+        result.map_err(|error| read_refusal(gid, error))
     };
     let shard = match run_query().await? {
         QueryResult::NeedsTick(shard) => shard,
-        answer => return Ok(answer),
+        result => return Ok(result),
     };
     let tick = Command { kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })) };
     group.propose(tick).await.map_err(|error| propose_refusal(gid, error))?;

@@ -164,7 +164,7 @@ impl Wiring {
             standard: health::services(&self.replicas, &self.topology, &self.store, &self.env.spawner),
             kv,
             controller,
-            freeze: FreezeHandler { replicas: self.replicas.clone(), faults: self.env.faults.clone() },
+            freeze: FreezeHandler { replicas: self.replicas.clone(), faults: self.env.failpoints.clone() },
             restore: RestoreHandler::new(self.restorer()),
             migration,
             raft: self.raft.clone(),
@@ -218,7 +218,7 @@ impl Wiring {
             replicas: self.replicas.clone(),
             controller: self.controller.clone(),
             address: self.identity.address.clone(),
-            faults: self.env.faults.clone(),
+            faults: self.env.failpoints.clone(),
         };
         self.env.spawner.spawn(watcher.run());
         let registration = register::keep_registered(
@@ -313,7 +313,7 @@ impl Wiring {
             self.loads.clone(),
             self.moves.write_throttle.clone(),
             self.moves.cutovers.clone(),
-            self.env.faults.clone(),
+            self.env.failpoints.clone(),
         )
     }
 

@@ -285,7 +285,7 @@ impl ReplicaManager {
             group.clone(),
             self.topology.clone(),
             self.controller.clone(),
-            self.env.faults.clone(),
+            self.env.failpoints.clone(),
         ));
         let (replicas, watched) = (self.replicas.clone(), group.clone());
         tasks.spawn(async move {

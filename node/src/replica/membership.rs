@@ -31,9 +31,9 @@ pub async fn reconcile<M: StateMachine>(
     faults: Failpoints,
 ) {
     let mut topology_rx = topology.watch();
-    let mut progress = group.watch();
+    let mut raft_state = group.watch();
     loop {
-        let role = progress.borrow_and_update().role;
+        let role = raft_state.borrow_and_update().role;
         let is_leader = role == Role::Leader;
         if is_leader {
             reconcile_once(&group, &topology, &controller).await;
@@ -46,8 +46,8 @@ pub async fn reconcile<M: StateMachine>(
             loop {
                 tokio::select! {
                     changed = topology_rx.changed() => return changed.is_ok(),
-                    changed = progress.changed() => {
-                        if changed.is_err() || progress.borrow_and_update().role != role {
+                    changed = raft_state.changed() => {
+                        if changed.is_err() || raft_state.borrow_and_update().role != role {
                             return changed.is_ok();
                         }
                     }

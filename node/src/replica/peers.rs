@@ -314,10 +314,11 @@ impl GroupClient {
         F: Fn(NodeClient) -> Fut,
         Fut: Future<Output = Result<T, Status>>,
     {
-        let miss =
+        let failed_attempt =
             |kind, reason: &str| FailedAttempt::new((kind, format!("group {gid} at {address}: {reason}")));
-        let limit = self.env.faults.choose(failpoint::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
-        let peer = self.connect(address).map_err(|failure| miss(AttemptErrorKind::Other, &failure.0))?;
+        let limit = self.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
+        let peer =
+            self.connect(address).map_err(|failure| failed_attempt(AttemptErrorKind::Other, &failure.0))?;
         match timeout(limit, call(peer)).await {
             Ok(Ok(response)) if !response.should_try_other_replica() => Ok(response),
             Ok(Ok(response)) => {
@@ -330,8 +331,11 @@ impl GroupClient {
                 let message = format!("group {gid} at {address} is not ready: {message}");
                 Err(FailedAttempt { error: (kind, message), hint: response.leader_address() })
             }
-            Ok(Err(status)) => Err(miss(AttemptErrorKind::Other, status.message())),
-            Err(_) => Err(miss(AttemptErrorKind::Timeout, &format!("timed out after {} s", limit.as_secs()))),
+            Ok(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),
+            Err(_) => Err(failed_attempt(
+                AttemptErrorKind::Timeout,
+                &format!("timed out after {} s", limit.as_secs()),
+            )),
         }
     }
 }

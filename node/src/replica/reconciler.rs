@@ -126,7 +126,7 @@ pub async fn reconcile<M: StateMachine>(
     executor: Arc<dyn ActionExecutor<M>>,
     env: Environment,
 ) {
-    let mut progress = group.watch();
+    let mut raft_state = group.watch();
     let mut reconciler = Reconciler {
         group,
         executor,
@@ -136,12 +136,12 @@ pub async fn reconcile<M: StateMachine>(
         delayed: Vec::new(),
     };
     loop {
-        progress.mark_unchanged();
+        raft_state.mark_unchanged();
         let polled_at = Instant::now();
         let wake = reconciler.poll(polled_at);
         tokio::select! {
-            changed = progress.changed() => match changed {
-                Ok(()) if reconciler.env.faults.fires(failpoint::LOST_WAKE_UP) => {
+            changed = raft_state.changed() => match changed {
+                Ok(()) if reconciler.env.failpoints.fires(failpoint::LOST_WAKE_UP) => {
                     sleep_until(wake.min(polled_at + IDLE_INTERVAL)).await;
                 }
                 Ok(()) => {}
@@ -151,7 +151,7 @@ pub async fn reconcile<M: StateMachine>(
                 reconciler.on_action_finished(action, result);
             }
             () = sleep_until(wake) => {
-                if reconciler.env.faults.fires(failpoint::RECONCILER_RESTART) {
+                if reconciler.env.failpoints.fires(failpoint::RECONCILER_RESTART) {
                     reconciler.reset();
                 }
             }
@@ -257,7 +257,7 @@ async fn run_action<M: StateMachine>(
                 Err(failure) => Err(failure),
             };
             if is_pipelined && result.is_ok() {
-                env.faults.hit(probe::STEP_PIPELINED);
+                env.failpoints.hit(probe::STEP_PIPELINED);
             }
             result.map_err(|failure| (action, failure))
         });
@@ -296,10 +296,10 @@ async fn commit_outcome<M: StateMachine>(
     let probe_name = executor.probe(action, &outcome);
     let command = group.machine().resolve(action, outcome);
     let command = command.ok_or_else(|| ActionError("the result cannot be applied yet".to_owned()))?;
-    if env.faults.fires(failpoint::SLOW_PROPOSAL) {
+    if env.failpoints.fires(failpoint::SLOW_PROPOSAL) {
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
     }
-    let duplicate = env.faults.fires(failpoint::DOUBLE_PROPOSAL).then(|| command.clone());
+    let duplicate = env.failpoints.fires(failpoint::DOUBLE_PROPOSAL).then(|| command.clone());
     let mut proposal = pin!(group.propose_bulk(command));
     let result = match proposal.as_mut().now_or_never() {
         Some(result) => result,
@@ -318,7 +318,7 @@ async fn commit_outcome<M: StateMachine>(
     if !executor.is_repeatable(action) && group.actions().contains(action) {
         return Err(ActionError("the result was committed but had no effect".to_owned()));
     }
-    probe_name.into_iter().for_each(|probe_name| env.faults.hit(probe_name));
+    probe_name.into_iter().for_each(|probe_name| env.failpoints.hit(probe_name));
     executor.on_committed(action);
     Ok(())
 }

@@ -218,7 +218,7 @@ impl Liveness {
     ///
     /// The controller itself is included while any other group is exempt or any of `nodes` is down, because a
     /// new controller leader would forget the exemptions and restart the downtime clocks.
-    pub fn pinned_groups(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
+    pub fn groups_with_pinned_leader(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
         let mut state = self.0.lock();
         state.pinned_leaders.retain(|_, at| at.elapsed() <= LEADER_PIN_DURATION);
         let pin_controller =
@@ -304,13 +304,13 @@ mod tests {
     async fn controller_leader_is_pinned_while_it_tracks_pins_or_down_nodes() {
         let liveness = Liveness::default();
         liveness.reset();
-        assert_eq!(liveness.pinned_groups(1..=2), BTreeSet::new());
+        assert_eq!(liveness.groups_with_pinned_leader(1..=2), BTreeSet::new());
         liveness.pin_leader(7);
-        assert_eq!(liveness.pinned_groups(1..=2), [0, 7].into());
+        assert_eq!(liveness.groups_with_pinned_leader(1..=2), [0, 7].into());
         tokio::time::advance(2 * LEADER_PIN_DURATION).await;
         liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
-        assert_eq!(liveness.pinned_groups(1..=1), BTreeSet::new());
-        assert_eq!(liveness.pinned_groups(1..=2), [0].into(), "node 2 is down");
+        assert_eq!(liveness.groups_with_pinned_leader(1..=1), BTreeSet::new());
+        assert_eq!(liveness.groups_with_pinned_leader(1..=2), [0].into(), "node 2 is down");
     }
 
     #[tokio::test(start_paused = true)]

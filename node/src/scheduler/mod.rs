@@ -111,7 +111,7 @@ impl Scheduler {
 
     /// Schedules whenever the local controller replica `group` leads. Runs until that replica stops.
     pub async fn run(self, group: Group<ShardCtrler>) {
-        let mut progress = group.watch();
+        let mut raft_state = group.watch();
         let mut state = SchedulerLoop {
             group,
             scheduler: self,
@@ -120,7 +120,7 @@ impl Scheduler {
             replicas_unbalanced_since: None,
             stopped_replicas: StoppedReplicas::default(),
         };
-        while progress.wait_for(|progress| progress.role == Role::Leader).await.is_ok() {
+        while raft_state.wait_for(|raft_state| raft_state.role == Role::Leader).await.is_ok() {
             state.poll().await;
             sleep_until(state.group.store().aligned_deadline(POLL_INTERVAL)).await;
         }
@@ -220,7 +220,7 @@ impl SchedulerLoop {
             plan.blockers.iter().for_each(|blocker| warn!("{blocker}"));
         }
         let balance = self.balance_replicas(machine, &health, &stopped, policy.balance_replicas_after);
-        let balance = balance.filter(|_| plan.changes.is_empty() && plan.free_slots > 0);
+        let balance = balance.filter(|_| plan.changes.is_empty() && plan.changes_available > 0);
         for change in plan.changes.into_iter().chain(balance) {
             self.propose(change).await;
         }
@@ -238,7 +238,7 @@ impl SchedulerLoop {
         let is_leader = |group: &GroupRecord, node| self.scheduler.liveness.leader(group) == Some(node);
         // Do not balance during a migration or a restore, which depend on the current placement.
         let is_migrating = machine.migrations().values().any(|record| !record.state().is_terminal())
-            || machine.latest_restore().is_some_and(|restoring| restoring.is_open());
+            || machine.latest_restore().is_some_and(|restore| restore.is_open());
         let enabled = !after.is_zero() && !is_migrating;
         let Some(change) =
             enabled.then(|| placement::balance(machine.registry(), health, stopped, is_leader)).flatten()
@@ -268,7 +268,7 @@ impl SchedulerLoop {
         let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
         let cost =
             |group: &GroupRecord| self.scheduler.reports.leader_cost(group, &machine.latest_config().shards);
-        let pinned = liveness.pinned_groups(
+        let pinned = liveness.groups_with_pinned_leader(
             active_groups.clone().flat_map(|group| &group.replicas).map(|replica| replica.node),
         );
         let leaders = liveness.leaders(active_groups, cost);

@@ -101,8 +101,8 @@ impl NodeStatus {
     pub fn digest(&self, gid: GroupId) -> Result<GetDigestResponse, Status> {
         let failed = |error: flotilla_raft_store::ReadError| Status::unavailable(error.to_string());
         if let Some(group) = self.replicas.shard_group(gid) {
-            let (applied, answer) = group.read_local_at(Query::Digest).map_err(failed)?;
-            if let QueryResult::Digest(digest) = answer {
+            let (applied, result) = group.read_local_at(Query::Digest).map_err(failed)?;
+            if let QueryResult::Digest(digest) = result {
                 return Ok(GetDigestResponse { found: true, applied, digest });
             }
         }
@@ -110,8 +110,8 @@ impl NodeStatus {
             && let Some(group) = self.replicas.controller()
         {
             let query = flotilla_shardctrler::Query::Digest;
-            let (applied, answer) = group.read_local_at(query).map_err(failed)?;
-            if let flotilla_shardctrler::QueryResult::Digest(digest) = answer {
+            let (applied, result) = group.read_local_at(query).map_err(failed)?;
+            if let flotilla_shardctrler::QueryResult::Digest(digest) = result {
                 return Ok(GetDigestResponse { found: true, applied, digest });
             }
         }
@@ -191,17 +191,17 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
     let voters = raft.members.voters.iter().map(member(true));
     let learners = raft.members.learners.iter().map(member(false));
     let (leader_member, leader_node) =
-        raft.progress.leader.as_ref().map_or((0, 0), |(member, peer)| (member.get(), peer.node.get()));
+        raft.raft_state.leader.as_ref().map_or((0, 0), |(member, peer)| (member.get(), peer.node.get()));
     ReplicaStatus {
         gid: id.gid.get(),
         incarnation: id.incarnation.get(),
         member: id.member.get(),
-        role: role_name(raft.progress.role).to_owned(),
-        term: raft.progress.term,
+        role: role_name(raft.raft_state.role).to_owned(),
+        term: raft.raft_state.term,
         leader_member,
         leader_node,
-        applied: raft.progress.applied.unwrap_or(0),
-        committed: raft.progress.committed.unwrap_or(0),
+        applied: raft.raft_state.applied.unwrap_or(0),
+        committed: raft.raft_state.committed.unwrap_or(0),
         last_log: raft.last_log.unwrap_or(0),
         snapshot: raft.snapshot.unwrap_or(0),
         purged: raft.purged.unwrap_or(0),

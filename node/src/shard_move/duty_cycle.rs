@@ -31,10 +31,10 @@ impl DutyCycle {
     /// Begins the next chunk, and returns how long to pause before requesting it.
     ///
     /// `local_ops` is the number of client operations that this node has received so far.
-    pub fn begin_chunk(&mut self, local_ops: u64, is_base_copy: bool) -> Duration {
+    pub fn begin_chunk(&mut self, local_ops: u64, is_copying_rows: bool) -> Duration {
         self.local_is_idle = self.local_ops.replace(local_ops) == Some(local_ops);
         let pause = match self.resumed_at {
-            Some(resumed_at) if is_base_copy && !self.is_idle() => {
+            Some(resumed_at) if is_copying_rows && !self.is_idle() => {
                 (resumed_at.elapsed() * (100 - DUTY_PERCENT) / DUTY_PERCENT).min(PAUSE_MAX)
             }
             _ => Duration::ZERO,
@@ -59,14 +59,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_base_copy_with_client_traffic_pauses() {
+    async fn only_base_phase_with_client_traffic_pauses() {
         let mut cycle = DutyCycle::default();
         assert_eq!(cycle.begin_chunk(0, true), Duration::ZERO);
         assert!(!cycle.is_idle(), "nothing is known about traffic yet");
-        let mut pause_ms_after = async |work_ms, local_ops, source_applied, is_base_copy| {
+        let mut pause_ms_after = async |work_ms, local_ops, source_applied, is_copying_rows| {
             tokio::time::advance(Duration::from_millis(work_ms)).await;
             cycle.observe_source(source_applied);
-            let pause = cycle.begin_chunk(local_ops, is_base_copy);
+            let pause = cycle.begin_chunk(local_ops, is_copying_rows);
             tokio::time::advance(pause).await;
             pause.as_millis()
         };

@@ -154,7 +154,7 @@ impl Inner {
     // Whether the controller has recorded this group as initialised, and this member has not been superseded.
     // Until then the group applies no config and so serves nothing: a member that starts with an empty
     // disk could still initialise the group again, which would lose any data in it.
-    fn is_registered(&self) -> bool {
+    fn is_recorded_as_initialised(&self) -> bool {
         let cached = self.topology.current();
         let mut records = cached.registry.groups.iter();
         records.any(|record| {
@@ -167,7 +167,7 @@ impl Inner {
     // Waits for config `num`. The topology watch normally delivers it, and polling the controller is
     // the fallback.
     async fn fetch_config(&self, num: ConfigNum) -> Result<Outcome, ActionError> {
-        if !self.is_registered() {
+        if !self.is_recorded_as_initialised() {
             return Err(ActionError(
                 "the controller has not recorded this group as initialised yet".to_owned(),
             ));

@@ -39,7 +39,7 @@ const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SLICES_PER_SECOND: u64 = 20;
 
 /// The permission to copy one shard.
-pub type Slot = OwnedSemaphorePermit;
+pub type MoveSlot = OwnedSemaphorePermit;
 
 /// Limits on the moves into one node.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +63,7 @@ struct Inner {
     /// The current number of slots, including those in use.
     slot_count: Mutex<usize>,
     /// The slots of moves that are between two chunks, and since when.
-    reserved: Mutex<BTreeMap<MoveKey, (Slot, Instant)>>,
+    reserved: Mutex<BTreeMap<MoveKey, (MoveSlot, Instant)>>,
     rate: RateLimiter,
 }
 
@@ -93,7 +93,7 @@ impl MoveLimiter {
     }
 
     /// Waits for a slot. Callers are served in order of arrival.
-    pub(super) async fn acquire_slot(&self) -> Option<Slot> {
+    pub(super) async fn acquire_slot(&self) -> Option<MoveSlot> {
         let mut acquire = pin!(self.0.slots.clone().acquire_owned());
         loop {
             self.resize(self.limits().moves_max);
@@ -106,7 +106,7 @@ impl MoveLimiter {
 
     /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of
     /// slots.
-    pub(super) fn reserve_slot(&self, key: MoveKey, slot: Slot) {
+    pub(super) fn reserve_slot(&self, key: MoveKey, slot: MoveSlot) {
         let target = self.limits().moves_max;
         let mut count = self.0.slot_count.lock();
         if *count > target {
@@ -118,7 +118,7 @@ impl MoveLimiter {
     }
 
     /// Takes the slot that is reserved for the move. Dropping the slot frees it.
-    pub(super) fn take_slot(&self, key: MoveKey) -> Option<Slot> {
+    pub(super) fn take_slot(&self, key: MoveKey) -> Option<MoveSlot> {
         self.0.reserved.lock().remove(&key).map(|(slot, _)| slot)
     }
 
@@ -197,7 +197,7 @@ mod tests {
         (dir, topology)
     }
 
-    async fn is_waiting(acquire: Pin<&mut impl Future<Output = Option<Slot>>>) -> bool {
+    async fn is_waiting(acquire: Pin<&mut impl Future<Output = Option<MoveSlot>>>) -> bool {
         timeout(Duration::from_millis(100), acquire).await.is_err()
     }
 

@@ -46,14 +46,14 @@ impl MoveSource {
             };
         }
         let first = read_chunk(&group, request);
-        let answer = match first {
+        let transfer_reply = match first {
             Ok(TransferReply::NeedsSeal) => match self.seal(&group, request).await {
                 Ok(()) => read_chunk(&group, request),
                 Err(reply) => return from_reply(reply),
             },
-            answer => answer,
+            transfer_reply => transfer_reply,
         };
-        match answer {
+        match transfer_reply {
             Ok(TransferReply::Chunk(chunk)) => {
                 if chunk.is_sealed() {
                     self.moves.write_throttle.release(gid, ShardId(request.shard));
@@ -72,7 +72,7 @@ impl MoveSource {
                 }
             }
             Ok(TransferReply::OutDated) => {
-                self.env.faults.hit(probe::STALE_CONFIG_REFUSED);
+                self.env.failpoints.hit(probe::STALE_CONFIG_REFUSED);
                 refusal_response(Code::OutDated, "the move has already finished or was rolled back")
             }
             Ok(TransferReply::NotReady) => {
@@ -104,7 +104,9 @@ impl MoveSource {
             cursor: request.cursor.clone(),
             now_ms: group.command_timestamp().await,
         };
-        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.hit(probe::MOVE_SEALED))
+        commit(group, command::Kind::Seal(seal))
+            .await
+            .inspect(|()| self.env.failpoints.hit(probe::MOVE_SEALED))
     }
 
     /// Deletes a shard that the target has installed. Idempotent.
@@ -120,7 +122,7 @@ impl MoveSource {
         let at = command::MoveId { shard: request.shard, config: request.config };
         match commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
-                self.env.faults.hit(probe::MOVE_DELETED);
+                self.env.failpoints.hit(probe::MOVE_DELETED);
                 DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {
@@ -140,7 +142,7 @@ fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<
         bytes_max: if requested == 0 { CHUNK_BYTES } else { requested.min(MESSAGE_BYTES_MAX / 4) },
     };
     match group.read_local(query)? {
-        QueryResult::Transfer(answer) => Ok(answer),
+        QueryResult::Transfer(transfer_reply) => Ok(transfer_reply),
         _ => Err(ReadError::Failed("the state machine returned an unexpected query result".to_owned())),
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cutover::CutoverGuard;
 use super::duty_cycle::DutyCycle;
-use super::limiter::Slot;
+use super::limiter::MoveSlot;
 use super::prefetch::Prefetcher;
 use super::{MoveKey, ShardMoves};
 use crate::controller::topology::Topology;
@@ -135,7 +135,7 @@ impl MoveTarget {
         from: GroupId,
         cursor: &TransferCursor,
         seal: bool,
-    ) -> Option<Slot> {
+    ) -> Option<MoveSlot> {
         let reserved = self.moves.limiter.take_slot(key);
         if seal {
             return None;
@@ -154,10 +154,11 @@ impl MoveTarget {
         cursor: TransferCursor,
         seal: bool,
     ) -> GetShardsDataRequest {
-        let (local_ops, is_base_copy) = (self.moves.loads.total_ops(), cursor.phase() == TransferPhase::Rows);
+        let (local_ops, is_copying_rows) =
+            (self.moves.loads.total_ops(), cursor.phase() == TransferPhase::Rows);
         let (pause, is_idle) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
-            (state.duty_cycle.begin_chunk(local_ops, is_base_copy), state.duty_cycle.is_idle())
+            (state.duty_cycle.begin_chunk(local_ops, is_copying_rows), state.duty_cycle.is_idle())
         });
         if !pause.is_zero() {
             sleep(pause).await;
@@ -171,7 +172,7 @@ impl MoveTarget {
             leader_only: cursor.phase() == TransferPhase::Delta,
             cursor: Some(cursor),
             seal,
-            bytes_max: self.env.faults.choose(failpoint::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
+            bytes_max: self.env.failpoints.choose(failpoint::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
             chunks_max: 1,
         }
     }
@@ -245,7 +246,8 @@ impl MoveTarget {
         let cursor = next_base_cursor(chunk)?;
         let is_idle = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.is_idle());
         let is_alone = self.moves.limiter.slots_in_use() <= 1;
-        (is_idle && is_alone || self.env.faults.fires(failpoint::FORCED_MOVE_PIPELINING)).then_some(cursor)
+        (is_idle && is_alone || self.env.failpoints.fires(failpoint::FORCED_MOVE_PIPELINING))
+            .then_some(cursor)
     }
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind

@@ -45,7 +45,7 @@ async fn frozen_group_refuses_all_writes_and_serves_reads() {
         assert!(!is_leader || (reply.migration == 9 && reply.message.contains("migration 9")), "{reply:?}");
     }
     assert_eq!(cluster.get("k").await, Some(to_bytes("before")));
-    let prove = || freeze::prove(cluster.peers(1), GroupId(1), ConfigNum(1), SPEC.freeze, acks[0]);
+    let prove = || freeze::verify(cluster.peers(1), GroupId(1), ConfigNum(1), SPEC.freeze, acks[0]);
     assert_eq!(prove().await, Ok(true));
 
     let started = Instant::now();

@@ -12,24 +12,24 @@ use flotilla_types::{GroupId, ShardId};
 use super::cluster::{TestCluster, now_ms, put, to_bytes, wait_until};
 use super::dump::{Dump, dump_on_node};
 use crate::cloud_migration::freeze::FreezeSpec;
-use crate::cloud_migration::restore::{ChunkSource, RestoreError, RestoreRun};
+use crate::cloud_migration::restore::{DumpItemSource, RestoreError, RestoreRun};
 
 const SPEC: FreezeSpec = FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000 };
 const KEYS: usize = 300;
 
 /// A dump file in memory. Reading it fails after `fail_after` items.
 struct InMemoryFile {
-    chunks: VecDeque<DumpItem>,
+    items: VecDeque<DumpItem>,
     fail_after: usize,
 }
 
-impl ChunkSource for InMemoryFile {
+impl DumpItemSource for InMemoryFile {
     async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         match self.fail_after.checked_sub(1) {
             None => Err(ObjstoreError::Cancelled),
             Some(remaining) => {
                 self.fail_after = remaining;
-                Ok(self.chunks.pop_front())
+                Ok(self.items.pop_front())
             }
         }
     }
@@ -37,12 +37,12 @@ impl ChunkSource for InMemoryFile {
 
 fn open_file(dump: &Dump, key: &str, fail_after: usize) -> InMemoryFile {
     let mut reader = DumpReader::new(&dump[key].0[..], key).expect("a dump file");
-    let mut chunks = VecDeque::from([DumpItem::Header(Box::new(reader.header().clone()))]);
+    let mut items = VecDeque::from([DumpItem::Header(Box::new(reader.header().clone()))]);
     while let Some(block) = reader.next_block().expect("a valid block") {
-        chunks.push_back(DumpItem::Rows(block));
+        items.push_back(DumpItem::Rows(block));
     }
-    chunks.push_back(DumpItem::End(reader.summary().cloned().expect("the file was read to its end")));
-    InMemoryFile { chunks, fail_after }
+    items.push_back(DumpItem::End(reader.summary().cloned().expect("the file was read to its end")));
+    InMemoryFile { items, fail_after }
 }
 
 const URL: &str = "s3://dumps/test";

@@ -322,7 +322,7 @@ fn job() -> migration::Job {
         }),
         groups: vec![group],
         totals: Some(totals()),
-        compensations: vec![migration::Compensation { undo: 2, id: 1 }],
+        compensations: vec![migration::Compensation { kind: 2, id: 1 }],
         error: Some(migration::JobFailure { code: text(), phase: 1, message: text(), retryable: true }),
         created_ms: 1,
         updated_ms: 2,
@@ -382,7 +382,7 @@ fn migration_messages_match_proto() {
     assert_matches_proto("flotilla.migration.v1.JobFailure", job.error.as_ref().expect("filled in"));
     assert_matches_proto("flotilla.migration.v1.JobEvent", &job.timeline[0]);
     assert_matches_proto("flotilla.migration.v1.Job", &job);
-    let dumped = migration::FileMeta {
+    let meta = migration::FileMeta {
         length: 1,
         rows: 2,
         raw_bytes: 3,
@@ -390,7 +390,7 @@ fn migration_messages_match_proto() {
         blake3: bytes("b"),
         row_checksum: bytes("r"),
     };
-    assert_matches_proto("flotilla.migration.v1.FileMeta", &dumped);
+    assert_matches_proto("flotilla.migration.v1.FileMeta", &meta);
     let upload = migration::MultipartUpload { id: "u".to_owned(), part_bytes: 1, parts: 2, parts_done: 3 };
     assert_matches_proto("flotilla.migration.v1.MultipartUpload", &upload);
     let file = migration::DumpFile {
@@ -403,7 +403,7 @@ fn migration_messages_match_proto() {
         planned_bytes: 5,
         stage: 2,
         key: "k".to_owned(),
-        meta: Some(dumped),
+        meta: Some(meta),
         upload: Some(upload),
         etag: "e".to_owned(),
         dump_assignment: 6,

@@ -27,7 +27,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     loop {
-        peers.snapshot_progress.refused.notified().await;
+        peers.snapshot_progress.rejected_as_corrupt.notified().await;
         let Some(snapshot) = replica.latest_snapshot() else { continue };
         let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
         if is_corrupt(&error) {

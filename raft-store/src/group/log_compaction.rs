@@ -76,7 +76,7 @@ impl LogCompactor {
     pub async fn run(
         self,
         member: MemberId,
-        mut progress: watch::Receiver<RaftState>,
+        mut raft_state: watch::Receiver<RaftState>,
         mut freed: watch::Receiver<u64>,
     ) {
         let phase = stagger_phase(member);
@@ -85,11 +85,12 @@ impl LogCompactor {
         loop {
             // Whether the latest snapshot may still hard-link SSTs that the database has deleted.
             let pins_freed_files = *freed.borrow_and_update() > 0;
-            let is_outdated = pins_freed_files && self.has_applied_since_snapshot(progress.borrow().applied);
+            let is_outdated =
+                pins_freed_files && self.has_applied_since_snapshot(raft_state.borrow().applied);
             if is_outdated {
                 sleep(SNAPSHOT_REFRESH_STAGGER * phase).await;
             }
-            let applied = progress.borrow_and_update().applied;
+            let applied = raft_state.borrow_and_update().applied;
             // Check again: a snapshot from the leader may have been installed during the sleep.
             let purge = if is_outdated && self.has_applied_since_snapshot(applied) {
                 phases_early = phase;
@@ -111,7 +112,7 @@ impl LogCompactor {
             let changed = tokio::select! {
                 biased;
                 changed = freed.changed() => changed,
-                changed = progress.changed() => changed,
+                changed = raft_state.changed() => changed,
                 Some(()) = OptionFuture::from(retry_at.map(sleep_until)) => Ok(()),
             };
             if changed.is_err() {

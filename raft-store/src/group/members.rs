@@ -184,9 +184,9 @@ impl<M: StateMachine> Group<M> {
     ///   more than [`LEADER_LAG_MAX`] entries behind.
     /// - [`MembershipError::Stopped`] if the replica stops.
     pub async fn transfer_leader(&self, member: MemberId) -> Result<bool, MembershipError> {
-        let mut progress = self.watch();
-        if progress.borrow().role != Role::Leader {
-            let leader = progress.borrow().leader.clone();
+        let mut raft_state = self.watch();
+        if raft_state.borrow().role != Role::Leader {
+            let leader = raft_state.borrow().leader.clone();
             return Err(MembershipError::NotLeader { leader });
         }
         if member == self.id().member {
@@ -204,7 +204,7 @@ impl<M: StateMachine> Group<M> {
             current.role != Role::Leader
                 && current.leader.as_ref().is_some_and(|(id, _)| *id != self.id().member)
         };
-        let transferred = match tokio::time::timeout(timeout, progress.wait_for(has_new_leader)).await {
+        let transferred = match tokio::time::timeout(timeout, raft_state.wait_for(has_new_leader)).await {
             Ok(result) => result.map(|_| true).map_err(|_| MembershipError::Stopped)?,
             Err(_) => false,
         };

@@ -99,7 +99,7 @@ pub(crate) struct GroupInner<M: StateMachine> {
     handler: Arc<GroupHandler>,
     clock: Arc<dyn Clock>,
     clocks: Arc<PeerClocks>,
-    progress: watch::Receiver<RaftState>,
+    raft_state: watch::Receiver<RaftState>,
     stop_reason: watch::Receiver<Option<String>>,
     spawner: Spawner,
     faults: Failpoints,
@@ -111,7 +111,7 @@ pub(crate) struct GroupInner<M: StateMachine> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
     /// The role, term, leader, and the commit and applied indexes.
-    pub progress: RaftState,
+    pub raft_state: RaftState,
     /// The index of the last log entry, or `None` if the log is empty.
     pub last_log: Option<u64>,
     /// The last index that the latest snapshot covers, or `None` without a snapshot.
@@ -212,7 +212,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns whether this replica considers itself the leader. A partitioned leader may already have been
     /// replaced; use [`Group::confirm_leadership`] to be sure.
     pub fn is_leader(&self) -> bool {
-        self.inner.progress.borrow().role == Role::Leader
+        self.inner.raft_state.borrow().role == Role::Leader
     }
 
     /// Returns the timestamp for a new command: this node's wall clock, in milliseconds since the Unix epoch.
@@ -267,7 +267,7 @@ impl<M: StateMachine> Group<M> {
             true => self.has_recent_quorum_ack(timeout),
             false => self.inner.handler.leader_contact.is_within(timeout),
         };
-        is_live.then(|| self.inner.progress.borrow().leader.clone()).flatten()
+        is_live.then(|| self.inner.raft_state.borrow().leader.clone()).flatten()
     }
 
     /// Returns the candidate that this replica has just voted for, which is probably about to win.
@@ -276,7 +276,7 @@ impl<M: StateMachine> Group<M> {
     /// would learn the result later.
     pub fn pending_leader(&self) -> Option<LeaderInfo> {
         let is_recent = self.inner.handler.vote_requested.is_within(ELECTION_DURATION_MAX);
-        self.inner.progress.borrow().voted_for.clone().filter(|_| is_recent)
+        self.inner.raft_state.borrow().voted_for.clone().filter(|_| is_recent)
     }
 
     /// Returns whether a quorum has acknowledged this leader within `timeout`. A partitioned leader keeps its
@@ -291,7 +291,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns whether this replica is a follower that has missed a heartbeat from its leader.
     pub fn is_leader_silent(&self) -> bool {
         let timeout = Duration::from_millis(self.inner.timings.leader_silence_ms_max());
-        let is_follower = self.inner.progress.borrow().role == Role::Follower;
+        let is_follower = self.inner.raft_state.borrow().role == Role::Follower;
         is_follower && !self.inner.handler.leader_contact.is_within(timeout)
     }
 
@@ -306,7 +306,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns a watch channel of the replica's Raft state.
     pub fn watch(&self) -> watch::Receiver<RaftState> {
-        self.inner.progress.clone()
+        self.inner.raft_state.clone()
     }
 
     /// Returns a full status report. It queries the database for its size, so prefer [`Group::watch`] on hot
@@ -318,7 +318,7 @@ impl<M: StateMachine> Group<M> {
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
         ReplicaStatus {
-            progress: RaftState { leader: self.leader(), ..self.inner.progress.borrow().clone() },
+            raft_state: RaftState { leader: self.leader(), ..self.inner.raft_state.borrow().clone() },
             last_log: metrics.last_log_index,
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),

@@ -52,7 +52,7 @@ impl<M: StateMachine> Group<M> {
     ) -> Result<Self, StoreError> {
         let GroupOptions { replica: id, machine_options, timings, limits } = options;
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
-        let (claim, faults) = (store.claim(id)?, env.faults.clone());
+        let (claim, faults) = (store.claim(id)?, env.failpoints.clone());
         let (log, replica) =
             open_storage::<M>(id, machine_options, store, limits.entry_cache_bytes_max, &faults).await?;
         let peers = new_peer_clients(id, store, env, &timings);
@@ -60,13 +60,13 @@ impl<M: StateMachine> Group<M> {
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
-        let (progress, stop_reason) = spawn_status_tasks(env, &raft, &replica);
+        let (raft_state, stop_reason) = spawn_status_tasks(env, &raft, &replica);
         let spawner = env.spawner.child();
         let writer = store.writer.clone();
         let (proposals, proposal_task) =
-            ProposalQueue::new(raft.clone(), progress.clone(), &limits, &timings, writer, faults.clone());
+            ProposalQueue::new(raft.clone(), raft_state.clone(), &limits, &timings, writer, faults.clone());
         spawner.spawn(proposal_task);
-        let leadership = LeadershipCheck::new(raft.clone(), read_index_acks, progress.clone(), &timings);
+        let leadership = LeadershipCheck::new(raft.clone(), read_index_acks, raft_state.clone(), &timings);
         let (reads, read_task) =
             ReadQueue::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read_task);
@@ -78,7 +78,7 @@ impl<M: StateMachine> Group<M> {
             limits: limits.clone(),
             peers: peers.clone(),
         };
-        spawner.spawn(compactor.run(id.member, progress.clone(), replica.space_freed.subscribe()));
+        spawner.spawn(compactor.run(id.member, raft_state.clone(), replica.space_freed.subscribe()));
         let handler = Arc::new(GroupHandler {
             raft: raft.clone(),
             replica: replica.clone(),
@@ -106,7 +106,7 @@ impl<M: StateMachine> Group<M> {
             handler,
             clock: env.clock.clone(),
             clocks,
-            progress,
+            raft_state,
             stop_reason,
             spawner,
             faults,
@@ -127,7 +127,7 @@ fn start_raft(
     replica: Arc<dyn ErasedReplica>,
     seed: u64,
 ) -> BoxFuture<'static, Result<Raft, Fatal<C>>> {
-    let log_store = LogStore { log: log.clone(), checked_against: Some(Arc::downgrade(&replica)) };
+    let log_store = LogStore { log: log.clone(), replica_for_invariants: Some(Arc::downgrade(&replica)) };
     let state_machine = RaftStateMachineImpl { replica, log };
     let raft = Raft::new(peers.local.member, config, peers, log_store, state_machine);
     Box::pin(Runtime::scope(seed, Box::pin(raft)))
@@ -147,7 +147,7 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
         clocks: Arc::default(),
         read_index_acks: Arc::default(),
         snapshot_progress: Arc::default(),
-        faults: env.faults.clone(),
+        faults: env.failpoints.clone(),
     }
 }
 
@@ -183,12 +183,12 @@ fn spawn_status_tasks<M: StateMachine>(
     raft: &Raft,
     replica: &Arc<Replica<M>>,
 ) -> StatusWatchers {
-    let (progress_sender, progress) = watch::channel(RaftState::default());
+    let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
     let (stopped_sender, stopped) = watch::channel(None);
-    let (failure, faults) = (replica.failure.subscribe(), env.faults.clone());
-    env.spawner.spawn(publish_raft_state(raft.clone(), progress_sender, stopped_sender, failure, faults));
+    let (failure, faults) = (replica.failure.subscribe(), env.failpoints.clone());
+    env.spawner.spawn(publish_raft_state(raft.clone(), raft_state_sender, stopped_sender, failure, faults));
     env.spawner.spawn(stop_on_storage_failure(raft.clone(), replica.clone()));
-    (progress, stopped)
+    (raft_state, stopped)
 }
 
 /// Shuts Raft down when the data database fails, so that the replica neither serves nor votes.

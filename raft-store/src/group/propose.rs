@@ -54,7 +54,7 @@ struct Proposal<M: StateMachine> {
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
     byte_permits: Arc<Semaphore>,
-    progress: watch::Receiver<RaftState>,
+    raft_state: watch::Receiver<RaftState>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
     faults: Failpoints,
@@ -64,7 +64,7 @@ impl<M: StateMachine> ProposalQueue<M> {
     /// Returns the queue and its batching task, which the caller must spawn.
     pub fn new(
         raft: Raft,
-        progress: watch::Receiver<RaftState>,
+        raft_state: watch::Receiver<RaftState>,
         limits: &GroupLimits,
         timings: &RaftTimings,
         writer: Arc<LogWriter>,
@@ -75,7 +75,7 @@ impl<M: StateMachine> ProposalQueue<M> {
         let timeout = Duration::from_millis(timings.propose_ms_max);
         let limits = limits.clone();
         let proposals =
-            Self { queue, byte_permits, progress, limits: limits.clone(), writer, faults: faults.clone() };
+            Self { queue, byte_permits, raft_state, limits: limits.clone(), writer, faults: faults.clone() };
         let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, faults };
         let linger = Linger::new(Duration::from_millis(timings.linger_ms_max), Instant::now());
         (proposals, batcher.run(linger))
@@ -141,11 +141,11 @@ impl<M: StateMachine> ProposalQueue<M> {
 
     /// Fails early if this replica is not the leader. This is only an optimization: openraft checks again.
     fn check_leader(&self) -> Result<(), ProposeError> {
-        let progress = self.progress.borrow();
-        match progress.role {
+        let raft_state = self.raft_state.borrow();
+        match raft_state.role {
             Role::Leader => Ok(()),
             Role::Stopped => Err(ProposeError::Stopped),
-            _ => Err(ProposeError::NotLeader { leader: progress.leader.clone() }),
+            _ => Err(ProposeError::NotLeader { leader: raft_state.leader.clone() }),
         }
     }
 }

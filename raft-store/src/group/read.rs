@@ -32,7 +32,7 @@ use crate::transport::read_index_acks::{ReadIndexAcks, has_quorum};
 
 const RETRY_AFTER_MS: u64 = 20;
 /// The maximum number of reads that share one read snapshot.
-const BATCH_MAX: usize = 256;
+const READS_PER_SNAPSHOT_MAX: usize = 256;
 
 type ReadResult<M> = Result<<M as StateMachine>::QueryResult, ReadError>;
 
@@ -64,11 +64,11 @@ impl<M: StateMachine> ReadQueue<M> {
 
     pub async fn read(&self, query: M::Query) -> ReadResult<M> {
         {
-            let progress = self.leadership.progress.borrow();
-            match progress.role {
+            let raft_state = self.leadership.raft_state.borrow();
+            match raft_state.role {
                 Role::Leader => {}
                 Role::Stopped => return Err(ReadError::Stopped),
-                _ => return Err(ReadError::NotLeader { leader: progress.leader.clone() }),
+                _ => return Err(ReadError::NotLeader { leader: raft_state.leader.clone() }),
             }
         }
         let (reply, reply_receiver) = oneshot::channel();
@@ -119,7 +119,7 @@ async fn run<M: StateMachine>(
 pub(crate) struct LeadershipCheck {
     raft: Raft,
     read_index_acks: Arc<ReadIndexAcks>,
-    progress: watch::Receiver<RaftState>,
+    raft_state: watch::Receiver<RaftState>,
     /// The timeout for the quorum's acknowledgements. It is no longer than openraft's own, because later
     /// reads queue behind this round.
     timeout: Duration,
@@ -130,11 +130,11 @@ impl LeadershipCheck {
     pub fn new(
         raft: Raft,
         read_index_acks: Arc<ReadIndexAcks>,
-        progress: watch::Receiver<RaftState>,
+        raft_state: watch::Receiver<RaftState>,
         timings: &RaftTimings,
     ) -> Arc<Self> {
         let timeout = Duration::from_millis(timings.election_ms_max);
-        Arc::new(Self { raft, read_index_acks, progress, timeout })
+        Arc::new(Self { raft, read_index_acks, raft_state, timeout })
     }
 
     /// Waits until a quorum has acknowledged this leader after the call began. Returns the read index, which
@@ -158,7 +158,7 @@ impl LeadershipCheck {
     /// It bypasses openraft's ReadIndex, which would reject most late replies and hide the bug. It still
     /// waits for a commit in the current term, because omitting that would be a different bug.
     async fn mutant_confirm_by_any_reply(&self) -> Result<u64, ReadError> {
-        let (start_sequence, term) = (self.read_index_acks.next_sequence(), self.progress.borrow().term);
+        let (start_sequence, term) = (self.read_index_acks.next_sequence(), self.raft_state.borrow().term);
         self.raft.trigger().heartbeat().await.map_err(|_| ReadError::Stopped)?;
         self.wait_for_quorum_acks(term, start_sequence).await?;
         let mut committed = self.raft.watch_commit_progress();
@@ -172,8 +172,8 @@ impl LeadershipCheck {
     /// taken. Fails if this replica loses leadership or stops.
     async fn wait_for_quorum_acks(&self, term: u64, start_sequence: u64) -> Result<(), ReadError> {
         let (mut acks, mut server_metrics) = (self.read_index_acks.watch(), self.raft.server_metrics());
-        let mut progress = self.progress.clone();
-        let deposed = progress.wait_for(|current| current.role != Role::Leader || current.term > term);
+        let mut raft_state = self.raft_state.clone();
+        let deposed = raft_state.wait_for(|current| current.role != Role::Leader || current.term > term);
         let mut deposed = std::pin::pin!(deposed);
         loop {
             let voters = server_metrics.borrow_and_update().membership_config.get_joint_config().clone();
@@ -219,8 +219,8 @@ impl<M: StateMachine> ReadExecutor<M> {
     /// confirmation as a lease that starts when the reply arrives, however late that is.
     async fn mutant_confirm_by_lease(&self, lease: &mut Option<(u64, Instant)>) -> Result<(), ReadError> {
         let (role, term) = {
-            let progress = self.leadership.progress.borrow();
-            (progress.role, progress.term)
+            let raft_state = self.leadership.raft_state.borrow();
+            (raft_state.role, raft_state.term)
         };
         let is_valid =
             lease.is_some_and(|(lease_term, deadline)| lease_term == term && Instant::now() < deadline);
@@ -234,7 +234,7 @@ impl<M: StateMachine> ReadExecutor<M> {
     fn execute(&self, reads: Vec<PendingRead<M>>) {
         let mut reads = reads.into_iter().peekable();
         while reads.peek().is_some() {
-            let batch = reads.by_ref().take(BATCH_MAX).collect();
+            let batch = reads.by_ref().take(READS_PER_SNAPSHOT_MAX).collect();
             execute_batch(&self.replica, batch);
         }
     }
@@ -260,15 +260,15 @@ fn execute_batch<M: StateMachine>(replica: &Replica<M>, reads: Vec<PendingRead<M
     });
 }
 
-/// Runs `request` if it is a point read, and returns the applied index and the result. Any other query is
+/// Runs `query` if it is a point read, and returns the applied index and the result. Any other query is
 /// handed back as `Err`. The query is classified and run against the same state.
 pub(crate) fn try_point_read<M: StateMachine>(
     replica: &Replica<M>,
-    request: M::Query,
+    query: M::Query,
 ) -> Result<(u64, ReadResult<M>), M::Query> {
-    replica.read_point(|applied, machine, reader| match machine.is_point_read(&request) {
-        true => Ok((applied, run_query(replica, machine, reader, request))),
-        false => Err(request),
+    replica.read_point(|applied, machine, reader| match machine.is_point_read(&query) {
+        true => Ok((applied, run_query(replica, machine, reader, query))),
+        false => Err(query),
     })
 }
 

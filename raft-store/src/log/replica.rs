@@ -190,7 +190,7 @@ impl ReplicaLog {
         let (mut cached, mut appended_bytes) = (Vec::new(), 0);
         for entry in entries {
             let key = LogKey::Entry(self.id, entry.log_id.index).encode();
-            let mut stored = convert::entry(&entry);
+            let mut stored = convert::entry_to_pb(&entry);
             let sst = std::mem::take(&mut stored.sst);
             let sst_bytes = sst.len();
             if !sst.is_empty() {

@@ -22,13 +22,13 @@ pub(crate) struct LogStore {
     pub log: Arc<ReplicaLog>,
     /// The applied state against which changes are [checked](invariants). `None` turns the checks off for
     /// openraft's storage suite, which breaks the invariants on purpose.
-    pub checked_against: Option<Weak<dyn ErasedReplica>>,
+    pub replica_for_invariants: Option<Weak<dyn ErasedReplica>>,
 }
 
 impl LogStore {
     #[track_caller]
     fn enforce(&self, check: impl FnOnce(&dyn ErasedReplica) -> Result<(), String>) -> io::Result<()> {
-        match self.checked_against.as_ref().and_then(Weak::upgrade) {
+        match self.replica_for_invariants.as_ref().and_then(Weak::upgrade) {
             Some(replica) => invariants::enforce(replica.id(), check(&*replica)),
             None => Ok(()),
         }

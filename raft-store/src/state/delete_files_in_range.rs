@@ -38,7 +38,7 @@ pub(crate) fn delete_ssts_in_ranges(
         return Ok(0);
     }
     flush()?;
-    if !wait_for_older_snapshots(db).map_err(&failed)? {
+    if !wait_for_older_read_snapshots(db).map_err(&failed)? {
         return Ok(0);
     }
     for span in &garbage {
@@ -71,7 +71,7 @@ fn ssts_within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option
 
 /// Waits briefly until no read snapshot is older than the current sequence number. Returns `false` on
 /// timeout.
-fn wait_for_older_snapshots(db: &DB) -> Result<bool, rocksdb::Error> {
+fn wait_for_older_read_snapshots(db: &DB) -> Result<bool, rocksdb::Error> {
     let now = db.latest_sequence_number();
     for _ in 0..READER_POLLS_MAX {
         let oldest = db.property_int_value("rocksdb.oldest-snapshot-sequence")?;
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedResources;
     use crate::state::rocks::RocksDataEngine;
+    use crate::state::shared_resources::SharedResources;
 
     const GARBAGE_RANGES: [(Bytes, Bytes); 1] = [(Bytes::from_static(b"c"), Bytes::from_static(b"i"))];
 
@@ -110,7 +110,7 @@ mod tests {
             let sst = data.build_sst(&keys.map(|key| (key.into(), "value".into()))).expect("build an SST");
             data.ingest_sst(&sst, Bytes::new(), b"").expect("ingest");
         }
-        data.prepare_snapshot();
+        data.prepare_read_snapshot();
         data
     }
 

@@ -70,11 +70,11 @@ pub trait EngineHints: Engine {
     }
 
     /// Does the slow part of taking a read snapshot, so that the caller can do it before it takes a lock.
-    fn prepare_snapshot(&self) {}
+    fn prepare_read_snapshot(&self) {}
 
     /// Returns whether taking a read snapshot would be fast now. Writes that arrive after
-    /// [`EngineHints::prepare_snapshot`] can make it slow again.
-    fn is_snapshot_prepared(&self) -> bool {
+    /// [`EngineHints::prepare_read_snapshot`] can make it slow again.
+    fn is_read_snapshot_prepared(&self) -> bool {
         true
     }
 
@@ -82,7 +82,7 @@ pub trait EngineHints: Engine {
     /// holds a lock. Stops waiting for background work once `is_closed` returns true.
     fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
 
-    /// Tells the engine the current value of [`flotilla_types::Hints::is_bulk_loading`].
+    /// Tells the engine the current value of [`flotilla_types::PerformanceHints::is_bulk_loading`].
     fn set_bulk_loading(&self, _loading: bool) {}
 
     /// Drops the files that lie entirely within `ranges`, which earlier writes have made garbage. Readers of

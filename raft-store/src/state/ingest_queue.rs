@@ -184,8 +184,8 @@ mod tests {
     use super::*;
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedResources;
     use crate::state::rocks::RocksDataEngine;
+    use crate::state::shared_resources::SharedResources;
 
     fn memory() -> SharedResources {
         SharedResources::new(1 << 20, 4 << 20)

@@ -20,7 +20,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, Range};
 use rustix::process::{Resource, getrlimit};
 
-use super::memory::SharedResources;
+use super::shared_resources::SharedResources;
 
 /// Deleted ranges accumulate until compacting them would reclaim at least this much.
 const RECLAIMABLE_BYTES_MIN: u64 = 16 * 1024 * 1024;
@@ -252,8 +252,8 @@ mod tests {
 
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedResources;
     use crate::state::rocks::RocksDataEngine;
+    use crate::state::shared_resources::SharedResources;
     use crate::test_machine::incompressible_bytes;
 
     /// Closes a database whose manual compaction has just started or, if `is_lock_held`, is waiting for the

@@ -33,7 +33,7 @@
 //! - [`apply`]: turns committed entries into write batches.
 //! - [`state_machine`] adapts a replica to openraft, through [`erased`].
 //! - [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
-//! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`], [`memory`] and a
+//! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`], [`shared_resources`] and a
 //!   [`write_cache`].
 //! - [`sst_builder`] and [`ingest_queue`]: build and ingest sideloaded SSTs.
 //! - [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: delete garbage and reclaim its space.
@@ -46,9 +46,9 @@ pub(crate) mod erased;
 pub(crate) mod export_checkpoint;
 mod ingest_queue;
 pub(crate) mod manual_compaction;
-pub(crate) mod memory;
 pub(crate) mod range_gc;
 pub(crate) mod rocks;
+pub(crate) mod shared_resources;
 pub(crate) mod snapshot;
 mod sst_builder;
 pub(crate) mod state_machine;

@@ -18,7 +18,7 @@ use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
 use super::manual_compaction::ManualCompactor;
-use super::memory::{SharedResources, WRITE_CACHE_BYTES_RANGE};
+use super::shared_resources::{SharedResources, WRITE_CACHE_BYTES_RANGE};
 use super::sst_builder;
 use super::tuning;
 use super::view::StorageFailure;
@@ -328,12 +328,12 @@ impl EngineHints for RocksDataEngine {
         self.cached_db.drained_snapshot(false)
     }
 
-    fn prepare_snapshot(&self) {
+    fn prepare_read_snapshot(&self) {
         // A failure is recorded, and the read snapshot reports it.
         let _ = self.cached_db.drain_from_task();
     }
 
-    fn is_snapshot_prepared(&self) -> bool {
+    fn is_read_snapshot_prepared(&self) -> bool {
         !self.cached_db.is_slow_to_drain()
     }
 
@@ -645,12 +645,12 @@ mod tests {
         let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
         let many: Vec<_> = (0..20).map(|key| (key, Some(20_000))).collect();
         data.write(batch(&many, &mut Model::new())).unwrap();
-        assert!(!data.is_snapshot_prepared());
-        data.prepare_snapshot();
+        assert!(!data.is_read_snapshot_prepared());
+        data.prepare_read_snapshot();
         data.write(batch(&many[..1], &mut Model::new())).unwrap();
-        assert!(data.is_snapshot_prepared(), "a small write must not undo the preparation");
+        assert!(data.is_read_snapshot_prepared(), "a small write must not undo the preparation");
         let _checkpoint = data.cached_db.writeback_lock.lock();
-        assert!(!data.is_snapshot_prepared());
+        assert!(!data.is_read_snapshot_prepared());
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(crate) struct RaftStateMachineImpl {
 
 impl RaftStateMachine<C> for RaftStateMachineImpl {
     type SnapshotData = SnapshotHandle;
-    type SnapshotBuilder = CheckpointBuilder;
+    type SnapshotBuilder = ReplicaSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.replica.applied();
@@ -60,8 +60,8 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        CheckpointBuilder(self.replica.clone())
+    async fn get_snapshot_builder(&mut self) -> ReplicaSnapshotBuilder {
+        ReplicaSnapshotBuilder(self.replica.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotHandle) -> Result<(), io::Error> {
@@ -75,9 +75,9 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
 }
 
 /// Builds one snapshot. openraft runs it in a separate task.
-pub(crate) struct CheckpointBuilder(Arc<dyn ErasedReplica>);
+pub(crate) struct ReplicaSnapshotBuilder(Arc<dyn ErasedReplica>);
 
-impl RaftSnapshotBuilder<C> for CheckpointBuilder {
+impl RaftSnapshotBuilder<C> for ReplicaSnapshotBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {

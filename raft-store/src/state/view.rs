@@ -222,10 +222,10 @@ impl<M: StateMachine> Replica<M> {
     fn lock_for_read_snapshot(&self) -> RwLockReadGuard<'_, AppliedView<M>> {
         for _ in 0..PREPARE_ATTEMPTS_MAX {
             let db = self.view.read().db.clone();
-            db.engine.prepare_snapshot();
+            db.engine.prepare_read_snapshot();
             drop(db);
             let view = self.view.read();
-            if view.db.engine.is_snapshot_prepared() {
+            if view.db.engine.is_read_snapshot_prepared() {
                 return view;
             }
         }

@@ -13,7 +13,7 @@ pub(crate) struct SnapshotProgress {
     snapshots: Mutex<BTreeMap<MemberId, SentSnapshot>>,
     abandoned: Mutex<BTreeSet<MemberId>>,
     /// Notified when a follower rejects a snapshot as corrupt.
-    pub refused: Notify,
+    pub rejected_as_corrupt: Notify,
 }
 
 struct SentSnapshot {

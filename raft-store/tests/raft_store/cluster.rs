@@ -219,7 +219,7 @@ async fn isolated_replica_reports_no_leader() {
         }
         let group = &cluster.nodes[&isolated].group;
         eventually("the replica reports no leader", || {
-            group.leader().is_none() && group.status().progress.leader.is_none()
+            group.leader().is_none() && group.status().raft_state.leader.is_none()
         })
         .await;
         cluster.stop().await;

@@ -5,7 +5,7 @@ mod common;
 mod deposed_leader;
 mod export_checkpoint;
 mod log_reversion;
-mod rate;
 mod sideload;
 mod snapshots;
 mod store;
+mod throughput;

@@ -303,7 +303,7 @@ fn keys_on_disk(node_dir: &Path, prefix: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn range_gc_is_not_durable_before_its_cause() {
+async fn range_gc_is_not_durable_before_earlier_entries() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     // Too few flushes to trigger a compaction, so all SSTs stay in L0 and only the range delete removes these

@@ -194,7 +194,7 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
     let short_log_image = crash_image(dir.path());
     // Too few writes to trigger another snapshot on their own.
     write(5).await;
-    let applied = node.group.status().progress.applied;
+    let applied = node.group.status().raft_state.applied;
     node.stop().await;
     std::fs::remove_dir_all(dir.path().join("log")).expect("remove");
     for part in ["log", "mark"] {

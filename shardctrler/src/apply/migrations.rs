@@ -41,13 +41,13 @@ pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
             format!("config changes are paused by a restore from {}; retry when it has finished", open.url);
         return Err(Refusal::new(Code::Paused, message));
     }
-    let Some(holder) = state.migrations.values().find(|job| job.pauses_moves) else { return Ok(()) };
+    let Some(pausing_job) = state.migrations.values().find(|job| job.pauses_moves) else { return Ok(()) };
     let message = format!(
         "config changes are paused by migration {} ({}); retry later, or cancel the migration",
-        holder.id,
-        holder.state()
+        pausing_job.id,
+        pausing_job.state()
     );
-    Err(Refusal { migration: holder.id, ..Refusal::new(Code::Paused, message) })
+    Err(Refusal { migration: pausing_job.id, ..Refusal::new(Code::Paused, message) })
 }
 
 fn convert_refusal(job_refusal: JobRefusal, id: u64) -> Refusal {
@@ -110,7 +110,7 @@ impl JobStore for CtrlerTxn<'_, '_, '_> {
         self.latest_restore.as_deref()
     }
 
-    fn put_restore_job(&mut self, restore: RestoreRecord) {
+    fn set_latest_restore(&mut self, restore: RestoreRecord) {
         self.put_restore(restore);
     }
 

@@ -17,7 +17,7 @@ use crate::txn::CtrlerTxn;
 
 /// Assigns one shard to a group. Creates no config if the group already owns the shard.
 pub(crate) fn move_shard(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Move) -> CommandResult {
-    check_live_move(txn, request)?;
+    check_move(txn, request)?;
     assign_shards(txn, std::slice::from_ref(request))
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn move_many(txn: &mut CtrlerTxn<'_, '_, '_>, request: &MoveMany) -> 
         ensure(seen.insert(shard_move.shard), || {
             format!("moves: shard {} is listed twice", shard_move.shard)
         })?;
-        check_live_move(txn, shard_move)?;
+        check_move(txn, shard_move)?;
     }
     let latest = txn.counters.config;
     if request.base != latest {
@@ -41,7 +41,7 @@ pub(crate) fn move_many(txn: &mut CtrlerTxn<'_, '_, '_>, request: &MoveMany) -> 
     assign_shards(txn, &request.moves)
 }
 
-fn check_live_move(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
+fn check_move(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
     check_shard(state, request.shard)?;
     check_live(state, request.gid)
 }

@@ -44,7 +44,9 @@ pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeR
     })?;
     match &group.change {
         Some(in_flight) if is_same_change(in_flight, request) => return Ok(CommandOutput::default()),
-        Some(in_flight) if request.remove == 0 && removed_node(txn, in_flight) == Some(request.add) => {
+        Some(in_flight)
+            if request.remove == 0 && cancellable_removal_node(txn, in_flight) == Some(request.add) =>
+        {
             check_target_node(txn, request.add)?;
             let next = cancel_removal(txn, &group, in_flight);
             txn.put_group(next);
@@ -90,9 +92,8 @@ pub(crate) fn finish_replica_change(
     txn: &mut CtrlerTxn<'_, '_, '_>,
     report: &FinishReplicaChange,
 ) -> CommandResult {
-    let is_same_incarnation = |group: &&GroupRecord| {
-        (group.gid, group.incarnation) == (report.gid, finish_replica_change.incarnation)
-    };
+    let is_same_incarnation =
+        |group: &&GroupRecord| (group.gid, group.incarnation) == (report.gid, report.incarnation);
     let Some(group) = txn.registry.groups.iter().find(is_same_incarnation) else {
         return Ok(CommandOutput::default());
     };
@@ -186,7 +187,7 @@ fn reverse_change(
 
 /// Returns the outgoing node if the change is a removal that can be cancelled: an operator requested it, it
 /// removes exactly one replica and adds none, and the node still has that replica's disk.
-fn removed_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
+fn cancellable_removal_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
     let ([replica], 0, ChangeCause::Requested) =
         (&in_flight.removing[..], in_flight.adding_node, in_flight.cause())
     else {
@@ -213,7 +214,7 @@ fn cancel_removal(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaC
 
 fn change_in_progress(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> Refusal {
     let gid = group.gid;
-    let advice = match (in_flight.adding_node, removed_node(state, in_flight)) {
+    let advice = match (in_flight.adding_node, cancellable_removal_node(state, in_flight)) {
         (0, None) => "wait until it has finished".to_owned(),
         (0, Some(node)) => {
             format!("wait until it has finished, or roll it back: flotilla ctl add-replica {gid} {node}")

@@ -88,7 +88,7 @@ impl TestCtrler {
     /// Returns config `num`, or the latest config for `None`.
     pub fn config(&self, num: Option<u64>) -> ConfigLookup {
         match self.query(Query::Config(num.map(ConfigNum))) {
-            QueryResult::Config(answer) => answer,
+            QueryResult::Config(lookup) => lookup,
             other => panic!("expected a config: {other:?}"),
         }
     }

@@ -488,12 +488,12 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
         let replaced = next(group, 4, Health::Lost);
         let changes: Vec<_> =
             replaced.changes.iter().map(|item| (item.add, item.remove, item.cause())).collect();
-        assert_eq!((changes, replaced.free_slots), (vec![(4, 2, ChangeCause::Lost)], 0));
+        assert_eq!((changes, replaced.changes_available), (vec![(4, 2, ChangeCause::Lost)], 0));
         assert_eq!(next(group, 4, Health::Suspect).changes, [], "a suspect node is not replaced");
     }
     let stuck = next(&removal, 3, Health::Lost);
     assert_eq!(
-        (stuck.changes.len(), stuck.free_slots),
+        (stuck.changes.len(), stuck.changes_available),
         (0, 1),
         "a blocked change must not count toward the limit"
     );
@@ -541,11 +541,11 @@ fn planning_is_fast_for_1000_nodes_and_groups() {
         let leaders = registry.groups.iter().map(first).collect();
         let start = std::time::Instant::now();
         let changes = plan(&registry, &health, 2).changes;
-        let even = balance(&registry, &health, |_, _| false);
+        let balancing_change = balance(&registry, &health, |_, _| false);
         let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
         let elapsed = start.elapsed();
         println!("zones {zones:?}: {elapsed:?}");
-        assert_eq!((changes.len(), even.is_some(), transfers.len()), (0, zones[1] == "a", 4));
+        assert_eq!((changes.len(), balancing_change.is_some(), transfers.len()), (0, zones[1] == "a", 4));
         assert!(elapsed.as_millis() < 1000, "with zones {zones:?} planning took {elapsed:?}");
     }
 }
@@ -564,7 +564,7 @@ fn lost_replica_is_replaced_before_drained_one() {
 }
 
 #[test]
-fn deferred_change_uses_no_slot_and_lost_node_is_never_deferred() {
+fn deferred_change_is_not_counted_and_lost_node_is_never_deferred() {
     let nodes = (1..=4).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
     let registry =
         Registry { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Registry::default() };
@@ -606,16 +606,20 @@ fn stopped_replica_affects_only_its_group() {
     );
     for (stopped, moved) in [(1, 2), (2, 1)] {
         let stopped = StoppedReplicaHealth::from([((stopped, 3), Health::Suspect)]);
-        let even = placement::balance(&registry, &health, &stopped, |_, _| false);
-        assert_eq!(even.map(|change| change.gid), Some(moved));
+        let balancing_change = placement::balance(&registry, &health, &stopped, |_, _| false);
+        assert_eq!(balancing_change.map(|change| change.gid), Some(moved));
     }
 
     apply_change(&mut registry, &lost.changes[0]);
     let both = next(&registry, &[(3, Health::Lost), (4, Health::Lost)]);
-    assert_eq!((changes(&both), both.free_slots), (vec![], 2), "a rollback would only restart the change");
+    assert_eq!(
+        (changes(&both), both.changes_available),
+        (vec![], 2),
+        "a rollback would only restart the change"
+    );
     assert!(both.blockers[0].contains("group 2 cannot finish without node 4"), "{both:?}");
     let stuck = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
-    assert_eq!(stuck.free_slots, 2, "a stuck change must not count toward the limit: {stuck:?}");
+    assert_eq!(stuck.changes_available, 2, "a stuck change must not count toward the limit: {stuck:?}");
     let successor = next(&registry, &[(4, Health::Lost)]);
     assert_eq!(
         changes(&successor),

@@ -145,8 +145,8 @@ fn migration() -> impl Strategy<Value = Kind> {
         3 => (0u64..3, 0i32..4).prop_map(|(restore, step)| {
             M::Restore(c::RestoreAction { restore, step, config: restore, ..c::RestoreAction::default() })
         }),
-        2 => (0i32..4, 0u64..9).prop_map(|(undo, id)| {
-            M::CompensationDone(c::CompensationDone { undo, id, thaw_unconfirmed: id % 2 == 1 })
+        2 => (0i32..4, 0u64..9).prop_map(|(kind, id)| {
+            M::CompensationDone(c::CompensationDone { kind, id, thaw_unconfirmed: id % 2 == 1 })
         }),
     ];
     (id, first(0..4), prop::option::weighted(0.98, kind))

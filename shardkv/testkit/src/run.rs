@@ -159,38 +159,38 @@ impl ScheduleRunner {
                 let actions = self.group(gid).leader.kv.actions();
                 for action in actions {
                     let Action::DeleteAtSource { shard, config, from } = action else { continue };
-                    let at = MoveId { shard: shard.get(), config: config.get() };
-                    let reply = self.group(from.get()).commit(Kind::DeleteShards(at));
+                    let move_id = MoveId { shard: shard.get(), config: config.get() };
+                    let reply = self.group(from.get()).commit(Kind::DeleteShards(move_id));
                     if reply.code() == Code::ReadOnly {
                         // Only a settled group can be frozen, so the source has already deleted the shard,
                         // and that reply was lost. The target retries after the thaw.
                         continue;
                     }
                     assert_eq!(reply.code(), Code::Ok, "the source must delete a shard that has arrived");
-                    self.deletes.push((from, at));
-                    self.acknowledgements.push((GroupId(gid), at));
+                    self.deletes.push((from, move_id));
+                    self.acknowledgements.push((GroupId(gid), move_id));
                     if acknowledged {
-                        self.group(gid).commit(Kind::AckSourceGc(at));
+                        self.group(gid).commit(Kind::AckSourceGc(move_id));
                     }
                 }
             }
             Step::LateDelete { index } if !self.deletes.is_empty() => {
-                let (to, at) = self.deletes[index % self.deletes.len()];
-                self.group(to.get()).commit(Kind::DeleteShards(at));
+                let (to, move_id) = self.deletes[index % self.deletes.len()];
+                self.group(to.get()).commit(Kind::DeleteShards(move_id));
             }
             Step::LateSeal { index } if !self.seals.is_empty() => {
                 let (to, seal) = self.seals[index % self.seals.len()].clone();
                 self.seal(to, seal);
             }
             Step::LateAcknowledge { index } if !self.acknowledgements.is_empty() => {
-                let (to, at) = self.acknowledgements[index % self.acknowledgements.len()];
-                self.group(to.get()).commit(Kind::AckSourceGc(at));
+                let (to, move_id) = self.acknowledgements[index % self.acknowledgements.len()];
+                self.group(to.get()).commit(Kind::AckSourceGc(move_id));
             }
             Step::LateAbandon { index } if !self.abandons.is_empty() => {
-                let (to, at) = self.abandons[index % self.abandons.len()];
-                let shard = ShardId(at.shard);
+                let (to, move_id) = self.abandons[index % self.abandons.len()];
+                let shard = ShardId(move_id.shard);
                 let before = self.group(to.get()).leader.kv.phase(shard);
-                self.group(to.get()).commit(Kind::AbandonMove(at));
+                self.group(to.get()).commit(Kind::AbandonMove(move_id));
                 let dropped = before == ShardPhase::Pulling
                     && self.group(to.get()).leader.kv.phase(shard) == ShardPhase::Absent;
                 self.rolled_back_moves += usize::from(dropped);
@@ -295,7 +295,7 @@ impl ScheduleRunner {
     fn pull(&mut self, gid: u64, shard: ShardId, lagging: bool) {
         let Some(action) = self.cluster.pull_action(GroupId(gid), shard) else { return };
         let Action::Pull { from, config, .. } = &action else { return };
-        let at = MoveId { shard: shard.get(), config: config.get() };
+        let move_id = MoveId { shard: shard.get(), config: config.get() };
         let source =
             self.cluster.groups.iter().find(|group| group.leader.kv.gid() == *from).expect("a source");
         let replica = source.lagging.as_ref().filter(|_| lagging).unwrap_or(&source.leader);
@@ -303,7 +303,7 @@ impl ScheduleRunner {
             TransferReply::Chunk(chunk) => {
                 self.cluster.messages.push(ChunkInFlight { to: GroupId(gid), chunk })
             }
-            TransferReply::OutDated => self.abandons.push((GroupId(gid), at)),
+            TransferReply::OutDated => self.abandons.push((GroupId(gid), move_id)),
             TransferReply::NotReady | TransferReply::NeedsSeal => {}
         }
     }

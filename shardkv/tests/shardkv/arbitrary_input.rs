@@ -11,7 +11,7 @@ use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore
 use flotilla_shardkv::api::{Chunk, Code, Command, FinalShardState, Query, Row, TransferCursor, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
-use flotilla_types::{ConfigNum, GroupId, Hints, ShardConfig, ShardId, Wire};
+use flotilla_types::{ConfigNum, GroupId, PerformanceHints, ShardConfig, ShardId, Wire};
 use proptest::prelude::*;
 
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"", b"{foo}1"];

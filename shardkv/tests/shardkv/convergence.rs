@@ -16,7 +16,8 @@ use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Replica};
 use flotilla_types::engine::KvPairs;
 use flotilla_types::{
-    ConfigNum, Engine, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn,
+    ConfigNum, Engine, EngineError, GroupId, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine,
+    Txn,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -83,8 +84,8 @@ fn next_pull(target: &Replica) -> (TransferCursor, bool) {
 fn query_transfer(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -> TransferReply {
     let query =
         Query::Transfer { shard: ShardId(0), config: ConfigNum(2), cursor: Some(cursor), seal, bytes_max };
-    let QueryResult::Transfer(answer) = source.query(query) else { panic!("expected a transfer reply") };
-    answer
+    let QueryResult::Transfer(reply) = source.query(query) else { panic!("expected a transfer reply") };
+    reply
 }
 
 fn read_chunk(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {

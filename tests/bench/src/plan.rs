@@ -59,7 +59,7 @@ pub struct BenchPlan {
     /// The approximate number of keys whose writes and reads are verified. 0 watches no keys.
     pub watched_keys: u32,
     /// Whether an earlier run has written all keys, so that prefilling can be skipped.
-    pub filled: bool,
+    pub prefilled: bool,
     /// The seed for the choice of keys and operations.
     pub seed: u64,
 }
@@ -80,7 +80,7 @@ impl Default for BenchPlan {
             warm_up: Duration::from_secs(2),
             prefix: "bench:".to_owned(),
             watched_keys: 500,
-            filled: false,
+            prefilled: false,
             seed: 1,
         }
     }

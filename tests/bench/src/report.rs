@@ -95,7 +95,7 @@ pub struct RawResults {
     /// The resource usage of the servers before and after the measurement, if they were found.
     pub server_usage: Option<(ResourceUsage, ResourceUsage)>,
     /// The number of checks, the number of violations, and descriptions of the first violations.
-    pub checks: (u64, u64, Vec<String>),
+    pub verification: (u64, u64, Vec<String>),
 }
 
 impl BenchReport {
@@ -134,9 +134,9 @@ impl BenchReport {
             unstarted: *unstarted,
             longest_gap_ms: raw.longest_gap.as_secs_f64() * 1e3,
             steadiness: steadiness(&raw.ops_by_second),
-            checks: raw.checks.0,
-            violations: raw.checks.1,
-            first_violations: raw.checks.2,
+            checks: raw.verification.0,
+            violations: raw.verification.1,
+            first_violations: raw.verification.2,
             first_error: raw.first_error,
             client_cpu_us_per_op: cpu(raw.client_usage),
             server_cpu_us_per_op: raw.server_usage.map(cpu),
@@ -174,7 +174,7 @@ pub mod tests {
             elapsed: Duration::from_secs(1),
             client_usage: Default::default(),
             server_usage: None,
-            checks: (1, 0, Vec::new()),
+            verification: (1, 0, Vec::new()),
         };
         BenchReport::new(target, &BenchPlan::default(), raw)
     }

@@ -64,9 +64,9 @@ fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Dur
     let nanos = measured_from.saturating_duration_since(target_state.epoch).as_nanos();
     RunState {
         keys,
-        values: target_state.values.clone(),
-        registers: target_state.registers.clone(),
-        lists: AppendVerifier::new(plan.keys, if is_append { plan.watched_keys } else { 0 }),
+        values: target_state.codec.clone(),
+        register_verifier: target_state.register_verifier.clone(),
+        append_verifier: AppendVerifier::new(plan.keys, if is_append { plan.watched_keys } else { 0 }),
         recorder: LatencyRecorder::new(u64::try_from(nanos).unwrap_or(u64::MAX)),
         pacer: Pacer::new(plan.load_mode, begin, measured_from + duration),
         epoch: target_state.epoch,
@@ -163,8 +163,8 @@ fn check_counts(shared: &RunState) -> (u64, u64) {
 
 fn findings(shared: &RunState) -> &Findings {
     match shared.plan.op {
-        Op::Append => shared.lists.findings(),
-        _ => shared.registers.findings(),
+        Op::Append => shared.append_verifier.findings(),
+        _ => shared.register_verifier.findings(),
     }
 }
 
@@ -190,7 +190,7 @@ fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u6
         elapsed: measurement.elapsed,
         client_usage: measurement.client_usage,
         server_usage: measurement.server_usage,
-        checks: (checks, violations, first_violations),
+        verification: (checks, violations, first_violations),
     }
 }
 
@@ -259,14 +259,18 @@ async fn fill_worker<S: Store>(
 /// Reads and verifies every watched key after the clients have stopped.
 async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], shared: &Arc<RunState>) {
     let is_append = shared.plan.op == Op::Append;
-    let watched = if is_append { shared.lists.watched_keys() } else { shared.registers.watched_keys() };
+    let watched = if is_append {
+        shared.append_verifier.watched_keys()
+    } else {
+        shared.register_verifier.watched_keys()
+    };
     let id = target_state.allocate_client_id();
     let verify_key = |(index, key): (usize, u32)| {
         let (mut store, shared) = (stores[index % stores.len()].clone(), shared.clone());
         async move {
             let result = if is_append {
                 let found = store.get(shared.keys.name(key)).await;
-                found.map(|value| shared.lists.verify(key, value.as_deref(), &shared.values))
+                found.map(|value| shared.append_verifier.verify(key, value.as_deref(), &shared.values))
             } else {
                 Worker::new(store, shared.clone(), index, id).get(key).await
             };

@@ -19,9 +19,9 @@ pub struct TargetState {
     /// The origin of the verifiers' timestamps.
     pub epoch: Instant,
     /// The codec for the values of all runs.
-    pub values: Arc<ValueCodec>,
+    pub codec: Arc<ValueCodec>,
     /// The record of puts to watched keys.
-    pub registers: Arc<RegisterVerifier>,
+    pub register_verifier: Arc<RegisterVerifier>,
     /// Whether every key has been written at least once.
     pub filled: bool,
     last_client_id: u32,
@@ -35,9 +35,9 @@ impl TargetState {
             target,
             run_id,
             epoch: Instant::now(),
-            values: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
-            registers: Arc::new(RegisterVerifier::new(plan.keys, plan.watched_keys)),
-            filled: plan.filled,
+            codec: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
+            register_verifier: Arc::new(RegisterVerifier::new(plan.keys, plan.watched_keys)),
+            filled: plan.prefilled,
             last_client_id: 0,
         }
     }

@@ -29,9 +29,9 @@ pub struct RunState {
     /// The codec for written values.
     pub values: Arc<ValueCodec>,
     /// The verifier for puts and gets. It also counts the checks of scans.
-    pub registers: Arc<RegisterVerifier>,
+    pub register_verifier: Arc<RegisterVerifier>,
     /// The verifier for appends.
-    pub lists: AppendVerifier,
+    pub append_verifier: AppendVerifier,
     /// The latencies, errors and gaps of the measured operations.
     pub recorder: LatencyRecorder,
     /// The schedule of operations.
@@ -80,16 +80,16 @@ impl<S: Store> Worker<S> {
 
     /// Sends operations until the run ends.
     pub async fn run(mut self) {
-        while let Some(intended) = self.shared.pacer.next().await {
+        while let Some(due) = self.shared.pacer.next().await {
             let result = self.run_operation().await;
             let now = Instant::now();
             if result.is_ok() {
                 self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
             }
-            let is_measured = intended >= self.shared.measured_from;
+            let is_measured = due >= self.shared.measured_from;
             match result {
                 Ok(()) if is_measured => {
-                    let latency = now.saturating_duration_since(intended);
+                    let latency = now.saturating_duration_since(due);
                     self.shared.recorder.record_success(
                         self.index,
                         latency,
@@ -125,21 +125,21 @@ impl<S: Store> Worker<S> {
     pub async fn put(&mut self, key: u32) -> Result<(), StoreError> {
         let tag = self.next_tag(key);
         let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
-        let pending_write = self.shared.registers.begin_write(tag, self.shared.now());
+        let pending_write = self.shared.register_verifier.begin_write(tag, self.shared.now());
         let result = self.store.put(name, value).await;
         if let Some(pending_write) = pending_write {
-            self.shared.registers.end_write(pending_write, write_outcome(&result), self.shared.now());
+            self.shared.register_verifier.end_write(pending_write, write_outcome(&result), self.shared.now());
         }
         result
     }
 
     /// Reads `key` and verifies the result.
     pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
-        let pending_read = self.shared.registers.begin_read(key);
+        let pending_read = self.shared.register_verifier.begin_read(key);
         let found = self.store.get(self.shared.keys.name(key)).await?;
         let decoded = found.map(|value| self.shared.values.decode(&value, pending_read.is_some()));
         match pending_read {
-            Some(pending_read) => self.shared.registers.end_read(pending_read, decoded),
+            Some(pending_read) => self.shared.register_verifier.end_read(pending_read, decoded),
             None => self.check_unwatched(key, decoded),
         }
         Ok(())
@@ -150,7 +150,7 @@ impl<S: Store> Worker<S> {
         let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
         let start = self.shared.now();
         let result = self.store.append(name, value).await;
-        self.shared.lists.record_append(tag, start, write_outcome(&result), self.shared.now());
+        self.shared.append_verifier.record_append(tag, start, write_outcome(&result), self.shared.now());
         result
     }
 
@@ -159,13 +159,13 @@ impl<S: Store> Worker<S> {
         let rows = self.shared.plan.scan_rows;
         let found = self.store.scan(keys.name(from), keys.end(), rows).await?;
         let expected = rows.min((keys.count() - from) as usize);
-        self.shared.registers.findings().record_check();
+        self.shared.register_verifier.findings().record_check();
         if !are_consecutive(keys, from, expected, &found) {
             let got = found.len();
             let violation = format!(
                 "a scan from key {from} returned {got} rows that differ from the {expected} expected keys"
             );
-            self.shared.registers.findings().record_violation(violation);
+            self.shared.register_verifier.findings().record_violation(violation);
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ impl<S: Store> Worker<S> {
         };
         if is_violation {
             self.shared
-                .registers
+                .register_verifier
                 .findings()
                 .record_violation(format_args!("a read of key {key} returned {decoded:?}"));
         }

@@ -119,7 +119,7 @@ pub struct ChaosReport {
     /// One summary line per checker.
     pub verdicts: Vec<String>,
     /// Throughput and outage statistics.
-    pub service: AvailabilityStats,
+    pub availability: AvailabilityStats,
     /// Counts of the client operations by outcome.
     pub load_stats: WorkloadStats,
     /// The number of committed admin operations.

@@ -176,7 +176,7 @@ impl MoveFixture {
     ///
     /// `before` is the number of bytes already installed when that leader took over. The leader may have
     /// received only what has been installed since then, plus the chunks in flight.
-    pub async fn assert_little_resent(&self, before: u64) {
+    pub async fn assert_no_data_refetched(&self, before: u64) {
         let shard = self.shard;
         self.cluster
             .spin_wait_view("the base phase has finished", |view| {

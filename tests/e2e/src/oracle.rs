@@ -59,7 +59,7 @@ impl AppendHistory {
     /// Describes the first token that is lost, duplicated, out of order, truncated or unexpected.
     pub fn verify(&self, value: &[u8]) -> Result<(), String> {
         let found = token_positions(value)?;
-        self.check_no_unknown_tokens(&found)?;
+        self.check_no_foreign_tokens(&found)?;
         // The position in the value of the latest acknowledged token so far.
         let mut acked_up_to = None;
         for AppendAttempt { token, outcome } in &self.attempts {
@@ -81,7 +81,7 @@ impl AppendHistory {
         Ok(())
     }
 
-    fn check_no_unknown_tokens(&self, found: &BTreeMap<&str, usize>) -> Result<(), String> {
+    fn check_no_foreign_tokens(&self, found: &BTreeMap<&str, usize>) -> Result<(), String> {
         let was_appended = |token: &&str| self.attempts.iter().any(|attempt| attempt.token == *token);
         match found.keys().find(|token| !was_appended(token)) {
             Some(token) => Err(format!("{token} was never appended to this key")),

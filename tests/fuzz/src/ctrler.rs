@@ -31,13 +31,13 @@ pub fn run(data: &[u8]) {
         return;
     }
     let Some((first, rest)) = data.split_first() else { return };
-    let mut world = TestCtrler::bootstrapped(SMALL_LIMITS, 1 + u32::from(first % 12), 3);
+    let mut ctrler = TestCtrler::bootstrapped(SMALL_LIMITS, 1 + u32::from(first % 12), 3);
     for frame in Choices::split_frames(rest).take(COMMANDS_MAX) {
         let Ok(command) = Command::decode_from(Bytes::copy_from_slice(frame)) else { continue };
-        let response = world.apply_command(command.clone());
+        let response = ctrler.apply_command(command.clone());
         if command.request_id != 0 {
-            assert_eq!(world.apply_command(command), response, "a retry got a different response");
+            assert_eq!(ctrler.apply_command(command), response, "a retry got a different response");
         }
     }
-    world.reopen();
+    ctrler.reopen();
 }

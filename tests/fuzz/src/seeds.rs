@@ -353,7 +353,7 @@ fn dump_examples() -> Vec<Vec<u8>> {
         end: None,
         codec,
         block_bytes: 16,
-        facts: dump::ShardFacts { counter: 9, time_ms: 8, floor_ms: 7 },
+        facts: dump::ShardMetadata { counter: 9, time_ms: 8, floor_ms: 7 },
     };
     let file = |codec| [vec![0], super::dump::write_file(&header(codec), &rows)].concat();
     let (job, planned) = job_and_file();

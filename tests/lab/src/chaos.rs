@@ -110,7 +110,7 @@ pub struct ChaosArgs {
 }
 
 /// Runs `flotilla-lab chaos`.
-pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: ChaosArgs) -> Result<()> {
     let leftovers = clean_up_stale_runs();
     if !leftovers.is_empty() {
         output::stderr_line(format_args!(
@@ -133,13 +133,13 @@ pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
         ))),
     };
     let skipped = skipped_faults(&args, &options, &capabilities, &outcome);
-    print_outcome(common, &options, &outcome, &skipped)?;
+    print_outcome(global, &options, &outcome, &skipped)?;
     // Render the report after printing the results, because it loads the whole history into memory and may
     // fail.
     if let Some(path) = &args.report {
         report::render_page(&outcome.history_path, path)?;
     }
-    conclude(common, &args, &outcome)
+    conclude(global, &args, &outcome)
 }
 
 fn list_faults(capabilities: &HostCapabilities) -> Result<()> {
@@ -226,15 +226,15 @@ fn skipped_faults(
 }
 
 fn print_outcome(
-    common: &GlobalArgs,
+    global: &GlobalArgs,
     options: &ChaosOptions,
     outcome: &ChaosReport,
     skipped: &[String],
 ) -> Result<()> {
-    if common.json {
+    if global.json {
         return output::json(&as_json(options, outcome, skipped));
     }
-    for (kind, (count, ms)) in &outcome.service.longest_outage_ms {
+    for (kind, (count, ms)) in &outcome.availability.longest_outage_ms {
         output::line(format_args!("{kind:20} {count:4} times, longest outage {:.1} s", *ms as f64 / 1000.0))?;
     }
     for line in skipped {
@@ -255,7 +255,7 @@ fn print_outcome(
 
 /// Prints the power cut rate, the throughput and the operation counts.
 fn print_totals(outcome: &ChaosReport) -> Result<()> {
-    let (done, service) = (&outcome.load_stats, &outcome.service);
+    let (done, service) = (&outcome.load_stats, &outcome.availability);
     let (cuts, hourly) = outcome.power_cuts();
     if cuts > 0 {
         output::line(format_args!("{cuts} power cuts ({hourly:.0} per hour)"))?;
@@ -278,7 +278,14 @@ fn print_totals(outcome: &ChaosReport) -> Result<()> {
 
 fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) -> Value {
     let ChaosReport {
-        violations, verdicts, service, load_stats, admin_changes, migrations, injected, ..
+        violations,
+        verdicts,
+        availability,
+        load_stats,
+        admin_changes,
+        migrations,
+        injected,
+        ..
     } = outcome;
     let fault = |(class, count): (&FaultClass, &u64)| json!({ "fault": class.name(), "count": count });
     let outage = |(kind, (_, ms)): (&String, &(u64, u64))| json!({ "fault": kind, "longest_outage_ms": ms });
@@ -292,20 +299,20 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
         "refused": load_stats.failed,
         "unknown": load_stats.unknown,
         "admin_changes": admin_changes,
-        "per_second": service.per_second,
-        "baseline_per_second": service.baseline_per_second,
-        "one_node_down_per_second": service.one_node_down_per_second,
+        "per_second": availability.per_second,
+        "baseline_per_second": availability.baseline_per_second,
+        "one_node_down_per_second": availability.one_node_down_per_second,
         "skipped": skipped,
         "power_cuts": cuts,
         "power_cuts_per_hour": hourly,
         "migrations": migrations,
         "faults": injected.iter().map(fault).collect::<Vec<_>>(),
-        "outages": service.longest_outage_ms.iter().map(outage).collect::<Vec<_>>(),
+        "outages": availability.longest_outage_ms.iter().map(outage).collect::<Vec<_>>(),
     })
 }
 
 /// Removes the run directory if the run passed. Otherwise keeps it and returns an error that names it.
-fn conclude(common: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Result<()> {
+fn conclude(global: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Result<()> {
     let (dir, violation_count) = (outcome.run_dir.display(), outcome.violations.len());
     let lost = outcome.violations.iter().any(|violation| CHECKER_NAMES.contains(&&violation.check[..]));
     let message = match (args.self_check, violation_count) {
@@ -323,5 +330,5 @@ fn conclude(common: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Res
         }
     };
     std::fs::remove_dir_all(&outcome.run_dir).with_context(|| format!("cannot remove {dir}"))?;
-    if common.json { Ok(()) } else { output::line(message) }
+    if global.json { Ok(()) } else { output::line(message) }
 }

@@ -37,7 +37,7 @@ pub struct CheckArgs {
 }
 
 /// Reads the history, runs the checkers and prints their verdicts.
-pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<()> {
+pub fn run(global: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     let path = &args.history;
     let name = path.display();
     let file =
@@ -48,7 +48,7 @@ pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     if result.history.is_empty() {
         return Err(exit::usage_error(format!("{name} contains no operations to check")));
     }
-    if common.json {
+    if global.json {
         output::json(&to_json(&result))?;
     } else {
         output::raw(&[format_text(&result).as_bytes()])?;

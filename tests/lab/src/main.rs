@@ -28,7 +28,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(name = "flotilla-lab", version, max_term_width = 110)]
 struct Args {
     #[command(flatten)]
-    common: GlobalArgs,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -49,11 +49,11 @@ fn main() -> ExitCode {
     ExitCode::from(flotilla_cli::run(None, dispatch(Args::parse())))
 }
 
-async fn dispatch(Args { common, command }: Args) -> Result<()> {
+async fn dispatch(Args { global, command }: Args) -> Result<()> {
     match command {
-        Command::Bench(args) => Box::pin(bench::run(&common, *args)).await,
-        Command::Chaos(args) => Box::pin(chaos::run(&common, *args)).await,
-        Command::Check(args) => check::run(&common, &args),
-        Command::Report(args) => report::run(&common, &args),
+        Command::Bench(args) => Box::pin(bench::run(&global, *args)).await,
+        Command::Chaos(args) => Box::pin(chaos::run(&global, *args)).await,
+        Command::Check(args) => check::run(&global, &args),
+        Command::Report(args) => report::run(&global, &args),
     }
 }

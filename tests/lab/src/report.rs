@@ -43,7 +43,7 @@ pub struct ReportArgs {
 }
 
 /// Runs `flotilla-lab report` and prints the path of the page or the index.
-pub fn run(common: &GlobalArgs, args: &ReportArgs) -> Result<()> {
+pub fn run(global: &GlobalArgs, args: &ReportArgs) -> Result<()> {
     let page = match &args.histories[..] {
         [history] if !args.output.as_ref().is_some_and(|output| output.is_dir()) => {
             render_one(history, args)?
@@ -51,7 +51,7 @@ pub fn run(common: &GlobalArgs, args: &ReportArgs) -> Result<()> {
         histories => render_many(histories, args)?,
     };
     let page = page.display().to_string();
-    if common.json { output::json(&json!({ "page": page })) } else { output::line(format!("wrote {page}")) }
+    if global.json { output::json(&json!({ "page": page })) } else { output::line(format!("wrote {page}")) }
 }
 
 fn render_one(history: &Path, args: &ReportArgs) -> Result<PathBuf> {
@@ -96,7 +96,7 @@ fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
         runs,
         bugs: read_table(args.bugs.as_deref(), "ledger")?,
         mutants: read_table(args.mutants.as_deref(), "mutant")?,
-        required_probes: if args.soak {
+        required_counters: if args.soak {
             sometimes::ALL.map(|assertion| assertion.name.to_owned()).into()
         } else {
             Vec::new()

@@ -14,7 +14,7 @@ pub struct Chunk {
     /// The rows, by key. `None` means not included, and `Some(None)` is a tombstone.
     rows: [Option<Option<Row>>; KEYS],
     /// The session rows, by client. `None` means not included, and `Some(0)` is a removed row.
-    lanes: [Option<u8>; CLIENTS],
+    sessions: [Option<u8>; CLIENTS],
     /// The cursor for the next request.
     pub next: Cursor,
     /// Whether this is the final chunk. Only the final chunk's `counter`, `time` and `floor` are installed.
@@ -47,7 +47,7 @@ impl Chunk {
 
     fn empty(source: &Shard, next: Cursor) -> Self {
         let ShardData { counter, time, floor, .. } = source.data;
-        Self { rows: [None; KEYS], lanes: [None; CLIENTS], next, last: false, counter, time, floor }
+        Self { rows: [None; KEYS], sessions: [None; CLIENTS], next, last: false, counter, time, floor }
     }
 
     fn base(source: &Shard, index: usize) -> Self {
@@ -55,7 +55,7 @@ impl Chunk {
         let mut chunk = Self::empty(source, next);
         chunk.rows[index] = source.data.rows[index].map(Some);
         if index + 1 == KEYS {
-            chunk.lanes = source.data.lanes.map(|seq| Some(seq).filter(|seq| *seq != 0));
+            chunk.sessions = source.data.sessions.map(|seq| Some(seq).filter(|seq| *seq != 0));
         }
         chunk
     }
@@ -83,7 +83,7 @@ impl Chunk {
 
     fn include(&mut self, source: &Shard, item: usize, mutation: Option<MoveMutation>) {
         if item >= KEYS {
-            self.lanes[item - KEYS] = Some(source.data.lanes[item - KEYS]);
+            self.sessions[item - KEYS] = Some(source.data.sessions[item - KEYS]);
         } else if source.data.rows[item].is_some() || mutation != Some(MoveMutation::NoTombstones) {
             self.rows[item] = Some(source.data.rows[item]);
         }
@@ -95,8 +95,8 @@ impl Chunk {
             *row = new.unwrap_or(*row);
         }
         if mutation != Some(MoveMutation::SessionsNotCopied) {
-            for (lane, new) in data.lanes.iter_mut().zip(self.lanes) {
-                *lane = new.unwrap_or(*lane);
+            for (session, new) in data.sessions.iter_mut().zip(self.sessions) {
+                *session = new.unwrap_or(*session);
             }
         }
         if !self.last {

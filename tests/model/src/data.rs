@@ -59,7 +59,7 @@ pub struct ShardData {
     /// The data rows, by key.
     pub rows: [Option<Row>; KEYS],
     /// The session rows: the sequence number of each client's last write, or 0 if the client has no row.
-    pub lanes: [u8; CLIENTS],
+    pub sessions: [u8; CLIENTS],
     /// The write counter, from which versions are assigned.
     pub counter: u8,
     /// The shard's replicated time.
@@ -71,7 +71,7 @@ pub struct ShardData {
 
 impl Default for ShardData {
     fn default() -> Self {
-        Self { rows: [None; KEYS], lanes: [0; CLIENTS], counter: 0, time: START_TIME, floor: 0 }
+        Self { rows: [None; KEYS], sessions: [0; CLIENTS], counter: 0, time: START_TIME, floor: 0 }
     }
 }
 
@@ -112,7 +112,7 @@ impl ShardData {
     /// Removes all data and session rows. The counter, time and floor are kept because they must never
     /// decrease.
     pub fn clear_rows(&mut self) {
-        (self.rows, self.lanes) = ([None; KEYS], [0; CLIENTS]);
+        (self.rows, self.sessions) = ([None; KEYS], [0; CLIENTS]);
     }
 
     /// Applies `op`. The caller must already have incremented the write counter.

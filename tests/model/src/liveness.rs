@@ -19,8 +19,9 @@ impl MoveModel {
             let owner = self.schedule.owner(shard_id, last);
             let pending_gc =
                 self.schedule.moves(shard_id).filter(|n| shard.pending_source_gc & config_bit(*n) != 0);
-            let gc_pending_on_live_group =
-                pending_gc.map(|n| self.schedule.owner(shard_id, n - 1)).any(|to| self.is_alive(state, to));
+            let gc_pending_on_live_group = pending_gc
+                .map(|n| self.schedule.owner(shard_id, n - 1))
+                .any(|source| self.is_alive(state, source));
             let phase = if gid == owner { ShardPhase::Serving } else { ShardPhase::Absent };
             !self.is_alive(state, gid)
                 || shard.config == last && shard.phase == phase && !gc_pending_on_live_group

@@ -25,8 +25,8 @@ impl MoveModel {
 
     /// Adopts config `num` at group `gid`. Configs must be adopted in order, without gaps.
     pub(super) fn adopt(&self, state: &MoveState, gid: Gid, num: u8) -> Option<MoveState> {
-        let cfg = state.groups[usize::from(gid)].config;
-        if num <= cfg || num != cfg + 1 && !self.has_mutation(MoveMutation::SkipConfigs) {
+        let group_config = state.groups[usize::from(gid)].config;
+        if num <= group_config || num != group_config + 1 && !self.has_mutation(MoveMutation::SkipConfigs) {
             return None;
         }
         let mut next = state.clone();
@@ -40,9 +40,9 @@ impl MoveModel {
     /// Advances a shard through the configs that its group has adopted, until it reaches one that starts a
     /// move. Does nothing while a move is in progress.
     pub(super) fn advance(&self, state: &mut MoveState, gid: Gid, shard_id: usize) {
-        let cfg = state.groups[usize::from(gid)].config;
+        let group_config = state.groups[usize::from(gid)].config;
         let shard = state.shard_mut(gid, shard_id);
-        while shard.config < cfg {
+        while shard.config < group_config {
             let settled = match shard.phase {
                 ShardPhase::Absent => true,
                 ShardPhase::Serving => {
@@ -53,7 +53,8 @@ impl MoveModel {
             if !settled {
                 return;
             }
-            let next = if self.has_mutation(MoveMutation::SkipConfigs) { cfg } else { shard.config + 1 };
+            let next =
+                if self.has_mutation(MoveMutation::SkipConfigs) { group_config } else { shard.config + 1 };
             let (before, after) = (self.owner(shard_id, shard.config), self.owner(shard_id, next));
             shard.config = next;
             let can_hand_off =

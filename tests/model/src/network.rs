@@ -54,8 +54,10 @@ impl Model for MoveModel {
 
     fn actions(&self, state: &MoveState, steps: &mut Vec<MoveStep>) {
         for gid in state.gids().filter(|gid| self.is_alive(state, *gid)) {
-            let cfg = state.groups[usize::from(gid)].config;
-            steps.extend((cfg + 1..=self.schedule.last_config()).map(|num| MoveStep::Adopt(gid, num)));
+            let group_config = state.groups[usize::from(gid)].config;
+            steps.extend(
+                (group_config + 1..=self.schedule.last_config()).map(|num| MoveStep::Adopt(gid, num)),
+            );
             let ticking = if self.schedule.time_advances { self.schedule.owner_chains.len() } else { 0 };
             steps.extend(
                 (0..ticking).flat_map(|shard| [MoveStep::Tick(gid, shard), MoveStep::Expire(gid, shard)]),

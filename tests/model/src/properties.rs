@@ -70,7 +70,7 @@ pub fn all(model: &MoveModel) -> Vec<Property<MoveModel>> {
     ];
     if model.schedule.scripts.iter().any(|script| !script.is_empty()) {
         all.push(Property::sometimes(WRITE_DURING_MOVE, |_, s: &MoveState| {
-            s.all_shards().any(|(_, _, shard)| shard.change_log.iter().any(|counter| *counter > 0))
+            s.all_shards().any(|(_, _, shard)| shard.change_log.iter().any(|change_seq| *change_seq > 0))
         }));
         all.push(Property::sometimes(STALE_REPLICA_REPLY, |_, s: &MoveState| {
             s.stale_sources.iter().any(|p| !p.is_empty())

@@ -110,7 +110,7 @@ impl MoveState {
 fn shard_progress(shard: &Shard) -> u32 {
     let cursor = match shard.cursor {
         Cursor::Base(index) => u32::from(index),
-        Cursor::Delta(counter) => 10 + u32::from(counter),
+        Cursor::Delta(change_seq) => 10 + u32::from(change_seq),
     };
     let phase = match shard.phase {
         ShardPhase::Pulling { .. } => 1 + cursor,

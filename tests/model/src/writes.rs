@@ -42,7 +42,7 @@ impl MoveModel {
         let skip_change_log = !modifies_row && self.has_mutation(MoveMutation::FailedCompareNotLogged);
         let too_early = self.has_mutation(MoveMutation::ChangeLogStartsLate) && !reached_delta;
         shard.data.counter += u8::from(modifies_row);
-        shard.data.lanes[client] = seq;
+        shard.data.sessions[client] = seq;
         shard.data.write(op, token(client, seq));
         if shard.is_source() && !skip_change_log && !too_early {
             if modifies_row {
@@ -71,9 +71,9 @@ impl MoveModel {
     /// receives the floor and then ignores those rows too.
     fn evict_sessions(&self, shard: &mut Shard) {
         for client in 0..self.schedule.scripts.len() {
-            let seq = shard.data.lanes[client];
+            let seq = shard.data.sessions[client];
             if seq != 0 && self.issued_at(client, seq) <= shard.data.floor {
-                (shard.data.lanes[client], shard.change_log[KEYS + client]) = (0, 0);
+                (shard.data.sessions[client], shard.change_log[KEYS + client]) = (0, 0);
             }
         }
     }
@@ -81,7 +81,7 @@ impl MoveModel {
     /// Returns the sequence number in a client's session row, or 0 if the row is absent or at or below
     /// `floor`.
     pub(super) fn session_seq(&self, data: &ShardData, client: usize, floor: u8) -> u8 {
-        let seq = data.lanes[client];
+        let seq = data.sessions[client];
         let is_live =
             |seq| self.issued_at(client, seq) > floor || self.has_mutation(MoveMutation::ExpiredSessionsUsed);
         if seq != 0 && is_live(seq) { seq } else { 0 }

@@ -76,7 +76,7 @@ pub fn check(
     faults: &[Fault],
     healed_ns: Option<u64>,
 ) -> Vec<Violation> {
-    let answered = healed_ns.map(|healed_ns| non_vacuity::returned_before(history, healed_ns));
+    let returned = healed_ns.map(|healed_ns| non_vacuity::returned_before(history, healed_ns));
     let limits = CheckLimits { shards: Some(world.plan.shards), ..CheckLimits::default() };
     let dumps = read_dumps(world);
     let mut history = history.to_vec();
@@ -103,12 +103,12 @@ pub fn check(
         world.count(&name, count);
     }
     world.count("checked_dump-consistency", dumps.len() as u64);
-    if let Some(answered) = answered {
-        let acknowledged = answered.iter().filter(|op| matches!(op.outcome, OpOutcome::Ok(_))).count();
+    if let Some(returned) = returned {
+        let acknowledged = returned.iter().filter(|op| matches!(op.outcome, OpOutcome::Ok(_))).count();
         world.count("idle_runs", u64::from(acknowledged < IDLE_ACKS_THRESHOLD));
         let faults_min = usize::from(faults_without_effect(world) >= NO_EFFECT_FAULTS_MAX);
-        let floor = MinimumActivity { acknowledged: acks_min(&world.plan), faults: faults_min };
-        violations.extend(non_vacuity::check(&answered, faults, floor));
+        let minimum = MinimumActivity { acknowledged: acks_min(&world.plan), faults: faults_min };
+        violations.extend(non_vacuity::check(&returned, faults, minimum));
     }
     violations
 }
@@ -129,11 +129,11 @@ mod tests {
             ..Overrides::default()
         };
         let acks_min_for = |overrides: &Overrides| acks_min(&SimPlan::from_seed(7, overrides));
-        let least = MinimumActivity { acknowledged: acks_min_for(&no_faults), faults: 0 };
+        let minimum = MinimumActivity { acknowledged: acks_min_for(&no_faults), faults: 0 };
         let history = generate::history(1, &HistoryShape::default());
         let missing = |healed_ns| {
-            let answered = non_vacuity::returned_before(&history, healed_ns);
-            non_vacuity::check(&answered, &[], least).len()
+            let returned = non_vacuity::returned_before(&history, healed_ns);
+            non_vacuity::check(&returned, &[], minimum).len()
         };
         assert_eq!(missing(u64::MAX), 0);
         assert_eq!(missing(0), 1, "every operation returned after healing");

@@ -35,7 +35,7 @@ const POLLS_MAX: usize = 50;
 /// The client number of this workload.
 const CLIENT_NUMBER: u64 = 950;
 
-type Grpc = MigrationServiceClient<GrpcService>;
+type MigrationClient = MigrationServiceClient<GrpcService>;
 
 /// A migration that the controller accepted.
 #[derive(Clone, Debug)]
@@ -210,7 +210,7 @@ impl MigrationWorkload {
     /// `stop` is cancelled.
     async fn call_leader<F, Fut>(&self, stop: &CancellationToken, call: F) -> Option<ChangeResponse>
     where
-        F: Fn(Grpc) -> Fut,
+        F: Fn(MigrationClient) -> Fut,
         Fut: Future<Output = Result<Response<ChangeResponse>, Status>>,
     {
         let mut endpoint = address(self.rng.range(1, self.world.plan.controllers));
@@ -233,12 +233,12 @@ impl MigrationWorkload {
 
     async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
     where
-        F: FnOnce(Grpc) -> Fut,
+        F: FnOnce(MigrationClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let service = self.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        match timeout(RPC_TIMEOUT, call(Grpc::new(service))).await {
+        match timeout(RPC_TIMEOUT, call(MigrationClient::new(service))).await {
             Ok(reply) => reply.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("the RPC timed out")),
         }
@@ -376,7 +376,7 @@ pub fn read_dump(
     end_ns: u64,
 ) -> Option<Result<DumpContents, String>> {
     let key = |name: &str| format!("{}/{name}", migration.prefix);
-    let manifest = world.store.object(&key(MANIFEST_NAME))?;
+    let manifest = world.object_store.object(&key(MANIFEST_NAME))?;
     let manifest = match Manifest::from_json(&manifest) {
         Ok(manifest) if manifest.migration == migration.id => manifest,
         // The manifest belongs to another attempt with the same prefix, which is checked separately.
@@ -392,7 +392,7 @@ pub fn read_dump(
         rows: BTreeMap::new(),
     };
     for file in &manifest.files {
-        let Some(bytes) = world.store.object(&key(&file.key)) else {
+        let Some(bytes) = world.object_store.object(&key(&file.key)) else {
             return Some(Err(format!("{} is in the manifest but missing from the object store", file.key)));
         };
         if let Err(reason) = add_file(&mut dump, file, &bytes) {

@@ -43,7 +43,7 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
             running.spawn(stale_replay::replay_writes(world.clone(), rng, deadline));
         }
     }
-    world.store.set_faults(world.plan.store_faults.clone());
+    world.object_store.set_faults(world.plan.object_store_faults.clone());
     let (low, high) = world.plan.fault_interval_ms;
     while let Some(class) = rng.pick(&classes).copied() {
         let pause = rng.millis(low, high);
@@ -304,11 +304,11 @@ impl FaultInjector {
 
     /// Makes the object store unavailable for a while, sometimes for longer than a request is retried.
     async fn store_outage(&self) {
-        let refused = || self.world.store.counts().get("store_refused").copied().unwrap_or(0);
+        let refused = || self.world.object_store.counts().get("store_refused").copied().unwrap_or(0);
         let (before, since) = (refused(), self.world.stopwatch.now_ns());
-        self.world.store.set_unavailable(true);
+        self.world.object_store.set_unavailable(true);
         self.sleep_within_deadline(100, self.rng.one_of(&[500, 3_000, 15_000])).await;
-        self.world.store.set_unavailable(false);
+        self.world.object_store.set_unavailable(false);
         let evidence = evidence_of(refused() - before, "requests refused");
         self.record_fault(since, "store_outage", &[], "store unavailable".to_owned(), evidence);
     }
@@ -345,8 +345,8 @@ impl FaultInjector {
 }
 
 /// Formats the evidence for a fault. Returns an empty string, meaning no effect, if `count` is 0.
-pub fn evidence_of(count: u64, message: &str) -> String {
-    if count == 0 { String::new() } else { format!("{count} {message}") }
+pub fn evidence_of(count: u64, unit: &str) -> String {
+    if count == 0 { String::new() } else { format!("{count} {unit}") }
 }
 
 /// How often the simulated operator checks the nodes.

@@ -15,7 +15,7 @@ use flotilla_workload as workload;
 
 use crate::host_disk::random_sync_latency_ms;
 use crate::net::LinkFaults;
-use crate::objstore::StoreFaults;
+use crate::objstore::ObjectStoreFaults;
 use flotilla_env::Rng;
 
 /// A class of faults. Each run enables a subset of the classes.
@@ -108,7 +108,7 @@ pub struct SimPlan {
     /// Whether cloud migrations run alongside the workload.
     pub migrates: bool,
     /// The object store's faults during the fault phase.
-    pub store_faults: StoreFaults,
+    pub object_store_faults: ObjectStoreFaults,
     /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
     pub small_parts: bool,
     /// Whether the run ends by wiping all hosts and restoring the last dump into a new cluster.
@@ -225,7 +225,7 @@ impl Overrides {
         args
     }
 
-    fn apply(&self, drawn: BTreeSet<FaultClass>) -> BTreeSet<FaultClass> {
+    fn apply_to_classes(&self, drawn: BTreeSet<FaultClass>) -> BTreeSet<FaultClass> {
         if self.no_faults {
             return BTreeSet::new();
         }
@@ -265,10 +265,10 @@ impl SimPlan {
             classes.insert(FaultClass::Store);
         }
         let has_network_faults = classes.contains(&FaultClass::Network);
-        let classes = overrides.apply(classes);
-        let store_faults = match classes.contains(&FaultClass::Store) {
+        let classes = overrides.apply_to_classes(classes);
+        let object_store_faults = match classes.contains(&FaultClass::Store) {
             true => random_store_faults(&migration_rng),
-            false => StoreFaults::default(),
+            false => ObjectStoreFaults::default(),
         };
         // Draw from the main RNG only if the seed itself has network faults, so that overriding the classes
         // does not shift later draws.
@@ -280,7 +280,7 @@ impl SimPlan {
         let link_faults =
             if classes.contains(&FaultClass::Network) { link_faults } else { LinkFaults::none() };
         let fault_duration = Duration::from_millis(overrides.faults_ms.unwrap_or(rng.range(8_000, 25_000)));
-        let slowest = rng.one_of(&[500, 1_500, 4_000]);
+        let fault_interval_ms_max = rng.one_of(&[500, 1_500, 4_000]);
         let clients = usize::try_from(rng.range(2, 10)).unwrap_or(4);
         let admins = usize::try_from(rng.one_of(&[0, 1, 1, 2, 3])).unwrap_or(1);
         Self {
@@ -296,7 +296,7 @@ impl SimPlan {
             link_faults,
             late_replies: overrides.late_replies,
             fault_duration,
-            fault_interval_ms: (slowest / 10, slowest),
+            fault_interval_ms: (fault_interval_ms_max / 10, fault_interval_ms_max),
             clients: overrides.clients.unwrap_or(clients),
             admins: overrides.admins.unwrap_or(admins),
             workload: random_workload(&rng, seed),
@@ -304,7 +304,7 @@ impl SimPlan {
             fake_fsync: overrides.fake_fsync,
             rocksdb: overrides.rocksdb,
             migrates,
-            store_faults,
+            object_store_faults,
             small_parts: rng.fork("small parts", 0).permille(500),
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
             disk_loss_host: rng.range(1, nodes),
@@ -324,7 +324,7 @@ impl SimPlan {
             entry("settings", format!("{:?}", self.settings)),
             entry("faults", format!("{:?} for {:?}", self.classes, self.fault_duration)),
             entry("link faults", format!("{:?}", self.link_faults)),
-            entry("cloud migrations", format!("{}, {:?}", self.migrates, self.store_faults)),
+            entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
         ])
@@ -404,8 +404,8 @@ fn random_link_faults(rng: &Rng) -> LinkFaults {
     }
 }
 
-fn random_store_faults(rng: &Rng) -> StoreFaults {
-    StoreFaults {
+fn random_store_faults(rng: &Rng) -> ObjectStoreFaults {
+    ObjectStoreFaults {
         latency_ms_max: rng.one_of(&[0, 5, 50, 500]),
         lose_request_permille: rng.one_of(&[0, 0, 10, 100]),
         lose_response_permille: rng.one_of(&[0, 10, 50, 200]),

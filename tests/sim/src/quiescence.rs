@@ -94,7 +94,7 @@ pub fn check_leaks(world: &World) {
     world.count("files_at_rest", files.iter().map(|(_, files)| files.len() as u64).sum());
     world.count("replicas_at_rest", replicas);
     let plan = &world.plan;
-    let census = ResourceCounts {
+    let resource_counts = ResourceCounts {
         at_ns: world.stopwatch.now_ns(),
         nodes: plan.nodes,
         replicas,
@@ -102,7 +102,9 @@ pub fn check_leaks(world: &World) {
         tasks,
         files,
     };
-    leaks::check(&census, &LEAK_BOUNDS).into_iter().for_each(|violation| world.report_violation(violation));
+    leaks::check(&resource_counts, &LEAK_BOUNDS)
+        .into_iter()
+        .for_each(|violation| world.report_violation(violation));
     world.count("checked_process-health", 1);
     check_disk_usage(world);
 }

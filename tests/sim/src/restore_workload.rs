@@ -108,7 +108,7 @@ impl RestoreWorkload {
     async fn run_with_faults(&mut self) {
         let plan = &self.world.plan;
         self.world.net.set_link_faults(plan.link_faults.clone());
-        self.world.store.set_faults(plan.store_faults.clone());
+        self.world.object_store.set_faults(plan.object_store_faults.clone());
         self.world
             .failpoints
             .set_quiet(plan.classes.iter().all(|class| *class != crate::plan::FaultClass::Failpoints));

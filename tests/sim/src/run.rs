@@ -20,7 +20,7 @@ use crate::fault_matrix::MatrixCase;
 use crate::migration_workload::MigrationWorkload;
 use crate::monitor::Monitor;
 use crate::net::LinkFaults;
-use crate::objstore::StoreFaults;
+use crate::objstore::ObjectStoreFaults;
 use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
@@ -71,7 +71,7 @@ const RECOVERED_ACKS: u64 = 20;
 const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
 const THROTTLED_RATE: u32 = 20;
 /// The client numbers of the run's own client and of the first client that does the final reads.
-const DRIVER_CLIENT: u64 = 900;
+const HARNESS_CLIENT: u64 = 900;
 const FIRST_READER_CLIENT: u64 = 910;
 
 /// Runs one seed on a new single-threaded runtime. Violations are returned in the outcome.
@@ -126,7 +126,7 @@ async fn shut_down_nodes(world: &World) {
 }
 
 async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
-    let helpers: Vec<JoinHandle<()>> = vec![
+    let background_tasks: Vec<JoinHandle<()>> = vec![
         tokio::spawn(world.net.clone().keep_alive()),
         tokio::spawn(nemesis::run_operator(world.clone())),
         tokio::spawn(Monitor::new(world.clone()).run()),
@@ -139,7 +139,7 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
             None
         }
     };
-    helpers.iter().for_each(JoinHandle::abort);
+    background_tasks.iter().for_each(JoinHandle::abort);
     finish(&world, healed_ns)
 }
 
@@ -189,9 +189,10 @@ async fn run_phases(
     heal(world);
     workload.throttle_after(FULL_LOAD_DURATION, THROTTLED_RATE);
     let healed_ns = world.stopwatch.now_ns();
-    let changes = timeout(RECOVERY_TIMEOUT, admins.stop()).await;
-    let changes = changes.map_err(|_| RunError::new("liveness", "an admin call hung after healing"))?;
-    changes.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
+    let admin_op_counts = timeout(RECOVERY_TIMEOUT, admins.stop()).await;
+    let admin_op_counts =
+        admin_op_counts.map_err(|_| RunError::new("liveness", "an admin call hung after healing"))?;
+    admin_op_counts.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
     stop.cancel();
     if let Some(migrations) = migrations {
         let migrations = timeout(RECOVERY_TIMEOUT, migrations).await.ok().and_then(Result::ok);
@@ -258,7 +259,7 @@ fn admin_options(plan: &SimPlan) -> AdminOptions {
 async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
     let pause = Duration::from_millis(100);
     let client = loop {
-        match Box::pin(context.connect(DRIVER_CLIENT)).await {
+        match Box::pin(context.connect(HARNESS_CLIENT)).await {
             Ok(client) => break client,
             Err(_) => sleep(pause).await,
         }
@@ -281,7 +282,7 @@ async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, grou
 pub(crate) fn heal(world: &Arc<World>) {
     world.net.set_link_faults(LinkFaults::none());
     world.net.heal_all();
-    world.store.set_faults(StoreFaults::default());
+    world.object_store.set_faults(ObjectStoreFaults::default());
     world.failpoints.set_quiet(true);
     world.plan.forced_failpoints.iter().for_each(|name| world.failpoints.unforce(name));
     for (id, host) in world.hosts() {

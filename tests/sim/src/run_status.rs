@@ -82,8 +82,8 @@ pub fn describe() -> String {
     if let Some(world) = world {
         text += &format!("  at {} ms of simulated time\n", world.trace.now_ns() / 1_000_000);
         // The simulation thread may be deadlocked while holding a lock, so this must not block.
-        for view in observe::try_describe_nodes(&world) {
-            text += &format!("  {view}\n");
+        for description in observe::try_describe_nodes(&world) {
+            text += &format!("  {description}\n");
         }
     }
     text

@@ -277,7 +277,7 @@ impl RunnerResults {
 
     /// Returns the name and description of each required event that never happened.
     fn missing_coverage(&self) -> Vec<(String, &'static str)> {
-        let events = sometimes::missing(&self.counts).into_iter().filter(|event| self.is_due(event));
+        let events = sometimes::missing(&self.counts).into_iter().filter(|event| self.is_required(event));
         let events = events.map(|event| (event.name.to_owned(), event.description));
         let failpoints =
             failpoint::ALL.iter().filter(|_| self.is_default_run && self.seeds >= FAILPOINT_SEEDS_MIN);
@@ -289,9 +289,9 @@ impl RunnerResults {
     }
 
     fn missing_tcp_coverage(&self) -> Vec<(String, &'static str)> {
-        let due =
+        let required =
             TCP_EVENT_SEEDS_MIN.into_iter().filter(|(_, seeds)| self.is_tcp_run && self.seeds >= *seeds);
-        let never = due.filter(|(name, _)| self.counts.get(*name).is_none_or(|count| *count == 0));
+        let never = required.filter(|(name, _)| self.counts.get(*name).is_none_or(|count| *count == 0));
         never.map(|(name, _)| (name.to_owned(), "this happened in the TCP simulation")).collect()
     }
 
@@ -301,7 +301,7 @@ impl RunnerResults {
         self.is_default_run && self.seeds >= IDLE_CHECK_SEEDS_MIN && idle * 2 > self.seeds
     }
 
-    fn is_due(&self, event: &SometimesAssertion) -> bool {
+    fn is_required(&self, event: &SometimesAssertion) -> bool {
         let rare = RARE_EVENT_SEEDS_MIN.iter().find(|(name, _)| *name == event.name);
         self.is_default_run && self.seeds >= rare.map_or(COVERAGE_SEEDS_MIN, |(_, seeds)| *seeds)
     }

@@ -116,13 +116,17 @@ impl Fixture {
 
     /// Returns the replica status of group 2's leader.
     fn target_status(&self) -> Option<ReplicaStatus> {
-        let report = self.world.host(self.leader(2)?).with_node(|node| node.status())?;
-        report.replicas.into_iter().find(|replica| replica.gid == 2)
+        let status = self.world.host(self.leader(2)?).with_node(|node| node.status())?;
+        status.replicas.into_iter().find(|replica| replica.gid == 2)
     }
 
     /// Waits until group 2's leader reports a move that matches `predicate`.
-    async fn wait_for_move(&self, message: &str, predicate: impl Fn(&MoveProgress) -> bool) -> MoveProgress {
-        wait_until(message, || self.target_status()?.moves.into_iter().find(&predicate)).await
+    async fn wait_for_move(
+        &self,
+        description: &str,
+        predicate: impl Fn(&MoveProgress) -> bool,
+    ) -> MoveProgress {
+        wait_until(description, || self.target_status()?.moves.into_iter().find(&predicate)).await
     }
 
     async fn start_move(&self) {
@@ -154,7 +158,7 @@ impl Fixture {
     }
 }
 
-async fn wait_until<T>(message: &str, condition: impl Fn() -> Option<T>) -> T {
+async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
     let poll = async {
         loop {
             match condition() {
@@ -163,7 +167,7 @@ async fn wait_until<T>(message: &str, condition: impl Fn() -> Option<T>) -> T {
             }
         }
     };
-    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {message}"))
+    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }
 
 fn small_chunks() -> NodeSettings {

@@ -56,7 +56,7 @@ pub struct World {
     /// The network.
     pub net: Arc<SimNet>,
     /// The object store.
-    pub store: Arc<SimObjectStore>,
+    pub object_store: Arc<SimObjectStore>,
     /// The migrations that the controller accepted.
     pub migrations: Mutex<Vec<StartedMigration>>,
     /// The hash over all events.
@@ -93,7 +93,7 @@ impl World {
         };
         let hosts = (1..=plan.nodes).map(host).collect();
         Arc::new(Self {
-            store: SimObjectStore::new(rng.fork("store", 0), trace.clone()),
+            object_store: SimObjectStore::new(rng.fork("store", 0), trace.clone()),
             migrations: Mutex::default(),
             rng,
             net,
@@ -153,7 +153,7 @@ impl World {
                 CancellationToken::new(),
             )),
             spawner: Spawner::default(),
-            faults: Failpoints::none(),
+            failpoints: Failpoints::none(),
         }
     }
 
@@ -360,13 +360,15 @@ impl World {
 
     fn new_incarnation(&self, id: HostId, incarnation: u64, clock: &Arc<SimClock>) -> NodeIncarnation {
         let token = CancellationToken::new();
-        let stores = self.store.connect(id, token.clone());
+        let object_store = self.object_store.connect(id, token.clone());
         let env = Environment {
             clock: clock.clone(),
             random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
-            network: Arc::new(HostNetwork::new(self.net.clone(), id, token.clone()).with_stores(stores)),
+            network: Arc::new(
+                HostNetwork::new(self.net.clone(), id, token.clone()).with_object_store(object_store),
+            ),
             spawner: Spawner::default(),
-            faults: self.failpoints.clone(),
+            failpoints: self.failpoints.clone(),
         };
         NodeIncarnation { token, env }
     }
@@ -465,7 +467,7 @@ impl World {
             counts.extend(more.into_iter().map(|(name, count)| (format!("{prefix}{name}"), count)));
         };
         add("net_", self.net.counts());
-        add("", self.store.counts());
+        add("", self.object_store.counts());
         add("failpoint_", self.failpoints.fired());
         add("", self.failpoints.probes());
         let torn = self.hosts.values().map(|host| host.disk.stats().torn_writes).sum();

@@ -42,7 +42,7 @@ impl LastValues {
 
     /// Returns whether `operation` is a read that found nothing where this worker last saw a value with a
     /// short TTL.
-    pub fn is_expired(&self, operation: &Operation) -> bool {
+    pub fn observes_expiry(&self, operation: &Operation) -> bool {
         let OpOutcome::Ok(OpReply { value: None, .. }) = &operation.outcome else { return false };
         let before = self.keys.get(&operation.key.0).and_then(|last| last.value.as_ref());
         operation.action == Action::Get && before.is_some_and(has_short_ttl)

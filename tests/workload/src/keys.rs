@@ -16,11 +16,11 @@ const OPS_PER_EXPIRING_KEY: u64 = 20;
 ///
 /// The pool has a fixed number of entries: append-only keys, then keys for the full operation mix, then one
 /// key for values with a TTL. When a key reaches its operation limit, its entry switches to a fresh key. Keys
-/// are named `{prefix}{kind}{key_group}-{generation}-{index}`.
+/// are named `{prefix}{kind}{pool_index}-{generation}-{index}`.
 #[derive(Debug)]
 pub(crate) struct KeyPool {
     prefix: String,
-    key_group: usize,
+    pool_index: usize,
     append_keys: usize,
     /// The number of entries, not counting the TTL entry.
     regular_keys: usize,
@@ -55,12 +55,12 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyPool {
-    /// Creates the pool for the set of workers numbered `key_group`.
-    pub fn new(options: &WorkloadOptions, key_group: usize) -> Self {
+    /// Creates the pool for the set of workers numbered `pool_index`.
+    pub fn new(options: &WorkloadOptions, pool_index: usize) -> Self {
         let regular_keys = (options.append_keys + options.shared_keys).max(1);
         Self {
             prefix: options.prefix.clone(),
-            key_group,
+            pool_index,
             append_keys: options.append_keys,
             regular_keys,
             ops_max: options.ops_per_key.clamp(1, OPS_PER_KEY_MAX),
@@ -138,7 +138,7 @@ impl KeyPool {
     }
 
     fn range_prefix(&self, kind: char, generation: u64) -> String {
-        format!("{}{kind}{}-{generation}-", self.prefix, self.key_group)
+        format!("{}{kind}{}-{generation}-", self.prefix, self.pool_index)
     }
 
     fn key_name(&self, index: usize, generation: u64) -> String {

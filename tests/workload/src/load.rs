@@ -68,9 +68,9 @@ impl Workload {
         let (options, stop) = (Arc::new(options), CancellationToken::new());
         let rate_limiter = Arc::new(RateLimiter::new(&options));
         let (counter, acks) = watch::channel(0);
-        let key_groups = options.clients.div_ceil(options.workers_per_key());
+        let pool_count = options.clients.div_ceil(options.workers_per_key());
         let keys: Vec<_> =
-            (0..key_groups).map(|key_group| Arc::new(KeyPool::new(&options, key_group))).collect();
+            (0..pool_count).map(|pool_index| Arc::new(KeyPool::new(&options, pool_index))).collect();
         let mut workers = JoinSet::new();
         for number in 0..options.clients {
             let worker = Worker {

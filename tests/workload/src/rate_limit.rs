@@ -64,7 +64,7 @@ mod tests {
             let rate_limiter =
                 RateLimiter::new(&WorkloadOptions { clients: 10, rate, ..WorkloadOptions::default() });
             rate_limiter.throttle_from(later, 20);
-            let [before, throttle] = [now, later].map(|index| rate_limiter.interval(index).as_millis());
+            let [before, throttle] = [now, later].map(|at| rate_limiter.interval(at).as_millis());
             rate_limiter.unthrottle();
             [before, throttle, rate_limiter.interval(later).as_millis()]
         };

@@ -150,7 +150,7 @@ impl Worker {
 
     /// Writes `operation` and its TTL expiry, if any, to the history, and updates `last_values`.
     fn record(&self, operation: Operation, last_values: &mut LastValues, stats: &mut WorkloadStats) {
-        if last_values.is_expired(&operation) {
+        if last_values.observes_expiry(&operation) {
             stats.increment("expired");
         }
         last_values.observe(&operation);

@@ -1,7 +1,7 @@
 //! A fake cluster whose nodes serve gRPC on loopback ports and reply as each test configures.
 
 mod controller;
-mod groups;
+mod kv;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -154,14 +154,14 @@ pub(super) fn record_dumped_file(
         ))
         .into());
     }
-    let dumped =
+    let meta =
         report.meta.clone().ok_or_else(|| Refusal::invalid("meta: the file's metadata is required"))?;
     ensure(
-        matches!(dumped.md5.len(), 0 | 16) && dumped.blake3.len() == 32 && dumped.row_checksum.len() <= 64,
+        matches!(meta.md5.len(), 0 | 16) && meta.blake3.len() == 32 && meta.row_checksum.len() <= 64,
         || "meta: md5 must be 0 or 16 bytes, blake3 32 bytes, and row_checksum at most 64 bytes".to_owned(),
     )?;
     match &file.meta {
-        Some(previous) if *previous != dumped => {
+        Some(previous) if *previous != meta => {
             let message = format!(
                 "file {} differs from an earlier dump of the same range: the replicas of group {} differ",
                 file.index, file.gid
@@ -169,21 +169,21 @@ pub(super) fn record_dumped_file(
             return Err(Refusal::refused(message).into());
         }
         Some(_) => {}
-        None => count_dumped(&mut job, &file, &dumped)?,
+        None => count_dumped(&mut job, &file, &meta)?,
     }
-    file.meta = Some(dumped);
+    file.meta = Some(meta);
     file.stage = file.stage.max(FileStage::Dumped.into());
     file.dump_assignment = u32::try_from(command.epoch).unwrap_or(0);
     put_file(store, job, file, now_ms)
 }
 
-fn count_dumped(job: &mut Job, file: &DumpFile, dumped: &FileMeta) -> Result<(), Refusal> {
+fn count_dumped(job: &mut Job, file: &DumpFile, meta: &FileMeta) -> Result<(), Refusal> {
     freeze::group_mut(job, file.gid)?.files_dumped += 1;
     let totals = job.totals.get_or_insert_with(JobTotals::default);
     totals.files_dumped += 1;
     totals.bytes_dumped = totals.bytes_dumped.saturating_add(file.planned_bytes);
-    totals.bytes_files = totals.bytes_files.saturating_add(dumped.length);
-    totals.rows = totals.rows.saturating_add(dumped.rows);
+    totals.bytes_files = totals.bytes_files.saturating_add(meta.length);
+    totals.rows = totals.rows.saturating_add(meta.rows);
     Ok(())
 }
 

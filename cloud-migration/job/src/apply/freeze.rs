@@ -125,9 +125,9 @@ pub(super) fn end_freeze_if_due(job: &mut Job, now_ms: u64) {
     {
         freeze.thawed_ms = now_ms;
         let elapsed_ms = now_ms.saturating_sub(freeze.started_ms);
-        let unreached = job.groups.iter().filter(|group| group.thaw_unconfirmed).count();
-        if unreached == 0 || unreached < job.groups.len() {
-            let subject = if unreached == 0 { "every group" } else { "every other group" };
+        let unconfirmed = job.groups.iter().filter(|group| group.thaw_unconfirmed).count();
+        if unconfirmed == 0 || unconfirmed < job.groups.len() {
+            let subject = if unconfirmed == 0 { "every group" } else { "every other group" };
             log_event(job, now_ms, format!("{subject} is writable again; read-only for {elapsed_ms} ms"));
         }
     }

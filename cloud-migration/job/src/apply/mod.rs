@@ -83,7 +83,7 @@ fn apply_to_job(
         Kind::Assign(assign) => files::assign(&mut job, epoch, assign, now_ms)?,
         Kind::CompensationDone(done) => termination::complete_compensation(&mut job, done, now_ms)?,
         Kind::SetExternalId(name) => transitions::set_external_id(&mut job, epoch, &name.external_id)?,
-        Kind::AddEvent(note) => transitions::add_event(&mut job, epoch, &note.description, now_ms)?,
+        Kind::AddEvent(event) => transitions::add_event(&mut job, epoch, &event.description, now_ms)?,
         _ => return Err(Refusal::invalid("kind: this command does not apply to an existing job").into()),
     };
     save_job(store, job, now_ms);

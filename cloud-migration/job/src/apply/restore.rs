@@ -24,7 +24,7 @@ pub(super) fn apply_step(
     };
     let (token, count) = (updated.config, u64::from(updated.outcome() == RestoreOutcome::Published));
     if store.latest_restore() != Some(&updated) {
-        store.put_restore_job(updated);
+        store.set_latest_restore(updated);
     }
     Ok(ApplyResult { token, count, ..ApplyResult::default() })
 }

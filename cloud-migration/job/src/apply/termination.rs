@@ -80,10 +80,10 @@ pub(super) fn complete_compensation(
     done: &CompensationDone,
     now_ms: u64,
 ) -> Result<u64, Refusal> {
-    ensure(CompensationKind::try_from(done.undo).is_ok(), || format!("undo: {} is unknown", done.undo))?;
+    ensure(CompensationKind::try_from(done.kind).is_ok(), || format!("kind: {} is unknown", done.kind))?;
     let before = job.compensations.len();
-    job.compensations.retain(|pending| (pending.undo, pending.id) != (done.undo, done.id));
-    if done.thaw_unconfirmed && done.undo() == CompensationKind::Thaw && job.compensations.len() < before {
+    job.compensations.retain(|pending| (pending.kind, pending.id) != (done.kind, done.id));
+    if done.thaw_unconfirmed && done.kind() == CompensationKind::Thaw && job.compensations.len() < before {
         let gid = done.id;
         super::freeze::group_mut(job, gid)?.thaw_unconfirmed = true;
         log_event(
@@ -143,7 +143,7 @@ mod tests {
         let mut job = Job { freeze: Some(freeze), groups: vec![group(1), group(2)], ..Job::default() };
         job.compensations = [1, 2].map(|gid| Compensation::new(CompensationKind::Thaw, gid)).into();
         for (id, thaw_unconfirmed, now_ms) in [(2, true, 60_000), (1, false, 60_001)] {
-            let done = CompensationDone { undo: CompensationKind::Thaw.into(), id, thaw_unconfirmed };
+            let done = CompensationDone { kind: CompensationKind::Thaw.into(), id, thaw_unconfirmed };
             complete_compensation(&mut job, &done, now_ms).expect("the compensation is valid");
             crate::apply::freeze::end_freeze_if_due(&mut job, now_ms);
         }

@@ -34,7 +34,7 @@ pub(super) fn set_progress(
             check_prerequisites(job, next)?;
             enter_state(job, next, now_ms);
         }
-        Transition::Backward | Transition::Terminal => {
+        Transition::OutOfOrder | Transition::Terminal => {
             return Err(Refusal::refused(format!("state: cannot go from {from} to {next}")));
         }
     }
@@ -51,15 +51,15 @@ pub(super) fn set_progress(
 
 /// Records the id that the external migration store assigned to the job. The id cannot change, because that
 /// would orphan data in the store.
-pub(super) fn set_external_id(job: &mut Job, epoch: u64, name: &str) -> Result<u64, Refusal> {
+pub(super) fn set_external_id(job: &mut Job, epoch: u64, external_id: &str) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
-    ensure((1..=limits::IDENTIFIER_BYTES_MAX).contains(&name.len()), || {
-        format!("external_id: {} bytes, must be 1 to {}", name.len(), limits::IDENTIFIER_BYTES_MAX)
+    ensure((1..=limits::IDENTIFIER_BYTES_MAX).contains(&external_id.len()), || {
+        format!("external_id: {} bytes, must be 1 to {}", external_id.len(), limits::IDENTIFIER_BYTES_MAX)
     })?;
-    if !job.external_id.is_empty() && job.external_id != name {
+    if !job.external_id.is_empty() && job.external_id != external_id {
         return Err(Refusal::refused(format!("external_id: already set to {:?}", job.external_id)));
     }
-    name.clone_into(&mut job.external_id);
+    external_id.clone_into(&mut job.external_id);
     Ok(epoch)
 }
 

@@ -19,7 +19,7 @@ pub(super) fn record_upload_created(
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
     let (mut job, mut file) = uploadable_file(store, command, report.file)?;
-    check_token("upload", &report.upload)?;
+    check_identifier("upload", &report.upload)?;
     let previous = file.upload.clone();
     let current_id = previous.as_ref().map_or("", |upload| &upload.id[..]);
     if current_id == report.upload {
@@ -86,7 +86,7 @@ pub(super) fn record_file_done(
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
     let (mut job, mut file) = uploadable_file(store, command, report.file)?;
-    check_token("etag", &report.etag)?;
+    check_identifier("etag", &report.etag)?;
     if file.stage() == FileStage::Done {
         return Ok(ApplyResult { id: command.id, ..ApplyResult::default() });
     }
@@ -126,7 +126,7 @@ fn uploadable_file(
 }
 
 fn dumped_length(file: &DumpFile) -> u64 {
-    file.meta.as_ref().map_or(0, |dumped| dumped.length)
+    file.meta.as_ref().map_or(0, |meta| meta.length)
 }
 
 fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
@@ -144,7 +144,7 @@ fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refus
     let (count, max) = (report.parts.len(), limits::PARTS_PER_COMMAND_MAX);
     ensure(count <= max, || format!("parts: {count} in one command, the limit is {max}; split the command"))?;
     for part in &report.parts {
-        check_token("etag", &part.etag)?;
+        check_identifier("etag", &part.etag)?;
         ensure((1..=upload.parts).contains(&part.number), || {
             format!("parts: number {} is not in 1 to {}", part.number, upload.parts)
         })?;
@@ -152,7 +152,7 @@ fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refus
     Ok(())
 }
 
-fn check_token(field: &str, text: &str) -> Result<(), Refusal> {
+fn check_identifier(field: &str, text: &str) -> Result<(), Refusal> {
     let max = limits::IDENTIFIER_BYTES_MAX;
     ensure((1..=max).contains(&text.len()), || format!("{field}: {} bytes, must be 1 to {max}", text.len()))
 }

@@ -47,7 +47,7 @@ impl Target {
     }
 
     /// Sends one PUT of a part or a whole object, without retrying, and returns the verbatim ETag.
-    pub(crate) async fn put_part(
+    pub(crate) async fn put_once(
         &self,
         key: &str,
         op: S3Op<'_>,

@@ -12,7 +12,7 @@ use crate::retry::FailureClass;
 
 /// The size limit for an object that is read into memory. The largest is the manifest, which lists at most
 /// about 250,000 files.
-const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+const BUFFERED_OBJECT_BYTES_MAX: u64 = 256 << 20;
 
 /// The metadata of a stored object.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,7 +83,8 @@ impl Target {
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
     /// error](ObjstoreError#request-errors).
     pub async fn get(&self, key: &str) -> Result<Bytes, ObjstoreError> {
-        let customize = |request: Request| Request { response_bytes_max: MANIFEST_BYTES_MAX, ..request };
+        let customize =
+            |request: Request| Request { response_bytes_max: BUFFERED_OBJECT_BYTES_MAX, ..request };
         let response = self.request(S3Op::Get, key, customize).await;
         Ok(response.map_err(|failure| self.to_error(failure, &S3Op::Get, key))?.body)
     }
@@ -229,10 +230,10 @@ impl Target {
     pub async fn get_manifest(&self) -> Result<Manifest, ObjstoreError> {
         match self.head_manifest().await? {
             None => Err(ObjstoreError::NotFound { key: MANIFEST_NAME.to_owned() }),
-            Some(stat) if stat.length > MANIFEST_BYTES_MAX => Err(ObjstoreError::Mismatch {
+            Some(stat) if stat.length > BUFFERED_OBJECT_BYTES_MAX => Err(ObjstoreError::Mismatch {
                 key: MANIFEST_NAME.to_owned(),
                 detail: format!(
-                    "the manifest is {} bytes long, the limit is {MANIFEST_BYTES_MAX}",
+                    "the manifest is {} bytes long, the limit is {BUFFERED_OBJECT_BYTES_MAX}",
                     stat.length
                 ),
             }),

@@ -24,7 +24,7 @@ pub struct FileUpload<'a> {
     pub uploader: &'a Uploader,
     pub job: &'a UploadJob,
     pub file: Arc<dyn LocalFile>,
-    pub hashing: BackgroundHasher,
+    pub hasher: BackgroundHasher,
     pub part_bytes: u64,
     pub events: Arc<dyn UploadEvents>,
 }
@@ -70,8 +70,8 @@ impl FileUpload<'_> {
     /// Uploads the file with a single PUT and returns the object's ETag. The digest is checked first, because
     /// the PUT creates the object immediately.
     pub async fn put_single(&self) -> Result<String, ObjstoreError> {
-        self.hashing.fingerprint().await?.check(self.job)?;
-        let (op, md5) = (S3Op::Put, self.hashing.part_md5(1).await?);
+        self.hasher.fingerprint().await?.check(self.job)?;
+        let (op, md5) = (S3Op::Put, self.hasher.part_md5(1).await?);
         let sent = Box::pin(self.put_with_retries(op, md5, 0, self.job.length)).await;
         let etag = sent.map_err(|failure| self.to_error(failure, &op))?;
         self.check_object().await?;
@@ -162,7 +162,7 @@ impl FileUpload<'_> {
         let mut valid = BTreeMap::new();
         for (number, etag) in found.into_iter().filter(|(number, _)| (1..=self.part_count()).contains(number))
         {
-            if self.hashing.matches_part_etag(number, &etag).await? {
+            if self.hasher.matches_part_etag(number, &etag).await? {
                 valid.insert(number, etag);
             }
         }
@@ -198,13 +198,13 @@ impl FileUpload<'_> {
             Err(PartError::Local(error)) => return Err(error),
         }
         // Parts can be sent before the whole file is hashed, so check its digest before creating the object.
-        self.hashing.fingerprint().await?.check(self.job)?;
+        self.hasher.fingerprint().await?.check(self.job)?;
         self.complete(upload, &etags).await
     }
 
     async fn send_part(&self, upload: &str, number: u32) -> Result<(u32, String), PartError> {
         let (offset, length) = self.part_range(number);
-        let md5 = self.hashing.part_md5(number).await.map_err(PartError::Local)?;
+        let md5 = self.hasher.part_md5(number).await.map_err(PartError::Local)?;
         let sent = Box::pin(self.put_with_retries(S3Op::Part { upload, number }, md5, offset, length)).await;
         let etag = sent.map_err(PartError::Store)?;
         self.events.part_done(number, &etag, length);
@@ -269,7 +269,7 @@ impl FileUpload<'_> {
         let body = body(range, self.uploader.rate.clone(), Arc::clone(&self.events));
         let customize =
             |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
-        let etag = self.uploader.target.put_part(&self.job.key, op, refresh_url, customize).await?;
+        let etag = self.uploader.target.put_once(&self.job.key, op, refresh_url, customize).await?;
         if unquote_etag(&etag) != hex(&md5) {
             let message = format!("the returned ETag {etag:?} is not the MD5 of the data sent");
             return Err(RequestFailure {
@@ -317,13 +317,13 @@ impl FileUpload<'_> {
         &self,
         failure: RequestFailure,
     ) -> Result<AttemptOutcome, ObjstoreError> {
-        let etag = self.uploader.existing_etag(self.job, &self.hashing).await?;
+        let etag = self.uploader.existing_etag(self.job, &self.hasher).await?;
         Ok(etag.map_or(AttemptOutcome::UploadLost(failure), AttemptOutcome::Completed))
     }
 
     /// Checks that the object exists with the expected size and ETag.
     async fn check_object(&self) -> Result<(), ObjstoreError> {
-        if self.uploader.existing_etag(self.job, &self.hashing).await?.is_some() {
+        if self.uploader.existing_etag(self.job, &self.hasher).await?.is_some() {
             return Ok(());
         }
         let detail = "the uploaded object is missing or has the wrong size or ETag".to_owned();

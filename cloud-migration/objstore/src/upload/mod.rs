@@ -202,11 +202,11 @@ impl Uploader {
         let part_bytes = self.part_bytes(job);
         let opened = self.files.open(&job.path);
         let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
-        let hashing = BackgroundHasher::start(file.clone(), job, part_bytes)?;
-        if let Some(etag) = self.existing_etag(job, &hashing).await? {
+        let hasher = BackgroundHasher::start(file.clone(), job, part_bytes)?;
+        if let Some(etag) = self.existing_etag(job, &hasher).await? {
             return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
         }
-        let upload = file_upload::FileUpload { uploader: self, job, file, hashing, part_bytes, events };
+        let upload = file_upload::FileUpload { uploader: self, job, file, hasher, part_bytes, events };
         let (etag, reused_bytes) = if self.is_multipart(job) {
             Box::pin(upload.put_multipart()).await?
         } else {
@@ -235,11 +235,11 @@ impl Uploader {
     async fn existing_etag(
         &self,
         job: &UploadJob,
-        hashing: &BackgroundHasher,
+        hasher: &BackgroundHasher,
     ) -> Result<Option<String>, ObjstoreError> {
         let stat = self.target.head(&job.key).await?;
         let Some(stat) = stat.filter(|stat| stat.length == job.length) else { return Ok(None) };
-        let fingerprint = hashing.fingerprint().await?;
+        let fingerprint = hasher.fingerprint().await?;
         fingerprint.check(job)?;
         Ok(fingerprint.matches_object_etag(&stat.etag).then_some(stat.etag))
     }

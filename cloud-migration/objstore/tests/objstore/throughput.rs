@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::support::seaweed::Seaweed;
 use crate::support::{BUCKET, MIB, open_bucket, random_bytes, recorder};
 use flotilla_dump::{
-    Codec, Digest, DumpReader, DumpWriter, FORMAT, FileHeader, Position, RowKind, RowRef, ShardFacts,
+    Codec, Digest, DumpReader, DumpWriter, FORMAT, FileHeader, Position, RowKind, RowRef, ShardMetadata,
 };
 use flotilla_objstore::{RequestOptions, Target, UploadJob, UploadLimits, Uploader};
 use tokio_util::sync::CancellationToken;
@@ -42,7 +42,7 @@ fn header(codec: Codec) -> FileHeader {
         end: None,
         codec,
         block_bytes: FileHeader::BLOCK_BYTES,
-        facts: ShardFacts::default(),
+        facts: ShardMetadata::default(),
     }
 }
 

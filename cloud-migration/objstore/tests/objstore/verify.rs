@@ -9,7 +9,7 @@ use crate::support::proxy::Fault;
 use crate::support::{MODES, Mode, open, recorder};
 use flotilla_dump::{
     Codec, DumpWriter, FORMAT, FileHeader, MANIFEST_NAME, Manifest, ManifestFile, Position, RowKind, RowRef,
-    ShardFacts, Sums,
+    ShardMetadata, Sums,
 };
 use flotilla_objstore::{
     DumpItem, NoopVerifyEvents, ObjstoreError, Target, UploadJob, UploadLimits, Uploader, VerifyEvents,
@@ -40,7 +40,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
         end: None,
         codec: Codec::Zstd,
         block_bytes: 20_000,
-        facts: ShardFacts::default(),
+        facts: ShardMetadata::default(),
     };
     let mut writer = DumpWriter::new(Vec::new(), key(shard), header).unwrap();
     for number in 0..3_000_u32 {
@@ -373,7 +373,7 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     assert_eq!(target.abort_empty_uploads("m1-a1").await.unwrap(), 1);
     target.create_upload(&key(2), 1).await.unwrap();
     let orphans = target.find_orphans(&BTreeSet::new()).await.unwrap();
-    assert_eq!((orphans.uploads.len(), orphans.spared.len()), (2, 1), "{orphans:?}");
+    assert_eq!((orphans.uploads.len(), orphans.skipped.len()), (2, 1), "{orphans:?}");
     target.delete_orphans(&orphans).await.unwrap();
     let remaining = target.list_uploads("").await.unwrap();
     assert_eq!(remaining.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);

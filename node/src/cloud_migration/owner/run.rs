@@ -165,7 +165,7 @@ impl FailingTasks {
 }
 
 fn is_thaw(task: &OwnerTask) -> bool {
-    matches!(task, OwnerTask::Compensate(compensation) if compensation.undo() == CompensationKind::Thaw)
+    matches!(task, OwnerTask::Compensate(compensation) if compensation.kind() == CompensationKind::Thaw)
 }
 
 impl OwnerLoop {
@@ -173,7 +173,7 @@ impl OwnerLoop {
         let mut lease = interval(RENEW_INTERVAL);
         let (mut renewals, mut renewed) = (FuturesUnordered::new(), Instant::now());
         let monitor = WorkerMonitor::new(self.owner.clone());
-        let mut progress = replicas.controller().map(|group| group.watch());
+        let mut raft_state = replicas.controller().map(|group| group.watch());
         loop {
             let Some(job) = leader_job(replicas, self.owner.id) else { return };
             if job.epoch() != self.owner.epoch {
@@ -218,7 +218,7 @@ impl OwnerLoop {
                 Some((task, outcome)) = self.running.next() => {
                     self.on_task_finished(&job, task, outcome).await;
                 }
-                () = wait_for_change(&mut progress) => {}
+                () = wait_for_change(&mut raft_state) => {}
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
@@ -316,14 +316,14 @@ impl OwnerLoop {
 }
 
 async fn wait_for_change(
-    progress: &mut Option<tokio::sync::watch::Receiver<flotilla_raft_store::RaftState>>,
+    raft_state: &mut Option<tokio::sync::watch::Receiver<flotilla_raft_store::RaftState>>,
 ) {
-    let is_closed = match progress {
-        Some(progress) => progress.changed().await.is_err(),
+    let is_closed = match raft_state {
+        Some(raft_state) => raft_state.changed().await.is_err(),
         None => true,
     };
     if is_closed {
-        *progress = None;
+        *raft_state = None;
         std::future::pending::<()>().await;
     }
 }

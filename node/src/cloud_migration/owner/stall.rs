@@ -64,8 +64,8 @@ impl StallDetector {
 
 fn stall_timeout(job: &Job, is_planning: bool, status: &GetWorkerStatusResponse) -> Duration {
     let options = job.options.clone().unwrap_or_default().with_defaults();
-    let held = status.groups.iter().fold(0, |sum, held| held.bytes.saturating_add(sum));
-    let planning_seconds = if is_planning { held / PLAN_BYTES_PER_SECOND } else { 0 };
+    let hosted = status.groups.iter().fold(0, |sum, hosted| hosted.bytes.saturating_add(sum));
+    let planning_seconds = if is_planning { hosted / PLAN_BYTES_PER_SECOND } else { 0 };
     // With a rate limit, the dumper sleeps for a long time after one large row.
     let rate_limit_seconds = (VALUE_BYTES_MAX as u64).checked_div(options.dump_bytes_per_second).unwrap_or(0);
     Duration::from_millis(options.node_timeout_ms.saturating_mul(STALL_TIMEOUT_FACTOR))

@@ -121,7 +121,7 @@ impl JobOwner {
             OwnerTask::Start => Box::pin(self.prepare(job, waited)),
             OwnerTask::PinConfig => Box::pin(self.pin_config(job, waited)),
             OwnerTask::Freeze(gid) => Box::pin(self.freeze(job, *gid, waited)),
-            OwnerTask::VerifyFreeze(gid) => Box::pin(self.prove(job, *gid)),
+            OwnerTask::VerifyFreeze(gid) => Box::pin(self.verify_freeze(job, *gid)),
             OwnerTask::Assign(gid) => Box::pin(self.assign(job, *gid, 0)),
             OwnerTask::Advance(JobState::Upload) => Box::pin(self.upload_plan(job, waited)),
             OwnerTask::Advance(state) => Box::pin(self.advance(*state)),
@@ -242,7 +242,7 @@ impl JobOwner {
         freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await
     }
 
-    async fn prove(&self, job: &Job, gid: u64) -> TaskOutcome {
+    async fn verify_freeze(&self, job: &Job, gid: u64) -> TaskOutcome {
         let (Some(job_freeze), Some(group)) = (job.freeze, job.group(gid)) else {
             return TaskOutcome::Retry("the job has no freeze for this group".to_owned());
         };
@@ -250,10 +250,10 @@ impl JobOwner {
             return TaskOutcome::Retry(format!("group {gid} has not acknowledged the freeze"));
         };
         let config = ConfigNum(job_freeze.config);
-        match freeze::prove(&self.peers, GroupId(gid), config, job_freeze.id, ack).await {
+        match freeze::verify(&self.peers, GroupId(gid), config, job_freeze.id, ack).await {
             Ok(true) => {
-                let proven = Kind::FreezeVerified(GroupRef { gid });
-                self.propose(proven).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
+                let verified = Kind::FreezeVerified(GroupRef { gid });
+                self.propose(verified).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
             }
             Ok(false) => {
                 let message = format!(
@@ -324,7 +324,7 @@ impl JobOwner {
     }
 
     async fn compensate(&self, job: &Job, compensation: &Compensation, waited: Duration) -> TaskOutcome {
-        let result = match compensation.undo() {
+        let result = match compensation.kind() {
             CompensationKind::Thaw => self.thaw(job, compensation.id).await,
             CompensationKind::CleanStore => {
                 self.clean_up_target(job).await.map_err(|error| error.to_string())
@@ -343,7 +343,7 @@ impl JobOwner {
                 "cannot confirm the thaw; the group will thaw itself when its freeze lease expires"
             );
         }
-        let done = CompensationDone { undo: compensation.undo, id: compensation.id, thaw_unconfirmed };
+        let done = CompensationDone { kind: compensation.kind, id: compensation.id, thaw_unconfirmed };
         self.propose(Kind::CompensationDone(done)).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 
@@ -355,7 +355,7 @@ impl JobOwner {
         }
         let thawed = freeze::thaw(&self.peers, GroupId(gid), ConfigNum(config), job_freeze.id).await;
         thawed.map_err(|reason| reason.to_string())?;
-        if self.env.faults.fires(failpoint::LATE_FREEZE) {
+        if self.env.failpoints.fires(failpoint::LATE_FREEZE) {
             sleep(LATE_FREEZE_DELAY).await;
             let refused = self.request_freeze(job, gid, job_freeze).await;
             tracing::debug!(gid, ?refused, "failpoint resent a freeze after its thaw");
@@ -395,7 +395,7 @@ impl JobOwner {
 /// By then the group's freeze lease has expired, or will expire when the group comes back. Retrying forever
 /// would block joins, leaves and moves, which wait for all thaws.
 fn is_freeze_lease_expired(compensation: &Compensation, waited: Duration) -> bool {
-    compensation.undo() == CompensationKind::Thaw && waited >= 2 * FREEZE_LEASE
+    compensation.kind() == CompensationKind::Thaw && waited >= 2 * FREEZE_LEASE
 }
 
 pub(super) fn job_failure(code: &str, job: &Job, message: String, retryable: bool) -> JobFailure {

@@ -36,7 +36,7 @@ impl Importer {
     /// # Errors
     /// Fails if the file cannot be read, or a group is unreachable or refuses a batch.
     #[cfg(test)]
-    pub async fn import_file<P: super::ChunkSource>(
+    pub async fn import_file<P: super::DumpItemSource>(
         &self,
         index: u32,
         file: &ManifestFile,

@@ -141,7 +141,7 @@ impl From<JobRpcError> for RestoreError {
 }
 
 /// A stream of the items of one dump file: its header, its blocks of rows, and its end marker.
-pub trait ChunkSource: Send {
+pub trait DumpItemSource: Send {
     /// Returns the next item, or `None` after the last one.
     ///
     /// # Errors
@@ -149,7 +149,7 @@ pub trait ChunkSource: Send {
     fn next(&mut self) -> impl Future<Output = Result<Option<DumpItem>, ObjstoreError>> + Send;
 }
 
-impl ChunkSource for DumpStream {
+impl DumpItemSource for DumpStream {
     async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         Self::next(self).await
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_dump::{Block, ManifestFile, RowKind, ShardFacts};
+use flotilla_dump::{Block, ManifestFile, RowKind, ShardMetadata};
 use flotilla_objstore::DumpItem;
 use flotilla_proto::kv_v1::Row;
 use flotilla_shardkv::api::RowKind as KvRowKind;
@@ -15,7 +15,7 @@ use flotilla_types::{GroupId, ShardId, shard_of_key};
 use prost::Message;
 
 use super::importer::Importer;
-use super::{ChunkSource, RestoreError};
+use super::{DumpItemSource, RestoreError};
 
 /// The version of the rules that determine batch boundaries. Increment it whenever they change: shards track
 /// their progress by batch index, so a restore must not be resumed with different boundaries.
@@ -47,7 +47,7 @@ pub(super) struct Repartitioner<'r> {
     shards: u32,
     buffers: BTreeMap<ShardId, ShardBuffer>,
     buffered_bytes: usize,
-    facts: ShardFacts,
+    facts: ShardMetadata,
     /// Whether all data rows have been read. Only session rows follow them.
     in_sessions: bool,
 }
@@ -83,7 +83,7 @@ impl<'r> Repartitioner<'r> {
             shards: importer.shard_count(),
             buffers,
             buffered_bytes: 0,
-            facts: ShardFacts::default(),
+            facts: ShardMetadata::default(),
             in_sessions: false,
         }))
     }
@@ -94,13 +94,13 @@ impl<'r> Repartitioner<'r> {
         self.buffers.values().nth(self.buffers.len() / 2).map(|buffer| buffer.gid)
     }
 
-    /// Reads the file from `chunks`, and commits every batch that the shards have not imported yet.
+    /// Reads the file from `items`, and commits every batch that the shards have not imported yet.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
-    pub async fn import(mut self, mut chunks: impl ChunkSource) -> Result<(), RestoreError> {
-        while let Some(chunk) = chunks.next().await? {
-            match chunk {
+    pub async fn import(mut self, mut items: impl DumpItemSource) -> Result<(), RestoreError> {
+        while let Some(item) = items.next().await? {
+            match item {
                 DumpItem::Header(header) => self.facts = header.facts,
                 DumpItem::Rows(block) => self.add_block(block).await?,
                 // The file is verified only at its end, so only now can the last batches be marked as such.

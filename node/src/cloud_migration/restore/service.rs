@@ -173,7 +173,7 @@ async fn checksum_page(
     let group = group.clone();
     let checksum = dumper::run_blocking(move || {
         group.with_scan_view(|machine, rows| {
-            if machine.restoring_id() != restore {
+            if machine.open_restore_id() != restore {
                 return Err(Reply::refused(Code::OutDated, "this restore is not open in this group"));
             }
             checksum_rows(machine, rows, page)

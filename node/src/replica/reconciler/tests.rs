@@ -7,7 +7,8 @@ use flotilla_env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Peer, ReplicaId, Role, Store, StoreOptions};
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, Hints, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
+    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, PerformanceHints, StateMachine, Txn, Wire,
+    WireError,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -43,7 +44,7 @@ impl Wire for Command {
     }
 }
 
-impl Hints<Command, ()> for Counter {}
+impl PerformanceHints<Command, ()> for Counter {}
 
 impl StateMachine for Counter {
     type Options = ();

@@ -72,7 +72,7 @@ pub(crate) async fn send(
         return Err(storage_error(error).into());
     }
     if sent.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss) {
-        snapshot_progress.refused.notify_one();
+        snapshot_progress.rejected_as_corrupt.notify_one();
     }
     let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
     let vote = reply.vote.ok_or_else(|| network_error("a snapshot reply without a vote"))?;

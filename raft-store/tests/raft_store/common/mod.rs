@@ -48,7 +48,7 @@ impl Node {
     /// Like [`Node::start`], with the given store options.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
         let (n, env) =
-            (store.node.get(), Environment { faults: Failpoints::probes_only(), ..Environment::real() });
+            (store.node.get(), Environment { failpoints: Failpoints::probes_only(), ..Environment::real() });
         let store = Store::open(store, &env).expect("store");
         let address =
             address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::allocate()));

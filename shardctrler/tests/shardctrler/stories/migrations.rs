@@ -99,7 +99,7 @@ fn parse_job_command(name: &str, args: &mut ArgumentConsumer<'_>) -> ParseResult
                 other => return Err(format!("unknown compensation kind {other}").into()),
             };
             Kind::CompensationDone(CompensationDone {
-                undo: undo.into(),
+                kind: undo.into(),
                 id: required_arg(args)?,
                 thaw_unconfirmed: false,
             })

@@ -12,8 +12,8 @@ use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{Chunk, Command, Query, QueryResult, Reply, TransferReply, WriteId};
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, Hints, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch,
-    shard_of_key,
+    Engine, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+    WriteBatch, shard_of_key,
 };
 
 /// One replica: a state machine and its in-memory engine.
@@ -262,7 +262,7 @@ impl TestCluster {
             bytes_max: self.chunk_bytes,
         };
         match source.query(query) {
-            QueryResult::Transfer(answer) => answer,
+            QueryResult::Transfer(reply) => reply,
             other => panic!("expected a transfer: {other:?}"),
         }
     }
@@ -281,9 +281,9 @@ impl TestCluster {
         let Some(index) = self.groups.iter().position(|group| group.leader.kv.gid() == from) else {
             return TransferReply::NotReady;
         };
-        let answer = self.query_transfer(&self.groups[index].leader, action);
-        if answer != TransferReply::NeedsSeal {
-            return answer;
+        let reply = self.query_transfer(&self.groups[index].leader, action);
+        if reply != TransferReply::NeedsSeal {
+            return reply;
         }
         self.groups[index].commit(Kind::Seal(seal));
         self.query_transfer(&self.groups[index].leader, action)
@@ -301,9 +301,9 @@ impl TestCluster {
             Action::FetchConfig { num } => Outcome::Config(self.configs.get(num.get() as usize).cloned()),
             Action::Pull { from, .. } => Outcome::Transfer(self.serve_transfer(*from, action)),
             Action::DeleteAtSource { shard, config, from } => {
-                let at = MoveId { shard: shard.get(), config: config.get() };
+                let move_id = MoveId { shard: shard.get(), config: config.get() };
                 let Some(source) = self.group(*from) else { return Outcome::Nothing };
-                let reply = source.commit(Kind::DeleteShards(at));
+                let reply = source.commit(Kind::DeleteShards(move_id));
                 if reply.is_outcome() { Outcome::SourceDeleted } else { Outcome::Nothing }
             }
             Action::Report { .. } => Outcome::Reported,

@@ -83,7 +83,7 @@ pub struct MovePlan {
     /// move.
     pub cooldown: Duration,
     /// Whether an earlier run has prefilled the shard.
-    pub filled: bool,
+    pub prefilled: bool,
     /// An id that distinguishes this process's values from those of earlier runs.
     pub run_id: u32,
     /// The timeout for connecting to the cluster.
@@ -179,7 +179,7 @@ impl ShardMover {
         let client = connect(plan).await?;
         let shard = shard_of_key(TAG.as_bytes(), client.registry().shards);
         let groups = pick_two_groups(&client)?;
-        if !plan.filled {
+        if !plan.prefilled {
             fill(&client, TAG, plan.fill_spec(), log).await?;
         }
         let memory = ResourceSampler::start(&plan.endpoints).map(|sampler| (sampler.reset(), sampler));

@@ -227,7 +227,7 @@ impl ProberState {
     async fn write_loop(self: Arc<Self>, id: u32) {
         let rng = Rng::new(u64::from(id)).fork("prober", 7);
         let mut seq = 0;
-        while let Some(intended) = self.pacer.next().await {
+        while let Some(due) = self.pacer.next().await {
             seq += 1;
             let tag = WriteTag { key: self.sample_key(&rng), client: id, seq };
             let (key, value) = (self.keys.name(tag.key), self.values.encode(tag));
@@ -239,7 +239,7 @@ impl ProberState {
                 Ok(written) => {
                     self.owner.lock().record_ack(written.gid, now);
                     self.group_gaps.lock().record_ack(written.gid, now);
-                    recorder.record_success(id as usize, intended.elapsed(), now);
+                    recorder.record_success(id as usize, due.elapsed(), now);
                     WriteOutcome::Acked
                 }
                 Err(error) => {

@@ -238,7 +238,7 @@ mod tests {
             other_rate: 1.0,
             value_bytes: 16,
             cooldown: Duration::from_secs(1),
-            filled: true,
+            prefilled: true,
             run_id: 0,
             connect_timeout: Duration::ZERO,
         };

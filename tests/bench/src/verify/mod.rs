@@ -14,13 +14,13 @@
 //! that the value has the right length and belongs to the key. This is weaker than linearizability: two reads
 //! may disagree on the order of concurrent writes without being caught. `flotilla-checker` checks that.
 
+mod appends;
 mod findings;
-mod lists;
 mod registers;
 mod watched_keys;
 
+pub use appends::AppendVerifier;
 pub use findings::Findings;
-pub use lists::AppendVerifier;
 pub use registers::RegisterVerifier;
 
 /// The outcome of a write, as its client saw it.

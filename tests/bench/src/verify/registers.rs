@@ -135,8 +135,8 @@ impl Register {
             return;
         }
         let newest_acked_start = self.newest_acked_start;
-        let is_visible = |end: u64| end >= newest_acked_start || end + RETENTION_NS >= now;
-        self.writes.retain(|_, end| end.is_none_or(is_visible));
+        let is_retained = |end: u64| end >= newest_acked_start || end + RETENTION_NS >= now;
+        self.writes.retain(|_, end| end.is_none_or(is_retained));
         // Doubling the threshold keeps the amortized cost per write constant.
         self.prune_threshold = self.writes.len() * 2;
     }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::trace::{DISK_SYSCALLS, Tracer};
 use super::{FaultClass, InjectedFault};
-use crate::node::watch::ClusterStatus;
+use crate::node::poller::ClusterStatus;
 use crate::run::context::RunContext;
 
 /// How long to wait for a leader to purge log entries that the killed node lacks.
@@ -40,7 +40,7 @@ pub(super) async fn kill_at_syscall(
     ctx.nodes.allow_exit(node);
     let tracer = Tracer::attach(pid, calls, &inject_spec, process.spec().dir.join("strace")).await?;
     let hits = ctx.hold_fault(Duration::ZERO, async || Ok(tracer.injected_count())).await;
-    let last_syscall = tracer.last_syscall();
+    let last_syscall = tracer.killed_syscall();
     if tracer.detach().await?.max(hits?) == 0 {
         // No thread made enough calls before the timeout.
         ctx.nodes.forbid_exit(node);

@@ -71,7 +71,7 @@ impl Tracer {
     }
 
     /// Returns the strace line of the call at which the process was killed.
-    pub fn last_syscall(&self) -> String {
+    pub fn killed_syscall(&self) -> String {
         // strace prints `= ?` for a call that never returned.
         self.read_output().lines().find(|line| line.ends_with("= ?")).unwrap_or_default().to_owned()
     }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-use super::topology::Network;
+use super::network::Network;
 use crate::host::command::run;
 
 /// The action applied to matching packets.

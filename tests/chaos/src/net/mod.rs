@@ -15,10 +15,10 @@
 pub(crate) mod filter;
 pub(crate) mod link_faults;
 pub(crate) mod netns;
+pub(crate) mod network;
 mod peer_process;
 pub(crate) mod proxy;
 mod pump;
-pub(crate) mod topology;
 
 /// The id that stands for all clients as one end of a link. Node ids start at 1.
 pub(crate) const CLIENTS: u64 = 0;

@@ -14,10 +14,10 @@ use crate::host::cleanup::RunTag;
 use crate::host::command::run;
 
 /// A closure to run inside a namespace.
-type Job = Box<dyn FnOnce() + Send>;
+type NamespaceTask = Box<dyn FnOnce() + Send>;
 
 /// The capacity of a namespace's job queue. Jobs take microseconds, but all clients may connect at once.
-const QUEUED_JOBS_MAX: usize = 1024;
+const QUEUED_TASKS_MAX: usize = 1024;
 
 /// The /24 subnet of a run. It is derived from the pid, so that concurrent runs are unlikely to conflict.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ impl Subnet {
 #[derive(Clone, Debug)]
 pub(crate) struct NetNamespace {
     name: String,
-    jobs: mpsc::SyncSender<Job>,
+    jobs: mpsc::SyncSender<NamespaceTask>,
 }
 
 impl NetNamespace {
@@ -103,10 +103,10 @@ fn bridge_name(tag: &RunTag) -> String {
 }
 
 /// Spawns a thread that enters the namespace and runs jobs until all senders are dropped.
-fn spawn_namespace_thread(name: &str) -> Result<mpsc::SyncSender<Job>> {
+fn spawn_namespace_thread(name: &str) -> Result<mpsc::SyncSender<NamespaceTask>> {
     let path = PathBuf::from("/run/netns").join(name);
     let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-    let (sender, jobs) = mpsc::sync_channel::<Job>(QUEUED_JOBS_MAX);
+    let (sender, jobs) = mpsc::sync_channel::<NamespaceTask>(QUEUED_TASKS_MAX);
     let (entered, receiver) = mpsc::sync_channel(1);
     let work = move || {
         let moved = move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network));

@@ -7,8 +7,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::link_faults::{LinkFault, Links};
+use super::network::{Network, NodeAddresses};
 use super::pump::{LinkPair, relay};
-use super::topology::{Network, NodeAddresses};
 
 /// The proxy of one node.
 #[derive(Debug)]

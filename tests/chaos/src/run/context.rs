@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::recorder::HistoryRecorder;
 use crate::host::cleanup::RunTag;
-use crate::node::fleet::{EnvVars, NodeSet};
+use crate::node::node_set::{EnvVars, NodeSet};
+use crate::node::poller::ClusterStatus;
 use crate::node::status_client;
-use crate::node::watch::ClusterStatus;
 
 /// How long a fault may be extended while there is no evidence that it took effect.
 const HOLD_EXTENSION_MAX: Duration = Duration::from_secs(15);

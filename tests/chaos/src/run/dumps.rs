@@ -47,16 +47,16 @@ pub(super) async fn read(requested: &RequestedMigration, credentials: &Path) -> 
         ..DumpContents::default()
     };
     for file in &manifest.files {
-        let mut chunks = target.read_file(file);
-        while let Some(chunk) = chunks.next().await? {
-            add_chunk(&mut dump, chunk).map_err(|reason| anyhow!("{}: {reason}", file.key))?;
+        let mut items = target.read_file(file);
+        while let Some(item) = items.next().await? {
+            add_item(&mut dump, item).map_err(|reason| anyhow!("{}: {reason}", file.key))?;
         }
     }
     Ok(dump)
 }
 
-fn add_chunk(dump: &mut DumpContents, chunk: DumpItem) -> Result<(), String> {
-    match chunk {
+fn add_item(dump: &mut DumpContents, item: DumpItem) -> Result<(), String> {
+    match item {
         DumpItem::Header(header) => dump.add_counter(header.shard, header.facts.counter),
         DumpItem::Rows(block) => {
             let mut rows = block.rows.into_iter().filter(|row| row.kind == RowKind::Data);

@@ -11,8 +11,8 @@ use flotilla_workload::{OpMix, Workload, WorkloadContext, WorkloadOptions, final
 use tokio::time::{Instant, sleep};
 
 use super::context::RunContext;
+use crate::node::poller::StatusPoller;
 use crate::node::resources::ResourceUsage;
-use crate::node::watch::StatusPoller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The first client ids of the final writers and the final readers.

@@ -69,7 +69,7 @@ pub(crate) async fn run(
         run_dir: cluster.dir,
         violations: ctx.recorder.violations(),
         verdicts: checked.verdicts,
-        service: availability,
+        availability,
         load_stats,
         admin_changes: admin_changes.values().sum(),
         migrations,
@@ -99,8 +99,8 @@ async fn run_workload(
     cluster: &RunningCluster,
 ) -> Result<WorkloadResults> {
     let RunningCluster { ctx, client_factory, poller, baseline_usage: usage, .. } = cluster;
-    let load = Workload::start(params.load_plan(options), client_factory);
-    let admins = options.moves.then(|| AdminWorkload::start(params.admin_plan(options), client_factory));
+    let load = Workload::start(params.workload_options(options), client_factory);
+    let admins = options.moves.then(|| AdminWorkload::start(params.admin_options(options), client_factory));
     load.wait_for_acks(50, setup::BOOTSTRAP_TIMEOUT).await?;
     // Measure the baseline throughput before faults start and before migrations freeze writes.
     sleep(availability::BASELINE_DURATION).await;

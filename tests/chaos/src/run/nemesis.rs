@@ -29,7 +29,7 @@ const OVERTIME_MAX: Duration = Duration::from_secs(600);
 /// A skipped class keeps its priority at first, because its nodes may only have been claimed by another
 /// fault. It must lose it eventually: on three nodes, `partition_ring` never applies and would starve all
 /// other network faults.
-const SKIPS_PER_TURN: u64 = 3;
+const SKIPS_PER_INJECTION: u64 = 3;
 
 /// Injects episodes of faults until a deadline.
 pub(crate) struct Nemesis<'a> {
@@ -122,7 +122,7 @@ impl Nemesis<'_> {
         let count_of =
             |counts: &BTreeMap<FaultClass, u64>, class: &FaultClass| counts.get(class).copied().unwrap_or(0);
         classes.sort_by_key(|class| {
-            count_of(&self.injected, class) + count_of(&self.skipped, class) / SKIPS_PER_TURN
+            count_of(&self.injected, class) + count_of(&self.skipped, class) / SKIPS_PER_INJECTION
         });
         let mut picked: BTreeMap<FaultFamily, FaultClass> = BTreeMap::new();
         for class in classes {

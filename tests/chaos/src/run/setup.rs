@@ -21,10 +21,10 @@ use crate::ChaosOptions;
 use crate::faults::FaultClass;
 use crate::host::capabilities::{Capability, HostCapabilities, noop_fsync_library};
 use crate::host::cleanup::RunTag;
-use crate::net::topology::Network;
-use crate::node::fleet::{NodeSet, NodeSetOptions};
+use crate::net::network::Network;
+use crate::node::node_set::{NodeSet, NodeSetOptions};
+use crate::node::poller::{ClusterStatus, StatusPoller};
 use crate::node::resources::ResourceUsage;
-use crate::node::watch::{ClusterStatus, StatusPoller};
 
 /// How long a new cluster may take to start serving.
 pub(crate) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ impl RunParams {
             ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 256 * 1024])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
-        let groups = (1..=options.groups + 1).map(|gid| (gid, members(gid, options.nodes))).collect();
+        let groups = (1..=options.groups + 1).map(|gid| (gid, group_nodes(gid, options.nodes))).collect();
         Self {
             shards: u32::try_from(rng.within(4..24)).unwrap_or(8),
             groups,
@@ -125,7 +125,7 @@ impl RunParams {
 
     /// Returns the options of the client workload. Clients run in a closed loop, and there is about one key
     /// per client, so that their operations conflict.
-    pub fn load_plan(&self, options: &ChaosOptions) -> WorkloadOptions {
+    pub fn workload_options(&self, options: &ChaosOptions) -> WorkloadOptions {
         WorkloadOptions {
             clients: options.clients,
             append_keys: 2,
@@ -138,7 +138,7 @@ impl RunParams {
     }
 
     /// Returns the options of the admin workload.
-    pub fn admin_plan(&self, options: &ChaosOptions) -> AdminOptions {
+    pub fn admin_options(&self, options: &ChaosOptions) -> AdminOptions {
         // The weights of joins, leaves, moves and other operations (replica changes, leader transfers, drains
         // and cancelled moves). The last weight is low because the faults that destroy a disk cannot run
         // during a replica change.
@@ -157,7 +157,7 @@ impl RunParams {
 }
 
 /// Returns the nodes of group `gid`: three consecutive nodes starting at node `gid`, wrapping around.
-fn members(gid: u64, nodes: u64) -> Vec<u64> {
+fn group_nodes(gid: u64, nodes: u64) -> Vec<u64> {
     (0..REPLICAS.min(nodes)).map(|at| (gid - 1 + at) % nodes + 1).collect()
 }
 
@@ -285,9 +285,9 @@ mod tests {
 
     #[test]
     fn groups_are_spread_over_nodes() {
-        assert_eq!(members(1, 5), [1, 2, 3]);
-        assert_eq!(members(4, 5), [4, 5, 1]);
-        assert_eq!(members(2, 3), [2, 3, 1]);
-        assert_eq!(members(1, 1), [1]);
+        assert_eq!(group_nodes(1, 5), [1, 2, 3]);
+        assert_eq!(group_nodes(4, 5), [4, 5, 1]);
+        assert_eq!(group_nodes(2, 3), [2, 3, 1]);
+        assert_eq!(group_nodes(1, 1), [1]);
     }
 }

@@ -17,11 +17,11 @@ use flotilla_workload::HistorySink;
 
 use super::availability;
 use super::recorder::HistoryRecorder;
-use crate::node::fleet::NodeSet;
+use crate::node::node_set::NodeSet;
 
 /// The target number of operations to check at a time, which takes a few GB of memory. A shard is never
 /// split, so a part can be larger.
-const BATCH_OPS_MAX: u64 = 2_000_000;
+const PART_OPS_TARGET: u64 = 2_000_000;
 
 /// A summary of the checks that ran.
 pub(crate) struct CheckSummary {
@@ -42,7 +42,7 @@ pub(crate) fn check_run(
     let mut checked = count_checks(&observations);
     let mut violations = check_invariants(observations);
     let op_counts = recorder.op_counts();
-    let parts = u32::try_from(op_counts.total.div_ceil(BATCH_OPS_MAX)).unwrap_or(u32::MAX);
+    let parts = u32::try_from(op_counts.total.div_ceil(PART_OPS_TARGET)).unwrap_or(u32::MAX);
     let mut results = CheckerResults::compute(recorder, shards, dumps, parts)?;
     violations.append(&mut results.violations);
     violations.extend(non_vacuity::check(

@@ -98,10 +98,10 @@ impl Generator {
             let shard = self.rng.index(self.shape.shards as usize);
             self.store.move_shard(shard);
         }
-        let Some((key, is_log)) = self.pick_key(number) else {
+        let Some((key, is_append_only)) = self.pick_key(number) else {
             return self.schedule(self.now + LATENCY_NS_MAX, Step::Call { client });
         };
-        let action = self.pick_action(&key, is_log, number);
+        let action = self.pick_action(&key, is_append_only, number);
         let outcome = self.pick_outcome();
         let applies_ns = self.now + 1 + self.rng.below(LATENCY_NS_MAX);
         let returns_ns = if outcome == PlannedOutcome::Unknown {
@@ -136,17 +136,17 @@ impl Generator {
     /// key with the anomaly, which must not be overwritten.
     fn pick_key(&mut self, number: usize) -> Option<(ByteString, bool)> {
         let at = self.rng.index(self.shape.keys);
-        let is_log = at < self.shape.append_only_keys;
+        let is_append_only = at < self.shape.append_only_keys;
         let generation = number / (self.shape.keys * self.shape.operations_per_key).max(1);
-        let key = if is_log { format!("log-{at}") } else { format!("key-{generation}-{at}") };
+        let key = if is_append_only { format!("log-{at}") } else { format!("key-{generation}-{at}") };
         let key = ByteString::from(key);
-        (self.broken_key.as_ref() != Some(&key)).then_some((key, is_log))
+        (self.broken_key.as_ref() != Some(&key)).then_some((key, is_append_only))
     }
 
-    fn pick_action(&mut self, key: &ByteString, is_log: bool, number: usize) -> Action {
+    fn pick_action(&mut self, key: &ByteString, is_append_only: bool, number: usize) -> Action {
         let token = ByteString::from(format!("{number};"));
         let roll = self.rng.below(100);
-        if is_log {
+        if is_append_only {
             let is_short = self.store.rows.get(key).is_none_or(|row| row.value.len() < 1000);
             let reads = if is_short { 30 } else { 1 };
             return if roll < reads { Action::Get } else { Action::Append { value: token } };

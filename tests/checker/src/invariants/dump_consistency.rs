@@ -248,7 +248,7 @@ fn check_row(dump: &DumpContents, key: &ByteString, operations: &[&Operation]) -
         (None, None) => None,
         (None, Some(_)) => Some(format!("{key} is in the dump but was not written before the cut")),
         (Some((_, write)), None) => {
-            leaves_row(write).then(|| format!("{key} is missing after {}", describe_op(write)))
+            key_exists_after(write).then(|| format!("{key} is missing after {}", describe_op(write)))
         }
         (Some((_, write)), Some((version, value))) => (*version < since || !may_have_written(write, value))
             .then(|| {
@@ -261,7 +261,7 @@ fn check_row(dump: &DumpContents, key: &ByteString, operations: &[&Operation]) -
 }
 
 /// Returns whether the key exists after `write`.
-fn leaves_row(write: &Operation) -> bool {
+fn key_exists_after(write: &Operation) -> bool {
     !matches!(write.action, Action::Delete | Action::Swap { new: None, .. })
 }
 

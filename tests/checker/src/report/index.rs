@@ -89,7 +89,7 @@ pub struct SoakReport {
     /// The hand-maintained table of mutants and how quickly each is detected.
     pub mutants: Option<MarkdownTable>,
     /// The counters whose sum over all runs must not be zero.
-    pub required_probes: Vec<String>,
+    pub required_counters: Vec<String>,
     /// The summed counters of the runs that were summarized by [`RunSummary::from_counts`].
     pub counts: BTreeMap<String, u64>,
     /// The wall-clock time of all runs, if it was measured.
@@ -100,22 +100,22 @@ pub struct SoakReport {
 pub fn index(soak: &SoakReport) -> String {
     let mutants = section("Mutants", "mutants", soak.mutants.as_ref());
     let bugs = section("Bugs found", "bugs", soak.bugs.as_ref());
-    let body = [header(soak), figures(soak), runs(soak), bugs, mutants, probe_sections(soak)];
+    let body = [header(soak), figures(soak), runs(soak), bugs, mutants, counter_sections(soak)];
     document(&soak.title, "", &body.concat())
 }
 
 fn header(soak: &SoakReport) -> String {
     let of = |verdict: RunVerdict| soak.runs.iter().filter(|run| run.verdict == verdict).count() as u64;
     let (failed, inconclusive, missing) =
-        (of(RunVerdict::Failed), of(RunVerdict::Inconclusive), missing_probes(soak).len());
+        (of(RunVerdict::Failed), of(RunVerdict::Inconclusive), missing_counters(soak).len());
     let mut parts =
         vec![format!("{} of {} runs passed", count(of(RunVerdict::Passed)), count(soak.runs.len() as u64))];
     parts.extend((failed > 0).then(|| format!("{} failed", count(failed))));
     parts.extend((inconclusive > 0).then(|| format!("{} inconclusive", count(inconclusive))));
-    parts.extend(
-        (missing > 0)
-            .then(|| format!("{missing} of {} sometimes-assertions never hit", soak.required_probes.len())),
-    );
+    parts
+        .extend((missing > 0).then(|| {
+            format!("{missing} of {} sometimes-assertions never hit", soak.required_counters.len())
+        }));
     let class = if failed > 0 || missing > 0 {
         "red"
     } else if inconclusive > 0 || soak.runs.is_empty() {
@@ -219,7 +219,7 @@ fn link(page: &str) -> String {
 
 /// Sums the counters of all runs. Required counters are included even if they are zero.
 fn sums(soak: &SoakReport) -> BTreeMap<&str, u64> {
-    let mut sums: BTreeMap<&str, u64> = soak.required_probes.iter().map(|name| (&name[..], 0)).collect();
+    let mut sums: BTreeMap<&str, u64> = soak.required_counters.iter().map(|name| (&name[..], 0)).collect();
     for (name, number) in soak.runs.iter().flat_map(|run| &run.counts).chain(&soak.counts) {
         let sum = sums.entry(name).or_default();
         *sum = sum.saturating_add(*number);
@@ -227,13 +227,13 @@ fn sums(soak: &SoakReport) -> BTreeMap<&str, u64> {
     sums
 }
 
-fn missing_probes(soak: &SoakReport) -> Vec<&str> {
+fn missing_counters(soak: &SoakReport) -> Vec<&str> {
     let sums = sums(soak);
-    soak.required_probes.iter().map(|name| &name[..]).filter(|name| sums[name] == 0).collect()
+    soak.required_counters.iter().map(|name| &name[..]).filter(|name| sums[name] == 0).collect()
 }
 
-fn probe_sections(soak: &SoakReport) -> String {
-    let render_probe = |(name, sum): (&str, u64), required: bool| {
+fn counter_sections(soak: &SoakReport) -> String {
+    let render_counter = |(name, sum): (&str, u64), required: bool| {
         let class = match (required, sum) {
             (true, 0) => "red",
             (true, _) => "green",
@@ -246,14 +246,14 @@ fn probe_sections(soak: &SoakReport) -> String {
             name.replace('_', " ")
         )
     };
-    let is_required = |name: &str| soak.required_probes.iter().any(|required| required == name);
+    let is_required = |name: &str| soak.required_counters.iter().any(|required| required == name);
     let (checked, happened): (Vec<_>, Vec<_>) =
         sums(soak).into_iter().partition(|(name, _)| name.starts_with(CHECKED_PREFIX));
     let (required, other): (Vec<_>, Vec<_>) = happened.into_iter().partition(|(name, _)| is_required(name));
     let checked: Vec<_> =
         checked.into_iter().map(|(name, sum)| (&name[CHECKED_PREFIX.len()..], sum)).collect();
     let list = |title: &str, id: &str, probes: Vec<(&str, u64)>, required: bool| {
-        let probes: String = probes.into_iter().map(|probe| render_probe(probe, required)).collect();
+        let probes: String = probes.into_iter().map(|probe| render_counter(probe, required)).collect();
         let list = format!("<h2>{title}</h2><ul class=\"checks probes\" id=\"{id}\">{probes}</ul>");
         if probes.is_empty() { String::new() } else { list }
     };
@@ -302,7 +302,7 @@ mod tests {
             title: "soak test".into(),
             runs: vec![run(1, false), run(2, true)],
             bugs,
-            required_probes: required,
+            required_counters: required,
             ..SoakReport::default()
         };
         let page = index(&soak);
@@ -333,7 +333,7 @@ mod tests {
         let elapsed = Some(Duration::from_secs(30));
         let page = index(&SoakReport {
             runs: vec![passed, idle],
-            required_probes: required,
+            required_counters: required,
             counts,
             elapsed,
             ..SoakReport::default()

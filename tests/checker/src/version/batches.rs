@@ -24,11 +24,11 @@ pub(super) fn check<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
     if batches.is_empty() {
         return None;
     }
-    let changes = ShardWrites::new(positions);
+    let writes = ShardWrites::new(positions);
     let mut spans: Vec<(u64, u64)> = batches.iter().filter_map(|batch| span(batch)).collect();
     spans.sort_unstable();
     batches.iter().find_map(|batch| {
-        changes.check_not_interleaved(batch).or_else(|| changes.check_not_torn(batch, &spans))
+        writes.check_not_interleaved(batch).or_else(|| writes.check_not_torn(batch, &spans))
     })
 }
 
@@ -70,8 +70,8 @@ struct ShardWrites<'a> {
 
 impl<'a> ShardWrites<'a> {
     fn new(positions: &[Position<'a>]) -> Self {
-        let changes = positions.iter().filter(|position| position.kind == PositionKind::Write);
-        let mut all: Vec<_> = changes.map(|position| (position.version, position.op)).collect();
+        let writes = positions.iter().filter(|position| position.kind == PositionKind::Write);
+        let mut all: Vec<_> = writes.map(|position| (position.version, position.op)).collect();
         all.sort_by_key(|(version, _)| *version);
         let mut by_key: BTreeMap<&ByteString, Vec<u64>> = BTreeMap::new();
         for (version, op) in &all {
@@ -83,8 +83,8 @@ impl<'a> ShardWrites<'a> {
     /// Reports a foreign write between two writes of `batch`.
     fn check_not_interleaved(&self, batch: &[Position<'a>]) -> Option<OpViolation<'a>> {
         let ((first, last), first_op) = (span(batch)?, batch[0].op);
-        let behind = &self.all[self.all.partition_point(|(version, _)| *version <= first)..];
-        let mut within = behind.iter().take_while(|(version, _)| *version < last);
+        let later = &self.all[self.all.partition_point(|(version, _)| *version <= first)..];
+        let mut within = later.iter().take_while(|(version, _)| *version < last);
         let (version, other) = within.find(|(_, op)| batch_id(op) != batch_id(first_op))?;
         let message = format!("version {version} was written between two writes of one batch");
         let all = batch.iter().map(|position| position.op).chain([*other]);

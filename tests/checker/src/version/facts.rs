@@ -72,7 +72,7 @@ impl<'a> KeyFacts<'a> {
         }
         let expires = unknown.iter().any(|(op, _)| expiry::is_expiry(op));
         let is_last = |fact: &VersionedFact<'a>| expires && fact.fact == Fact::Absent;
-        facts.sort_by_key(|facts| (facts.version, !facts.is_change(), is_last(facts)));
+        facts.sort_by_key(|facts| (facts.version, !facts.is_write(), is_last(facts)));
         let appended = |fact: &VersionedFact<'a>| match fact.fact {
             Fact::Changed(WriteEffect::Append(text)) => Some(text),
             _ => None,
@@ -83,7 +83,7 @@ impl<'a> KeyFacts<'a> {
 }
 
 impl VersionedFact<'_> {
-    pub(super) fn is_change(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         matches!(self.fact, Fact::Changed(_))
     }
 }

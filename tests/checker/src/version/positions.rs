@@ -51,12 +51,12 @@ pub(super) fn check_config_and_group<'a>(operations: &[&'a Operation]) -> Option
 }
 
 fn check_unique_versions<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {
-    let changes = positions.iter().filter(|position| position.kind == PositionKind::Write);
+    let writes = positions.iter().filter(|position| position.kind == PositionKind::Write);
     // Copy the sort keys out of the operations to avoid a cache miss per comparison.
-    let mut changes: Vec<_> =
-        changes.map(|position| (position.version, position.op.called_ns, position.op)).collect();
-    changes.sort_by_key(|(version, called_ns, _)| (*version, *called_ns));
-    let pair = changes.windows(2).find(|pair| pair[0].0 == pair[1].0)?;
+    let mut writes: Vec<_> =
+        writes.map(|position| (position.version, position.op.called_ns, position.op)).collect();
+    writes.sort_by_key(|(version, called_ns, _)| (*version, *called_ns));
+    let pair = writes.windows(2).find(|pair| pair[0].0 == pair[1].0)?;
     let [(version, _, first), (_, _, second)] = pair else { return None };
     let message =
         format!("two writes to one shard have version {version}:{}", describe::operations([*first, *second]));

@@ -74,13 +74,13 @@ impl<'a> Replay<'a> {
     fn check_version(&mut self, facts: &[VersionedFact<'a>]) -> Result<(), OpViolation<'a>> {
         let version = facts[0].version;
         if let [first, second, ..] = facts
-            && second.is_change()
+            && second.is_write()
         {
             let message =
                 format!("two writes have version {version}:{}", describe::operations([first.op, second.op]));
             return Err((second.op, message));
         }
-        if version == 0 && facts[0].is_change() {
+        if version == 0 && facts[0].is_write() {
             let message = format!(
                 "a write has version 0, but versions start at 1:{}",
                 describe::operations([facts[0].op])

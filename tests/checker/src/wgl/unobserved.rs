@@ -79,9 +79,9 @@ fn observed_values<'a>(entries: &[SearchEntry<'a>]) -> Vec<&'a [u8]> {
     });
     let mut texts: Vec<&[u8]> = read.chain(expected).map(|text| text.bytes()).collect();
     texts.sort_unstable();
-    let begins_next: Vec<bool> =
+    let is_prefix_of_next: Vec<bool> =
         texts.windows(2).map(|pair| pair[1].starts_with(pair[0])).chain([false]).collect();
-    texts.into_iter().zip(begins_next).filter(|(_, begins)| !begins).map(|(text, _)| text).collect()
+    texts.into_iter().zip(is_prefix_of_next).filter(|(_, begins)| !begins).map(|(text, _)| text).collect()
 }
 
 fn contains(text: &[u8], token: &[u8]) -> bool {

@@ -49,7 +49,7 @@ pub fn command_with_pdeathsig(program: &Path) -> Command {
 
 /// Returns the inherited environment variables that must not reach a process under test: Flotilla settings
 /// and AWS credentials.
-pub fn inherited_setting_vars() -> Vec<OsString> {
+pub fn env_vars_to_remove() -> Vec<OsString> {
     let is_setting = |name: &OsString| {
         let name = name.to_string_lossy();
         name.starts_with("FLOTILLA_") || name.starts_with("AWS_")
@@ -96,7 +96,7 @@ impl CommandOutput {
     }
 }
 
-/// Runs `flotilla` with empty standard input and without the [`inherited_setting_vars`].
+/// Runs `flotilla` with empty standard input and without the [`env_vars_to_remove`].
 pub async fn run<S: AsRef<OsStr>>(arguments: &[S]) -> CommandOutput {
     run_with_stdin(arguments, Stdio::null()).await
 }
@@ -115,7 +115,7 @@ pub async fn run_with_env<S: AsRef<OsStr>>(
     run_program(&flotilla_path(), arguments, stdin, env_vars).await
 }
 
-/// Runs `flotilla-lab` with empty standard input and without the [`inherited_setting_vars`].
+/// Runs `flotilla-lab` with empty standard input and without the [`env_vars_to_remove`].
 pub async fn run_lab<S: AsRef<OsStr>>(arguments: &[S]) -> CommandOutput {
     run_lab_with_env(arguments, &[]).await
 }
@@ -137,7 +137,7 @@ async fn run_program<S: AsRef<OsStr>>(
     let shown_args: Vec<String> = shown_args.into_iter().map(|arg| arg.chars().take(60).collect()).collect();
     let mut command = AsyncCommand::new(program);
     command.args(arguments).stdin(stdin).kill_on_drop(true);
-    for name in inherited_setting_vars() {
+    for name in env_vars_to_remove() {
         command.env_remove(name);
     }
     command.envs(env_vars.iter().copied());

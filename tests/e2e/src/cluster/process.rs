@@ -82,7 +82,7 @@ impl NodeProcess {
             File::options().create(true).append(true).open(self.log_path()).expect("a log can be opened");
         let mut command = binary::command_with_pdeathsig(&binary::flotilla_path());
         command.args(self.arguments(bootstrap));
-        for name in binary::inherited_setting_vars() {
+        for name in binary::env_vars_to_remove() {
             command.env_remove(name);
         }
         command.envs(self.spec.env_vars.iter().cloned());

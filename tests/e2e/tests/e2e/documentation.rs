@@ -10,7 +10,7 @@
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-use flotilla_e2e::cluster::binary::{DownGuard, flotilla_path, inherited_setting_vars};
+use flotilla_e2e::cluster::binary::{DownGuard, env_vars_to_remove, flotilla_path};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_test_support::ports;
 use tokio::process::Command;
@@ -87,7 +87,7 @@ async fn run_page(path: &str) {
     let _guard = DownGuard(&cluster_dir);
     let base_port = ports::allocate_with_offsets(104, &[1, 2, 3, 101, 102, 103]);
     let mut shell = Command::new("bash");
-    for name in inherited_setting_vars() {
+    for name in env_vars_to_remove() {
         shell.env_remove(name);
     }
     shell.env_remove("MAKEFLAGS").env("BINARY", flotilla_path()).env("BASE_PORT", base_port.to_string());

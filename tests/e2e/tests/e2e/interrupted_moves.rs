@@ -16,7 +16,7 @@ async fn move_resumes_after_source_leader_killed_mid_copy() {
     let leader = fixture.cluster.wait_leader(SOURCE).await;
     fixture.cluster.kill9(&[leader]);
     fixture.assert_resumes_from(bytes_copied).await;
-    fixture.assert_little_resent(0).await;
+    fixture.assert_no_data_refetched(0).await;
     // The move finishes while the killed node is still down.
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);
@@ -30,7 +30,7 @@ async fn move_resumes_after_target_leader_killed_mid_copy() {
     let leader = fixture.cluster.wait_leader(TARGET).await;
     fixture.cluster.kill9(&[leader]);
     fixture.assert_resumes_from(bytes_copied).await;
-    fixture.assert_little_resent(bytes_copied).await;
+    fixture.assert_no_data_refetched(bytes_copied).await;
     fixture.wait_settled().await;
     fixture.cluster.restart(&[leader]);
     fixture.finish().await;

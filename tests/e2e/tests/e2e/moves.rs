@@ -232,15 +232,19 @@ async fn move_converges_by_throttling_faster_writers() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     fixture.cluster.move_no_wait(&fixture.client, fixture.shard, 2).await;
     let shard = fixture.shard;
-    let slowed = fixture
+    let throttled_ms = fixture
         .cluster
         .wait_view("the source reports write throttling", |view| {
-            let slowed_ms =
+            let throttled_ms =
                 move_progress(view, 1, shard).iter().map(|progress| progress.throttled_ms).max().unwrap_or(0);
-            if slowed_ms > 0 { Ok(slowed_ms) } else { Err(format!("{:?}", move_progress(view, 1, shard))) }
+            if throttled_ms > 0 {
+                Ok(throttled_ms)
+            } else {
+                Err(format!("{:?}", move_progress(view, 1, shard)))
+            }
         })
         .await;
-    println!("writes had been throttled for {slowed} ms in total when first observed");
+    println!("writes had been throttled for {throttled_ms} ms in total when first observed");
     fixture.cluster.wait_settled(&fixture.client).await;
     stop.store(1, Ordering::Relaxed);
     while let Some(written) = writers.join_next().await {

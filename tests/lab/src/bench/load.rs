@@ -130,7 +130,7 @@ impl WorkloadArgs {
             warm_up: self.warm_up,
             prefix: self.prefix.clone(),
             watched_keys: self.verify_keys,
-            filled: self.prefilled,
+            prefilled: self.prefilled,
             seed: self.seed,
         }
     }
@@ -143,7 +143,7 @@ impl WorkloadArgs {
 
 impl TargetArgs {
     /// Validates `plan` and creates the targets that `--target` lists. Does not connect to them.
-    pub fn bench_targets(&self, common: &GlobalArgs, plan: &BenchPlan) -> Result<Vec<BenchTarget>> {
+    pub fn bench_targets(&self, global: &GlobalArgs, plan: &BenchPlan) -> Result<Vec<BenchTarget>> {
         let mut bench_targets: Vec<BenchTarget> = Vec::new();
         for &target in &self.targets {
             if bench_targets.iter().any(|bench_target| bench_target.target() == target) {
@@ -153,14 +153,14 @@ impl TargetArgs {
             }
             plan.validate(target).map_err(to_exit_error)?;
             let endpoints = match target {
-                Target::Flotilla => &common.endpoints,
+                Target::Flotilla => &global.endpoints,
                 Target::Etcd => &self.etcd,
                 Target::Redis => &self.redis,
             };
             let pids = Processes::new(self.server_pids.iter().copied());
             bench_targets.push(
                 BenchTarget::new(target, endpoints.0.clone(), pids, rand::random(), plan)
-                    .with_timeout(common.timeout),
+                    .with_timeout(global.timeout),
             );
         }
         if bench_targets.len() > 1 && !self.server_pids.is_empty() {
@@ -190,9 +190,9 @@ impl LoadArgs {
 }
 
 /// Runs `flotilla-lab bench` without a subcommand.
-pub async fn run(common: &GlobalArgs, args: LoadArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: LoadArgs) -> Result<()> {
     let plan = args.plan();
-    let mut bench_targets = args.targets.bench_targets(common, &plan)?;
+    let mut bench_targets = args.targets.bench_targets(global, &plan)?;
     let host = HostInfo::detect();
     let disk = args.targets.measure_disk()?;
     let line = StatusLine::new();
@@ -205,7 +205,7 @@ pub async fn run(common: &GlobalArgs, args: LoadArgs) -> Result<()> {
         _ = tokio::signal::ctrl_c() => return Err(exit::failure("interrupted: no results")),
     };
     drop(line);
-    if common.json {
+    if global.json {
         output::json(&as_json(&result, &disk, &host))?;
     } else {
         show::row(&result)?;

@@ -52,13 +52,13 @@ fn parse_description(text: &str) -> Result<(Target, String), String> {
 }
 
 /// Runs `flotilla-lab bench matrix`.
-pub async fn run(common: &GlobalArgs, args: MatrixArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: MatrixArgs) -> Result<()> {
     let plan = args.workload.plan();
     let matrix = Matrix::new(&args.ops, &args.clients);
-    let mut bench_targets = args.targets.bench_targets(common, &plan)?;
+    let mut bench_targets = args.targets.bench_targets(global, &plan)?;
     validate(&matrix, &bench_targets, &plan, &args)?;
     let (host, before) = (HostInfo::detect(), args.targets.measure_disk()?);
-    let rows = measure(&matrix, &mut bench_targets, &plan, args.workload.rounds(), common.json).await?;
+    let rows = measure(&matrix, &mut bench_targets, &plan, args.workload.rounds(), global.json).await?;
     let results = ResultsPage {
         date: today(),
         host,
@@ -68,7 +68,7 @@ pub async fn run(common: &GlobalArgs, args: MatrixArgs) -> Result<()> {
         rows,
     };
     write_outputs(&args, &results)?;
-    if common.json {
+    if global.json {
         output::json(&results_json(&results))?;
     } else {
         show::environment(&results.disks[1], &results.host)?;

@@ -52,13 +52,13 @@ enum BenchCommand {
 }
 
 /// Runs `flotilla-lab bench` or one of its subcommands.
-pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
     match args.command {
-        None => Box::pin(load::run(common, args.load)).await,
-        Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(common, *args)).await,
-        Some(BenchCommand::Restart(args)) => Box::pin(restart::run(common, args)).await,
-        Some(BenchCommand::Migration(args)) => Box::pin(migration::run(common, *args)).await,
-        Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(common, args)).await,
+        None => Box::pin(load::run(global, args.load)).await,
+        Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
+        Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
+        Some(BenchCommand::Migration(args)) => Box::pin(migration::run(global, *args)).await,
+        Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }
 }
 

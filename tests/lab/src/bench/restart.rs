@@ -22,7 +22,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the cluster's health is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The quiet period before each event. A killed node also stays down for this long.
-const BASELINE_DURATION: Duration = Duration::from_millis(1500);
+const QUIET_PERIOD: Duration = Duration::from_millis(1500);
 /// The time for which gaps are measured after a leader transfer. The baseline uses only this much of each
 /// quiet period, because the longest gap grows with the length of the window.
 const OBSERVATION_WINDOW: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ impl GapStats {
 }
 
 struct RestartBench<'a> {
-    common: &'a GlobalArgs,
+    global: &'a GlobalArgs,
     dir: ClusterDir,
     binary: PathBuf,
     gaps: GapMonitor,
@@ -94,7 +94,7 @@ struct RestartBench<'a> {
 }
 
 /// Runs `flotilla-lab bench restart`.
-pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: RestartArgs) -> Result<()> {
     let missing = || {
         exit::usage_error(format!(
             "there is no cluster in {}: start one with `flotilla up`",
@@ -103,9 +103,9 @@ pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
     };
     let dir = ClusterDir::open(&args.dir)?.ok_or_else(missing)?;
     let binary = args.binary.path()?;
-    let gaps = GapMonitor::start(&common.endpoints.0, args.writers, rand::random(), common.timeout).await;
+    let gaps = GapMonitor::start(&global.endpoints.0, args.writers, rand::random(), global.timeout).await;
     let bench = RestartBench {
-        common,
+        global,
         dir,
         binary,
         gaps: gaps.map_err(to_exit_error)?,
@@ -129,7 +129,7 @@ pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
     let totals = bench.gaps.stats();
     let violations = bench.gaps.finish().await;
     drop(bench.progress);
-    if common.json {
+    if global.json {
         output::json(&json!({
             "baseline": baseline.json(), "transfer": transferred.json(),
             "restart": restarted.json(), "kill": killed.json(),
@@ -153,7 +153,7 @@ pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
 
 impl RestartBench<'_> {
     async fn measure_baseline(&self) -> WriteGapStats {
-        tokio::time::sleep(BASELINE_DURATION.saturating_sub(OBSERVATION_WINDOW)).await;
+        tokio::time::sleep(QUIET_PERIOD.saturating_sub(OBSERVATION_WINDOW)).await;
         self.gaps.reset_window();
         tokio::time::sleep(OBSERVATION_WINDOW).await;
         self.gaps.stats()
@@ -161,7 +161,7 @@ impl RestartBench<'_> {
 
     /// Transfers the leadership of one group to a follower. `number` selects both, round-robin.
     async fn transfer(&self, number: u32) -> Result<WriteGapStats> {
-        let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
+        let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await?;
         let live =
             view.registry.groups.iter().filter(|group| group.gid != 0 && group.state() == GroupState::Live);
         let groups: Vec<_> = live.collect();
@@ -190,7 +190,7 @@ impl RestartBench<'_> {
         self.gaps.reset_window();
         if kill {
             running.kill()?;
-            tokio::time::sleep(BASELINE_DURATION).await;
+            tokio::time::sleep(QUIET_PERIOD).await;
         } else {
             stop_nodes(&self.dir, &[(node, running)]).await?;
         }
@@ -203,7 +203,7 @@ impl RestartBench<'_> {
     }
 
     async fn kill_leader(&self) -> Result<WriteGapStats> {
-        let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
+        let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await?;
         let groups = view.registry.groups.iter().filter(|group| group.gid != 0);
         let leader = groups.filter_map(|group| view.leader(group.gid)).map(|(node, _)| node).next();
         let node = u32::try_from(leader.context("no group has a leader")?)
@@ -215,7 +215,7 @@ impl RestartBench<'_> {
     async fn wait_until_healthy(&self) -> Result<()> {
         let started = Instant::now();
         loop {
-            let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await;
+            let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await;
             let healthy = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
             if healthy {
                 return Ok(());

@@ -49,9 +49,9 @@ pub struct MoveArgs {
 }
 
 /// Runs `flotilla-lab bench move`.
-pub async fn run(common: &GlobalArgs, args: MoveArgs) -> Result<()> {
+pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
     let plan = MovePlan {
-        endpoints: common.endpoints.0.clone(),
+        endpoints: global.endpoints.0.clone(),
         moves: args.moves,
         shard_bytes: args.shard_bytes,
         rate: args.rate,
@@ -59,17 +59,17 @@ pub async fn run(common: &GlobalArgs, args: MoveArgs) -> Result<()> {
         other_rate: args.other_rate,
         value_bytes: args.value_size,
         cooldown: args.baseline,
-        filled: args.prefilled,
+        prefilled: args.prefilled,
         run_id: rand::random(),
-        connect_timeout: common.timeout,
+        connect_timeout: global.timeout,
     };
     if args.idle {
         let report =
             run_with_progress(async |on_progress| measure_idle_moves(&plan, on_progress).await).await?;
-        return if common.json { output::json(&json!(report)) } else { show_idle(&report) };
+        return if global.json { output::json(&json!(report)) } else { show_idle(&report) };
     }
     let report = run_with_progress(async |on_progress| measure_moves(&plan, on_progress).await).await?;
-    if common.json {
+    if global.json {
         output::json(&json!(report))?
     } else {
         show(&report)?

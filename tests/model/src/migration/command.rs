@@ -136,7 +136,7 @@ fn failure(code: &str) -> JobFailure {
 }
 
 fn compensation_done(undo: CompensationKind, subject: u64) -> Kind {
-    Kind::CompensationDone(CompensationDone { undo: undo.into(), id: subject, thaw_unconfirmed: false })
+    Kind::CompensationDone(CompensationDone { kind: undo.into(), id: subject, thaw_unconfirmed: false })
 }
 
 impl MigrationModel {
@@ -214,7 +214,7 @@ impl MigrationModel {
                 && self.has_mutation(MigrationMutation::CancelForgetsThaw);
         let Some(job) = next.jobs.get_mut(&command.job_id) else { return };
         if forgets_thaw {
-            job.compensations.retain(|compensation| compensation.undo() != CompensationKind::Thaw);
+            job.compensations.retain(|compensation| compensation.kind() != CompensationKind::Thaw);
         }
         if command.kind == JobCommandKind::Advance(JobState::Dump)
             && self.has_mutation(MigrationMutation::BarrierNotAwaited)
@@ -243,7 +243,9 @@ pub(super) fn can_still_apply(job: &Job, job_store: &MemJobStore, command: JobCo
         JobCommandKind::PinConfig => job.freeze.is_none(),
         JobCommandKind::Frozen(group_index, _) => group(group_index).ack.is_none(),
         JobCommandKind::FreezeVerified(group_index) => !group(group_index).freeze_verified,
-        JobCommandKind::Assign(group_index, _, after) => group(group_index).assignment <= after,
+        JobCommandKind::Assign(group_index, _, previous_assignment) => {
+            group(group_index).assignment <= previous_assignment
+        }
         JobCommandKind::Planned(group_index) => is_assigned(group_index) && !group(group_index).plan_complete,
         JobCommandKind::Checkpointed(group_index) => {
             is_assigned(group_index) && !group(group_index).is_pinned()

@@ -31,7 +31,7 @@
 //!   or lost.
 //! - [`properties`], [`mutation`]: the properties, and the deliberate bugs that must violate them.
 //!
-//! Every step increases [`ModelState::progress`], so every execution is finite. A replaced owner needs no
+//! Every step increases [`MigrationState::progress`], so every execution is finite. A replaced owner needs no
 //! state of its own, because every message that it could send is already in the network.
 //!
 //! Not modelled: restores, several files per group, multipart uploads and ETags, paused moves, forgetting
@@ -48,7 +48,7 @@ pub mod state;
 
 pub use mutation::MigrationMutation;
 pub use network::MigrationStep;
-pub use state::ModelState;
+pub use state::MigrationState;
 
 use flotilla_cloud_migration::FreezeUntil;
 

@@ -7,7 +7,7 @@ use super::command::{JobCommand, JobCommandKind, can_still_apply};
 use super::group::id_bit;
 use super::mutation::MigrationMutation;
 use super::properties;
-use super::state::{Checkpoint, Message, ModelState};
+use super::state::{Checkpoint, Message, MigrationState};
 use super::{GROUPS, MigrationModel};
 
 /// A transition of the model.
@@ -36,14 +36,14 @@ pub enum MigrationStep {
 }
 
 impl Model for MigrationModel {
-    type State = ModelState;
+    type State = MigrationState;
     type Action = MigrationStep;
 
-    fn init_states(&self) -> Vec<ModelState> {
-        vec![ModelState::initial(self)]
+    fn init_states(&self) -> Vec<MigrationState> {
+        vec![MigrationState::initial(self)]
     }
 
-    fn actions(&self, state: &ModelState, steps: &mut Vec<MigrationStep>) {
+    fn actions(&self, state: &MigrationState, steps: &mut Vec<MigrationStep>) {
         for group in 0..GROUPS {
             steps.extend([MigrationStep::AdmitWrite(group), MigrationStep::ApplyWrite(group)]);
             if self.allow_lease_expiry {
@@ -62,13 +62,13 @@ impl Model for MigrationModel {
         steps.extend(state.in_flight.iter().copied().map(MigrationStep::Deliver));
     }
 
-    fn next_state(&self, last: &ModelState, step: MigrationStep) -> Option<ModelState> {
+    fn next_state(&self, last: &MigrationState, step: MigrationStep) -> Option<MigrationState> {
         let mut next = self.apply_step(last, &step)?;
         next.update_oracle(last);
         let outgoing = self.outgoing_messages(&next);
         next.in_flight.extend(outgoing);
         if self.mutations.is_empty() {
-            let ModelState { job_store, groups, manifests, cleaned_up, .. } = &next;
+            let MigrationState { job_store, groups, manifests, cleaned_up, .. } = &next;
             let has_effect = |message: &Message| match *message {
                 Message::Command(command) => job_store
                     .jobs
@@ -99,7 +99,7 @@ impl Model for MigrationModel {
 }
 
 impl MigrationModel {
-    fn push_job_steps(&self, id: u64, job: &Job, state: &ModelState, steps: &mut Vec<MigrationStep>) {
+    fn push_job_steps(&self, id: u64, job: &Job, state: &MigrationState, steps: &mut Vec<MigrationStep>) {
         if self.allow_cancel
             && (!job.state().is_terminal() || self.has_mutation(MigrationMutation::TerminalOverwritten))
         {
@@ -122,7 +122,7 @@ impl MigrationModel {
     }
 
     /// Returns the state after `step`, or `None` if the step has no effect.
-    fn apply_step(&self, last: &ModelState, step: &MigrationStep) -> Option<ModelState> {
+    fn apply_step(&self, last: &MigrationState, step: &MigrationStep) -> Option<MigrationState> {
         if let MigrationStep::Deliver(message) = *step {
             return self.deliver(last, message);
         }
@@ -167,10 +167,10 @@ impl MigrationModel {
         Some(next)
     }
 
-    fn deliver(&self, last: &ModelState, message: Message) -> Option<ModelState> {
+    fn deliver(&self, last: &MigrationState, message: Message) -> Option<MigrationState> {
         if let Message::Command(command) = message {
             let epoch = last.job_store.jobs.get(&command.job_id)?.epoch();
-            let mut next = ModelState {
+            let mut next = MigrationState {
                 job_store: self.apply_command(&last.job_store, command)?.into(),
                 ..last.clone()
             };
@@ -198,7 +198,7 @@ impl MigrationModel {
         Some(next)
     }
 
-    fn deliver_thaw(&self, last: &ModelState, group: usize, freeze: u64) -> Option<ModelState> {
+    fn deliver_thaw(&self, last: &MigrationState, group: usize, freeze: u64) -> Option<MigrationState> {
         let mut next = last.clone();
         next.groups[group] = self.thaw(&last.groups[group], freeze)?;
         next.oracle.thawed[group] |= id_bit(freeze);
@@ -209,7 +209,7 @@ impl MigrationModel {
 
     /// Returns whether `step` is retried until it succeeds. That holds for claims, checkpoints, the release
     /// of a crashed owner's lease, and the messages that a live owner or worker is still sending.
-    fn is_retried(&self, state: &ModelState, step: &MigrationStep, outgoing: &[Message]) -> bool {
+    fn is_retried(&self, state: &MigrationState, step: &MigrationStep, outgoing: &[Message]) -> bool {
         match *step {
             MigrationStep::Claim(_) | MigrationStep::TakeCheckpoint(..) => true,
             MigrationStep::Deliver(Message::Command(JobCommand {
@@ -223,7 +223,7 @@ impl MigrationModel {
     }
 
     /// Returns whether a retried step would change the state.
-    pub(super) fn can_make_progress(&self, state: &ModelState) -> bool {
+    pub(super) fn can_make_progress(&self, state: &MigrationState) -> bool {
         let outgoing = self.outgoing_messages(state);
         let mut steps = Vec::new();
         self.actions(state, &mut steps);

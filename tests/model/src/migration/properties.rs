@@ -6,7 +6,7 @@ use stateright::Property;
 
 use super::MigrationModel;
 use super::group::id_bit;
-use super::state::ModelState;
+use super::state::MigrationState;
 
 /// A job never leaves a terminal state, not even for another terminal state.
 pub const TERMINAL_STATE_IS_FINAL: &str = "terminal state is final";
@@ -46,17 +46,17 @@ pub const FROZEN_TWICE: &str = "group frozen by two jobs";
 pub fn all(model: &MigrationModel) -> Vec<Property<MigrationModel>> {
     let mut all = job_properties();
     all.extend(group_properties());
-    all.push(Property::sometimes(JOB_DONE, |_, w: &ModelState| {
-        any_job(w, |r| r.state() == JobState::Done && !r.has_pending_work())
+    all.push(Property::sometimes(JOB_DONE, |_, state: &MigrationState| {
+        any_job(state, |job| job.state() == JobState::Done && !job.has_pending_work())
     }));
     if model.epochs > 1 {
-        all.push(Property::sometimes(JOB_TAKEN_OVER, |_, w: &ModelState| {
-            any_job(w, |job| job.state() == JobState::Done && job.epoch() > 1)
+        all.push(Property::sometimes(JOB_TAKEN_OVER, |_, state: &MigrationState| {
+            any_job(state, |job| job.state() == JobState::Done && job.epoch() > 1)
         }));
     }
     if model.jobs > 1 {
-        all.push(Property::sometimes(FROZEN_TWICE, |_, w: &ModelState| {
-            w.groups.iter().any(|group| group.active_freezes.count_ones() > 1)
+        all.push(Property::sometimes(FROZEN_TWICE, |_, state: &MigrationState| {
+            state.groups.iter().any(|group| group.active_freezes.count_ones() > 1)
         }));
     }
     all
@@ -64,48 +64,54 @@ pub fn all(model: &MigrationModel) -> Vec<Property<MigrationModel>> {
 
 fn job_properties() -> Vec<Property<MigrationModel>> {
     vec![
-        Property::always(TERMINAL_STATE_IS_FINAL, |_, w: &ModelState| {
-            all_jobs(w, |job| w.oracle.terminal.get(&job.id).is_none_or(|first| *first == job.state()))
+        Property::always(TERMINAL_STATE_IS_FINAL, |_, state: &MigrationState| {
+            all_jobs(state, |job| {
+                state.oracle.terminal.get(&job.id).is_none_or(|first| *first == job.state())
+            })
         }),
-        Property::always(MONOTONIC_STATE, |_, w: &ModelState| !w.oracle.state_regressed),
-        Property::always(SINGLE_OWNER, |_, w: &ModelState| !w.oracle.stale_write),
-        Property::always(SINGLE_ACTIVE_JOB, |_, w: &ModelState| {
-            w.job_store.jobs.values().filter(|job| !job.state().is_terminal()).count() <= 1
+        Property::always(MONOTONIC_STATE, |_, state: &MigrationState| !state.oracle.state_regressed),
+        Property::always(SINGLE_OWNER, |_, state: &MigrationState| !state.oracle.stale_write),
+        Property::always(SINGLE_ACTIVE_JOB, |_, state: &MigrationState| {
+            state.job_store.jobs.values().filter(|job| !job.state().is_terminal()).count() <= 1
         }),
-        Property::always(JOB_TERMINATES, |model: &MigrationModel, w: &ModelState| {
-            all_jobs(w, |job| !job.has_pending_work()) || model.can_make_progress(w)
+        Property::always(JOB_TERMINATES, |model: &MigrationModel, state: &MigrationState| {
+            all_jobs(state, |job| !job.has_pending_work()) || model.can_make_progress(state)
         }),
     ]
 }
 
 fn group_properties() -> Vec<Property<MigrationModel>> {
     vec![
-        Property::always(NO_GROUP_LEFT_FROZEN, |_, w: &ModelState| {
-            all_jobs(w, |job| job.has_pending_work() || !w.is_frozen_for(job))
+        Property::always(NO_GROUP_LEFT_FROZEN, |_, state: &MigrationState| {
+            all_jobs(state, |job| job.has_pending_work() || !state.is_frozen_for(job))
         }),
-        Property::always(NO_FREEZE_AFTER_THAW, |_, w: &ModelState| {
-            w.groups.iter().zip(w.oracle.thawed).all(|(group, thawed)| group.active_freezes & thawed == 0)
+        Property::always(NO_FREEZE_AFTER_THAW, |_, state: &MigrationState| {
+            state
+                .groups
+                .iter()
+                .zip(state.oracle.thawed)
+                .all(|(group, thawed)| group.active_freezes & thawed == 0)
         }),
-        Property::always(THAW_ENDS_ONLY_OWN_FREEZE, |_, w: &ModelState| !w.oracle.foreign_thaw),
-        Property::always(CONSISTENT_CUT, |_, w: &ModelState| {
-            w.manifests.values().all(|cut| w.is_consistent_cut(*cut))
+        Property::always(THAW_ENDS_ONLY_OWN_FREEZE, |_, state: &MigrationState| !state.oracle.foreign_thaw),
+        Property::always(CONSISTENT_CUT, |_, state: &MigrationState| {
+            state.manifests.values().all(|cut| state.is_consistent_cut(*cut))
         }),
-        Property::always(MANIFEST_OBJECTS_EXIST, |_, w: &ModelState| {
-            w.manifests.keys().all(|job_id| !w.cleaned_up.contains(job_id))
+        Property::always(MANIFEST_OBJECTS_EXIST, |_, state: &MigrationState| {
+            state.manifests.keys().all(|job_id| !state.cleaned_up.contains(job_id))
         }),
-        Property::always(FROZEN_UNTIL_CHECKPOINT, |_, w: &ModelState| {
-            all_jobs(w, |job| {
-                job.state() != JobState::Done || w.oracle.unverified_checkpoints & id_bit(job.id) == 0
+        Property::always(FROZEN_UNTIL_CHECKPOINT, |_, state: &MigrationState| {
+            all_jobs(state, |job| {
+                job.state() != JobState::Done || state.oracle.unverified_checkpoints & id_bit(job.id) == 0
             })
         }),
-        Property::always(FROZEN_IS_READ_ONLY, |_, w: &ModelState| !w.oracle.frozen_write),
+        Property::always(FROZEN_IS_READ_ONLY, |_, state: &MigrationState| !state.oracle.frozen_write),
     ]
 }
 
-fn all_jobs(state: &ModelState, predicate: impl Fn(&Job) -> bool) -> bool {
+fn all_jobs(state: &MigrationState, predicate: impl Fn(&Job) -> bool) -> bool {
     state.job_store.jobs.values().all(predicate)
 }
 
-fn any_job(state: &ModelState, predicate: impl Fn(&Job) -> bool) -> bool {
+fn any_job(state: &MigrationState, predicate: impl Fn(&Job) -> bool) -> bool {
     state.job_store.jobs.values().any(predicate)
 }

@@ -11,12 +11,12 @@ use super::command::{JobCommand, JobCommandKind};
 use super::group::GroupState;
 use super::job_store::{gid, group_index_of};
 use super::mutation::MigrationMutation;
-use super::state::{Message, ModelState};
+use super::state::{Message, MigrationState};
 
 impl MigrationModel {
     /// Returns every message that a live owner or a worker could send in `state`. All are sent at once:
     /// sending one later is equivalent to the network delaying it.
-    pub(super) fn outgoing_messages(&self, state: &ModelState) -> Vec<Message> {
+    pub(super) fn outgoing_messages(&self, state: &MigrationState) -> Vec<Message> {
         let mut messages = Vec::new();
         for job in state.job_store.jobs.values() {
             if job.epoch() > 0 && !state.crashed.contains(&job.id) {
@@ -27,7 +27,7 @@ impl MigrationModel {
         messages
     }
 
-    fn push_owner_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
+    fn push_owner_messages(&self, state: &MigrationState, job: &Job, messages: &mut Vec<Message>) {
         let command = |kind| Message::Command(JobCommand { job_id: job.id, epoch: job.epoch(), kind });
         for task in self.tasks(job) {
             match task {
@@ -63,7 +63,7 @@ impl MigrationModel {
                 }
                 OwnerTask::Advance(job_state) => messages.push(command(JobCommandKind::Advance(job_state))),
                 OwnerTask::Finish => self.push_finish_messages(state, job, messages),
-                OwnerTask::Compensate(compensation) => match compensation.undo() {
+                OwnerTask::Compensate(compensation) => match compensation.kind() {
                     CompensationKind::Thaw => {
                         self.push_thaw_messages(state, job, group_index_of(compensation.id), messages)
                     }
@@ -107,9 +107,10 @@ impl MigrationModel {
         tasks
     }
 
-    fn push_finish_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
-        let files = [state.job_store.dumped_counter(job.id, 0), state.job_store.dumped_counter(job.id, 1)];
-        if let [Some(first), Some(second)] = files {
+    fn push_finish_messages(&self, state: &MigrationState, job: &Job, messages: &mut Vec<Message>) {
+        let dumped_counters =
+            [state.job_store.dumped_counter(job.id, 0), state.job_store.dumped_counter(job.id, 1)];
+        if let [Some(first), Some(second)] = dumped_counters {
             messages.push(Message::Manifest(job.id, [first, second]));
         }
         if state.manifests.contains_key(&job.id) {
@@ -120,7 +121,7 @@ impl MigrationModel {
 
     fn push_thaw_messages(
         &self,
-        state: &ModelState,
+        state: &MigrationState,
         job: &Job,
         group_index: usize,
         messages: &mut Vec<Message>,
@@ -138,7 +139,7 @@ impl MigrationModel {
         }
     }
 
-    fn push_node_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
+    fn push_node_messages(&self, state: &MigrationState, job: &Job, messages: &mut Vec<Message>) {
         for node in 1..=self.first_group_replicas {
             for group in tasks::assigned_groups(job, node) {
                 self.push_worker_messages(state, job, group, messages);
@@ -153,7 +154,7 @@ impl MigrationModel {
     /// Adds the reports of the worker that is assigned to `group`.
     fn push_worker_messages(
         &self,
-        state: &ModelState,
+        state: &MigrationState,
         job: &Job,
         group: &JobGroup,
         messages: &mut Vec<Message>,
@@ -190,7 +191,7 @@ impl MigrationModel {
     /// `FreezeUntil::Pinned` so may every replica of the group.
     pub(super) fn can_checkpoint(
         &self,
-        state: &ModelState,
+        state: &MigrationState,
         job: &Job,
         group_index: usize,
         node: u64,

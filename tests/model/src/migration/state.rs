@@ -59,7 +59,7 @@ pub struct Oracle {
 
 /// A state of the whole model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct ModelState {
+pub struct MigrationState {
     /// The controller's jobs and dump files.
     pub job_store: Arc<MemJobStore>,
     /// The shard groups, by index.
@@ -83,7 +83,7 @@ fn cut_bit(counters: [u8; GROUPS]) -> u16 {
     1 << (counters[0] * 4 + counters[1])
 }
 
-impl ModelState {
+impl MigrationState {
     /// Returns the initial state, which has no jobs.
     pub fn initial(model: &MigrationModel) -> Self {
         let oracle = Oracle { cuts: cut_bit([0; GROUPS]), ..Oracle::default() };
@@ -129,7 +129,7 @@ impl ModelState {
     }
 
     /// Updates the oracle after the step from `last`.
-    pub(super) fn update_oracle(&mut self, last: &ModelState) {
+    pub(super) fn update_oracle(&mut self, last: &MigrationState) {
         self.oracle.cuts |= cut_bit(self.groups.map(|group| group.counter));
         for (new, old) in self.groups.iter().zip(&last.groups) {
             self.oracle.frozen_write |= old.is_frozen() && new.counter > old.counter;

@@ -31,8 +31,8 @@ const MANIFEST: &str = "MANIFEST";
 const SSTS_MAX: usize = 6;
 
 // The simulated operator looks for "corrupt" in error messages; see `World::supervise`.
-fn corruption_error(path: &Path, operation: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("corruption: {}: {operation}", path.display()))
+fn corruption_error(path: &Path, problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("corruption: {}: {problem}", path.display()))
 }
 
 /// The contents of the `MANIFEST` file.
@@ -116,14 +116,14 @@ impl ReadSnapshot {
 /// The cached contents of the checkpoint that was just created. A checkpoint is usually opened immediately,
 /// and the cache saves decoding its SSTs. The reference is weak so that the database's next write does not
 /// have to copy the pairs.
-pub struct Checkpoint {
+pub struct CachedCheckpoint {
     dir: PathBuf,
     pairs: Weak<BTreeMap<Bytes, Bytes>>,
     bytes: u64,
     corrupt_ranges: Arc<Vec<CorruptRange>>,
 }
 
-impl Checkpoint {
+impl CachedCheckpoint {
     fn new(dir: &Path, ReadSnapshot { pairs, bytes, corrupt_ranges }: &ReadSnapshot) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -213,7 +213,7 @@ impl SimDatabase {
         let cached = self
             .handle
             .lock_for_read()?
-            .checkpoint
+            .cached_checkpoint
             .as_ref()
             .and_then(|checkpoint| checkpoint.to_snapshot(&self.dir));
         if let Some(snapshot) = cached {
@@ -345,7 +345,7 @@ impl SimDatabase {
         if self.unflushed_keys.is_empty()
             && let Ok(mut state) = self.handle.lock_for_read()
         {
-            state.checkpoint = Some(Checkpoint::new(dir, &self.snapshot));
+            state.cached_checkpoint = Some(CachedCheckpoint::new(dir, &self.snapshot));
         }
         Ok(())
     }

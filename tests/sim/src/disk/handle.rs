@@ -10,7 +10,7 @@ use std::time::Duration;
 use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::database::Checkpoint;
+use super::database::CachedCheckpoint;
 use super::image::{DiskImage, Entry, Inode};
 use super::incarnation::IncarnationDir;
 use super::{DiskFaults, DiskStats};
@@ -36,9 +36,9 @@ pub struct DiskState {
     pub incarnation: u64,
     /// The number of modifications that still succeed (see `SimDisk::fence_after`), or `None` for no limit.
     pub operations_left: Option<u64>,
-    pub counts: DiskStats,
+    pub stats: DiskStats,
     /// The cached contents of a checkpoint, if the most recent modification completed one.
-    pub checkpoint: Option<Checkpoint>,
+    pub cached_checkpoint: Option<CachedCheckpoint>,
     removals: u64,
     removed_bytes: usize,
     locks: BTreeMap<PathBuf, Weak<()>>,
@@ -53,8 +53,8 @@ impl DiskState {
             faults: DiskFaults::default(),
             incarnation: 0,
             operations_left: None,
-            counts: DiskStats::default(),
-            checkpoint: None,
+            stats: DiskStats::default(),
+            cached_checkpoint: None,
             removals: 0,
             removed_bytes: 0,
             locks: BTreeMap::new(),
@@ -65,7 +65,7 @@ impl DiskState {
     pub fn fence(&mut self) {
         self.incarnation += 1;
         self.operations_left = None;
-        self.checkpoint = None;
+        self.cached_checkpoint = None;
         self.locks.clear();
         // RocksDB flushes its memtables when it closes. The next incarnation must not see that data, so it
         // continues on a copy of the directory.
@@ -84,14 +84,14 @@ impl DiskState {
 
     fn update_hash(&mut self, operation: &str, number: u64) {
         let operation_hash = u64::from(crc32c::crc32c(operation.as_bytes()));
-        self.counts.hash = mix(self.counts.hash ^ operation_hash ^ number.rotate_left(32));
+        self.stats.hash = mix(self.stats.hash ^ operation_hash ^ number.rotate_left(32));
     }
 
     fn maybe_fail(&mut self, permille: u64, operation: &str, path: &Path) -> io::Result<()> {
         let is_targeted = self.faults.only_kind.is_none_or(|target| target.matches(path));
         match is_targeted && self.rng.permille(permille) {
             true => {
-                self.counts.errors += 1;
+                self.stats.errors += 1;
                 Err(io::Error::other(format!("{operation}: input/output error (injected)")))
             }
             false => Ok(()),
@@ -105,7 +105,7 @@ impl DiskState {
 
     pub fn maybe_fail_write(&mut self, operation: &str, path: &Path) -> io::Result<()> {
         if self.faults.full {
-            self.counts.errors += 1;
+            self.stats.errors += 1;
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!("{operation}: no space left (injected)"),
@@ -146,13 +146,13 @@ impl DiskHandle {
     ) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut state = self.lock_for_read()?;
         state.operations_left = state.operations_left.map(|left| left - 1);
-        state.checkpoint = None;
+        state.cached_checkpoint = None;
         state.update_hash(operation, number);
         Ok(state)
     }
 
     /// Waits for the simulated latency of a log write, and for any stall to end.
-    pub async fn ready(self) {
+    pub async fn io_delay(self) {
         loop {
             let (wait, stalled) = self.next_delay();
             if !wait.is_zero() {
@@ -169,7 +169,7 @@ impl DiskHandle {
     fn next_delay(&self) -> (Duration, bool) {
         match self.lock_for_read() {
             Ok(mut state) => {
-                state.counts.stalls += u64::from(state.faults.stalled);
+                state.stats.stalls += u64::from(state.faults.stalled);
                 let (low, high) = state.faults.sync_ms;
                 (state.rng.millis(low, high.max(low)), state.faults.stalled)
             }
@@ -219,7 +219,7 @@ impl FileSystem for DiskHandle {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         let state = self.lock_for_read()?;
-        let names = state.image.names(state.image.find_dir(dir)?).into_iter();
+        let names = state.image.dir_entries(state.image.find_dir(dir)?).into_iter();
         let entries = names.map(|(name, entry)| match entry {
             Entry::File(file) => {
                 DirEntry { name, is_dir: false, bytes: state.image.bytes(file).len() as u64 }
@@ -296,7 +296,7 @@ impl FileSystem for DiskHandle {
         if !state.faults.fake_fsync {
             state.image.sync_dir(inode);
         }
-        state.counts.syncs += 1;
+        state.stats.syncs += 1;
         Ok(())
     }
 
@@ -365,7 +365,7 @@ impl File for FileHandle {
         if !state.faults.fake_fsync {
             state.image.sync_file(self.inode);
         }
-        state.counts.syncs += 1;
+        state.stats.syncs += 1;
         Ok(())
     }
 }

@@ -218,7 +218,7 @@ impl DiskImage {
     }
 
     /// Returns the visible entries of a directory.
-    pub fn names(&self, dir: Inode) -> Vec<(String, Entry)> {
+    pub fn dir_entries(&self, dir: Inode) -> Vec<(String, Entry)> {
         self.dirs[&dir].visible.iter().map(|(name, entry)| (name.clone(), *entry)).collect()
     }
 

@@ -137,8 +137,8 @@ impl SimDisk {
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
         state.fence();
-        let DiskState { image, rng, counts, .. } = &mut *state;
-        counts.torn_writes += image.power_cut(rng);
+        let DiskState { image, rng, stats, .. } = &mut *state;
+        stats.torn_writes += image.power_cut(rng);
     }
 
     /// Replaces the active faults.
@@ -175,8 +175,8 @@ impl SimDisk {
     /// no such file.
     pub fn flip_bit(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
-        let DiskState { image, rng, checkpoint, .. } = &mut *state;
-        *checkpoint = None;
+        let DiskState { image, rng, cached_checkpoint, .. } = &mut *state;
+        *cached_checkpoint = None;
         corruption::flip_random_bit(image, kind, rng)
     }
 
@@ -184,14 +184,14 @@ impl SimDisk {
     /// such file.
     pub fn truncate(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
-        let DiskState { image, rng, checkpoint, .. } = &mut *state;
-        *checkpoint = None;
+        let DiskState { image, rng, cached_checkpoint, .. } = &mut *state;
+        *cached_checkpoint = None;
         corruption::truncate(image, kind, rng)
     }
 
     /// Returns the disk's counters and running hash, which become part of the trace.
     pub fn stats(&self) -> DiskStats {
-        self.state.lock().counts
+        self.state.lock().stats
     }
 
     /// Returns the total size of the files of `kind`, counting each hard link. Returns `None` on RocksDB,
@@ -253,6 +253,6 @@ impl Disk for MemIncarnation {
     }
 
     fn io_delay(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.handle.clone().ready())
+        Box::pin(self.handle.clone().io_delay())
     }
 }

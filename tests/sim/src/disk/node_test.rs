@@ -69,7 +69,7 @@ fn environment(seed: u64) -> Environment {
     Environment {
         random: Arc::new(Rng::new(seed)),
         network: Arc::new(IsolatedNetwork),
-        faults: Failpoints::probes_only(),
+        failpoints: Failpoints::probes_only(),
         ..Environment::real()
     }
 }
@@ -91,8 +91,8 @@ async fn crash_and_restart(seed: u64) {
         let started = tokio::time::timeout(uptime, starting).await;
         if let Ok(Ok(node)) = started {
             tokio::time::sleep(uptime).await;
-            let report = node.status();
-            assert_eq!((report.node, report.storage_bytes), (1, 0));
+            let status = node.status();
+            assert_eq!((status.node, status.storage_bytes), (1, 0));
             disk.fence();
             let crash = tokio::time::timeout(Duration::from_secs(60), node.crash()).await;
             crash.unwrap_or_else(|_| panic!("seed {seed}: Node::crash did not return"));
@@ -110,7 +110,7 @@ async fn crash_and_restart(seed: u64) {
         assert_eq!(alive_tasks(), 0, "seed {seed}: a crashed node leaked tasks");
     }
     let env = environment(seed);
-    let faults = env.faults.clone();
+    let faults = env.failpoints.clone();
     let node =
         Node::start_on(options(), env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
     tokio::time::sleep(Duration::from_secs(20)).await;
@@ -147,7 +147,7 @@ fn replica_recovers_after_transient_data_write_errors() {
         let (failing, once) = (disk.clone(), std::sync::Once::new());
         // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
         // unaffected.
-        env.faults.on_probe(move |name| {
+        env.failpoints.on_probe(move |name| {
             if name == probe::ELECTION_WON {
                 once.call_once(|| {
                     let only_kind = Some(FileKind::Data);

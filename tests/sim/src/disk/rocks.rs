@@ -69,7 +69,7 @@ impl Disk for RocksIncarnation {
     }
 
     fn io_delay(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.files.handle.clone().ready())
+        Box::pin(self.files.handle.clone().io_delay())
     }
 }
 
@@ -86,7 +86,7 @@ impl FaultyFiles {
         Ok(self.root.resolve(path))
     }
 
-    fn check_change(&self, operation: &str, path: &Path) -> io::Result<PathBuf> {
+    fn check_rename_or_remove(&self, operation: &str, path: &Path) -> io::Result<PathBuf> {
         drop(self.handle.lock_for_write(operation, 0)?);
         Ok(self.root.resolve(path))
     }
@@ -102,7 +102,7 @@ impl FaultyFiles {
     fn sync(&self, path: &Path) -> io::Result<()> {
         let mut state = self.handle.lock_for_write("sync", 0)?;
         state.maybe_fail_sync("sync", path)?;
-        state.counts.syncs += 1;
+        state.stats.syncs += 1;
         Ok(())
     }
 }
@@ -204,8 +204,8 @@ impl EngineHints for FaultyDatabase<dyn DataEngine> {
         self.engine.latest_reader()
     }
 
-    fn prepare_snapshot(&self) {
-        self.engine.prepare_snapshot();
+    fn prepare_read_snapshot(&self) {
+        self.engine.prepare_read_snapshot();
     }
 }
 
@@ -247,15 +247,15 @@ impl FileSystem for FaultyFiles {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        OsFileSystem.rename(&self.check_change("rename", from)?, &self.root.resolve(to))
+        OsFileSystem.rename(&self.check_rename_or_remove("rename", from)?, &self.root.resolve(to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        OsFileSystem.remove_file(&self.check_change("remove_file", path)?)
+        OsFileSystem.remove_file(&self.check_rename_or_remove("remove_file", path)?)
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        OsFileSystem.remove_dir_all(&self.check_change("remove_dir", path)?)
+        OsFileSystem.remove_dir_all(&self.check_rename_or_remove("remove_dir", path)?)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -38,7 +38,7 @@ impl Wire for Item {
     }
 }
 
-impl flotilla_types::Hints<Item, ()> for ListStateMachine {}
+impl flotilla_types::PerformanceHints<Item, ()> for ListStateMachine {}
 
 impl StateMachine for ListStateMachine {
     type Options = ();
@@ -423,10 +423,10 @@ fn log_recovers_to_first_bad_record_and_fenced_handle_fails() {
     };
     let write = |log: &Arc<dyn LogEngine>, n: u8| log.write(batch(n));
     let old = disk.open();
-    let zombie = old.open_log("/log".as_ref()).expect("open");
-    (0..5).for_each(|n| write(&zombie, n).expect("write"));
+    let fenced_log = old.open_log("/log".as_ref()).expect("open");
+    (0..5).for_each(|n| write(&fenced_log, n).expect("write"));
     let new = disk.open();
-    assert_eq!(write(&zombie, 9).expect_err("fenced").kind(), std::io::ErrorKind::BrokenPipe);
+    assert_eq!(write(&fenced_log, 9).expect_err("fenced").kind(), std::io::ErrorKind::BrokenPipe);
     assert!(
         old.files().create_dir("/x".as_ref()).is_err() && old.files().read("/log/MANIFEST".as_ref()).is_err()
     );

@@ -19,18 +19,18 @@ pub struct HostNetwork {
     net: Arc<SimNet>,
     host: HostId,
     alive: CancellationToken,
-    stores: Option<ObjectStoreService>,
+    object_store: Option<ObjectStoreService>,
 }
 
 impl HostNetwork {
     /// Creates an interface for `host`, which stops working once `alive` is cancelled.
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
-        Self { net, host, alive, stores: None }
+        Self { net, host, alive, object_store: None }
     }
 
-    /// Routes object store requests to `stores`.
-    pub fn with_stores(self, stores: ObjectStoreService) -> Self {
-        Self { stores: Some(stores), ..self }
+    /// Routes object store requests to `object_store`.
+    pub fn with_object_store(self, object_store: ObjectStoreService) -> Self {
+        Self { object_store: Some(object_store), ..self }
     }
 }
 
@@ -57,7 +57,7 @@ impl Network for HostNetwork {
     }
 
     fn object_store_service(&self) -> Option<ObjectStoreService> {
-        self.stores.clone()
+        self.object_store.clone()
     }
 }
 

@@ -20,16 +20,16 @@
 //! Bandwidth is not modelled.
 
 mod call;
-mod delivery;
 mod endpoint;
+mod link_faults;
 mod message_log;
 mod receive;
 mod state;
 mod streaming;
 mod write_capture;
 
-pub use delivery::LinkFaults;
 pub use endpoint::HostNetwork;
+pub use link_faults::LinkFaults;
 pub use message_log::MessageLog;
 pub use state::{NetCounters, SimNet};
 pub use write_capture::WriteCapture;

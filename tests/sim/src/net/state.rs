@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::HostId;
-use super::delivery::LinkFaults;
+use super::link_faults::LinkFaults;
 use super::message_log::MessageLog;
 use super::write_capture::WriteCapture;
 use crate::trace::Trace;

@@ -35,7 +35,7 @@ use s3::Bucket;
 
 /// The faults of the object store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreFaults {
+pub struct ObjectStoreFaults {
     /// The maximum latency in each direction.
     pub latency_ms_max: u64,
     /// The rate of requests that are lost.
@@ -59,20 +59,23 @@ pub struct SimObjectStore {
 
 struct StoreState {
     bucket: Bucket,
-    faults: StoreFaults,
+    faults: ObjectStoreFaults,
     counts: BTreeMap<&'static str, u64>,
 }
 
 impl SimObjectStore {
     /// Creates an empty store without faults.
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
-        let state =
-            StoreState { bucket: Bucket::default(), faults: StoreFaults::default(), counts: BTreeMap::new() };
+        let state = StoreState {
+            bucket: Bucket::default(),
+            faults: ObjectStoreFaults::default(),
+            counts: BTreeMap::new(),
+        };
         Arc::new(Self { rng, trace, state: Mutex::new(state) })
     }
 
     /// Replaces the active faults.
-    pub fn set_faults(&self, faults: StoreFaults) {
+    pub fn set_faults(&self, faults: ObjectStoreFaults) {
         self.state.lock().faults = faults;
     }
 

@@ -40,7 +40,7 @@ impl SeedRunner {
             runs: runs.into_values().collect(),
             bugs: MarkdownTable::read(&bug_list, "ledger"),
             mutants: MarkdownTable::read(&bug_list, "mutant"),
-            required_probes: results.expected_events(),
+            required_counters: results.expected_events(),
             counts: results.counts.clone(),
             elapsed: Some(results.elapsed),
         };

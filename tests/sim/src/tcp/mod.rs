@@ -13,7 +13,7 @@
 //!              graceful restarts, one at a time                               (nemesis)
 //! ```
 
-mod driver;
+mod client_host;
 mod monitor;
 mod nemesis;
 pub mod net;
@@ -166,7 +166,7 @@ fn environment(rng: Rng, faults: &Failpoints) -> Environment {
         random: Arc::new(rng),
         network: Arc::new(TurmoilNetwork::default()),
         spawner: Spawner::default(),
-        faults: faults.clone(),
+        failpoints: faults.clone(),
     }
 }
 
@@ -227,9 +227,9 @@ pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<RunOutcome> {
     for (node, disk) in (1..=NODES).zip(&disks) {
         node_hosts.add_host(&mut sim, node, disk, &rng);
     }
-    let driver_task = driver::run(shared.clone(), history.clone(), rng.fork("director", 0));
+    let client_task = client_host::run(shared.clone(), history.clone(), rng.fork("director", 0));
     sim.client("clients", async move {
-        Box::pin(driver_task).await;
+        Box::pin(client_task).await;
         Ok(())
     });
     run_to_end(&mut sim, &shared, &disks, &fault_plan);
@@ -270,9 +270,9 @@ fn finish(
     let (faults, mut other_checks) = (std::mem::take(&mut *shared.faults.lock()), vec!["liveness", "panic"]);
     if violations.is_empty() {
         other_checks.push("non-vacuity");
-        let answered = non_vacuity::returned_before(&history, healed_ns.unwrap_or_default());
-        let floor = MinimumActivity { acknowledged: ACKNOWLEDGED_MIN, faults: 1 };
-        violations.extend(non_vacuity::check(&answered, &faults, floor));
+        let returned = non_vacuity::returned_before(&history, healed_ns.unwrap_or_default());
+        let minimum = MinimumActivity { acknowledged: ACKNOWLEDGED_MIN, faults: 1 };
+        violations.extend(non_vacuity::check(&returned, &faults, minimum));
         violations.extend(check_enough_decided(&verdicts.per_checker));
         let message = format!("only {polls} node polls were checked, so this run proves nothing");
         let too_few_polls = Violation { at_ns: 0, check: "non-vacuity".to_owned(), message, key: None };

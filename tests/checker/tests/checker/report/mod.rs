@@ -174,7 +174,7 @@ fn write_sample_pages() {
         runs,
         bugs,
         mutants,
-        required_probes: expected,
+        required_counters: expected,
         ..SoakReport::default()
     };
     std::fs::write(dir.join("index.html"), report::index(&soak)).expect("the index");

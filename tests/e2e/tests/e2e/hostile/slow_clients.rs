@@ -58,9 +58,9 @@ async fn trickle_preface(address: &str) {
     for _ in 0..CONNECTIONS {
         slow.push(RawConnection::connect(address).await);
     }
-    for byte in PREFACE.chunks(2) {
+    for piece in PREFACE.chunks(2) {
         for connection in &mut slow {
-            connection.write(byte).await;
+            connection.write(piece).await;
         }
         sleep(Duration::from_secs(1)).await;
     }

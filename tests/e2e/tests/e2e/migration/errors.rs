@@ -48,7 +48,7 @@ async fn invalid_targets_and_credentials_report_error_codes() {
     let starting = async {
         cases.assert_starts_refused().await;
         cases.assert_jobs_fail_without_preflight().await;
-        cases.assert_revoked_credentials_thaw().await;
+        cases.assert_groups_thaw_after_credentials_are_revoked().await;
     };
     // Run both concurrently, because an unreachable store is retried for 13 s.
     tokio::join!(Box::pin(cases.assert_restores_refused()), Box::pin(starting));
@@ -107,11 +107,11 @@ async fn stuck_move_fails_preflight_and_times_out_the_job() {
     preflight().await.expect(0, &["moves    ok"]);
     cluster.kill9(&[4]);
     cluster.leave_no_wait(&client, &[2]).await;
-    let named = eventually("preflight names the move", TIMEOUT, async || {
+    let preflight_failure = eventually("preflight names the move", TIMEOUT, async || {
         let output = preflight().await;
         if output.stdout.contains("moves    FAILED") { Ok(output) } else { Err(output.stdout) }
     });
-    named.await.expect(1, &["has not arrived at group 1", "group 2"]);
+    preflight_failure.await.expect(1, &["has not arrived at group 1", "group 2"]);
     fixture.start("stuck", &["--skip-preflight", "--drain-timeout-ms=1000"]).await;
     let final_status = fixture.wait_finished().await;
     assert_eq!(
@@ -182,7 +182,7 @@ impl ErrorFixture {
 
     /// The secret becomes invalid during the freeze. The groups must thaw, and the cleanup of the object
     /// store must stay pending until the secret is valid again.
-    async fn assert_revoked_credentials_thaw(&self) {
+    async fn assert_groups_thaw_after_credentials_are_revoked(&self) {
         let store = &self.fixture.store;
         let credentials = store.write_credentials("rotated", SECRET_KEY, &store.address());
         self.start(&self.unused_url, &credentials, &["--dump-bytes-per-second=1000000"])

@@ -9,23 +9,23 @@ use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::kv_v1::ListLeadersRequest;
 
 /// Returns the nodes that report a replica of the group, and the voters according to its leader.
-pub fn hosts_and_voters(view: &ClusterView, gid: u64) -> (Vec<u64>, Vec<u64>) {
-    let mut hosts: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
+pub fn replica_nodes_and_voters(view: &ClusterView, gid: u64) -> (Vec<u64>, Vec<u64>) {
+    let mut replica_nodes: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
     let members = view.leader(gid).map(|leader| leader.replica.members.clone()).unwrap_or_default();
     let mut voters: Vec<u64> =
         members.iter().filter(|member| member.voter).map(|member| member.node).collect();
     let learners = members.iter().filter(|member| !member.voter).count();
-    hosts.sort_unstable();
+    replica_nodes.sort_unstable();
     voters.sort_unstable();
     // A learner means that a change is in progress, so report no voters until it is done.
-    if learners > 0 { (hosts, Vec::new()) } else { (hosts, voters) }
+    if learners > 0 { (replica_nodes, Vec::new()) } else { (replica_nodes, voters) }
 }
 
 /// Waits until a group's replicas are on exactly these nodes and all are voters.
 pub async fn wait_group_on_nodes(cluster: &Cluster, gid: u64, nodes: &[u64]) {
     cluster
         .wait_view(&format!("group {gid} is on {nodes:?}"), |view| {
-            let found = hosts_and_voters(view, gid);
+            let found = replica_nodes_and_voters(view, gid);
             let expected = (nodes.to_vec(), nodes.to_vec());
             if found == expected { Ok(()) } else { Err(format!("hosts and voters are {found:?}")) }
         })
@@ -187,7 +187,7 @@ async fn replica_change_survives_leader_crash() {
 async fn wait_voters(cluster: &Cluster, count: usize) {
     cluster
         .wait_view("every member is a voter", |view| {
-            let voters = hosts_and_voters(view, 1).1;
+            let voters = replica_nodes_and_voters(view, 1).1;
             if voters.len() == count { Ok(()) } else { Err(format!("voters are {voters:?}")) }
         })
         .await;

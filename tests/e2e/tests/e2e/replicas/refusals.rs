@@ -167,9 +167,9 @@ async fn move_to_group_with_wiped_disks_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_to_group_with_stopped_replicas_is_refused() {
     let (cluster, client, shard) = start_two_groups().await;
-    let hosts =
+    let has_three_replicas =
         |view: &ClusterView| (view.replicas(2).count() == 3).then_some(()).ok_or_else(|| view.describe());
-    cluster.wait_view("group 2 has three replicas", hosts).await;
+    cluster.wait_view("group 2 has three replicas", has_three_replicas).await;
     cluster.kill9(&[4, 5]);
     [4, 5].into_iter().for_each(|node| corrupt_databases(&cluster.node(node).data_dir().join("data")));
     cluster.restart(&[4, 5]);

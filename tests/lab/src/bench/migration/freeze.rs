@@ -45,7 +45,7 @@ pub async fn measure(testbed: &Testbed<'_>, gaps: &GapMonitor, number: u32) -> R
     // With little data the job may already be done, in which case there is nothing to cancel.
     testbed.cancel(id).await?;
     testbed.wait_until_finished(id).await?;
-    testbed.remove(&format!("freeze-{number}")).await?;
+    testbed.delete_dump(&format!("freeze-{number}")).await?;
     let freeze = job.freeze.context("the thawed job has no freeze record")?;
     let since = |at: u64| at.saturating_sub(freeze.started_ms) as f64;
     let result = FreezeResult {

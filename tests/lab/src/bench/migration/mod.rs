@@ -100,8 +100,8 @@ pub struct MigrationBenchArgs {
 }
 
 /// Runs `flotilla-lab bench migration`.
-pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
-    let measuring = Box::pin(measure(common, &args));
+pub async fn run(global: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
+    let measuring = Box::pin(measure(global, &args));
     let report = tokio::select! {
         report = measuring => report?,
         _ = tokio::signal::ctrl_c() => return Err(exit::failure(
@@ -109,7 +109,7 @@ pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
              stop it with `flotilla migration cancel`",
         )),
     };
-    if common.json {
+    if global.json {
         output::json(&serde_json::to_value(&report)?)?;
     } else {
         report.show()?;
@@ -123,11 +123,11 @@ pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
     }
 }
 
-async fn measure(common: &GlobalArgs, args: &MigrationBenchArgs) -> Result<MigrationReport> {
+async fn measure(global: &GlobalArgs, args: &MigrationBenchArgs) -> Result<MigrationReport> {
     let host = HostInfo::detect();
-    let testbed = Testbed::new(common, args).await?;
+    let testbed = Testbed::new(global, args).await?;
     if !args.prefilled {
-        let client = connect_many(common, FILL_IN_FLIGHT).await?;
+        let client = connect_many(global, FILL_IN_FLIGHT).await?;
         let content = if args.repeated { ValueContent::Repeated } else { ValueContent::HexDigits };
         let filling = FillSpec { bytes: args.bytes, value_bytes: args.value_size as usize, content };
         fill(&client, KEY_PREFIX, filling, &|message| testbed.set_label(message))
@@ -155,7 +155,7 @@ async fn measure(common: &GlobalArgs, args: &MigrationBenchArgs) -> Result<Migra
         report.restore = Some(restore::measure(&testbed, endpoints, args.rounds).await?);
     }
     if !args.keep {
-        testbed.clean().await?;
+        testbed.delete_all_dumps().await?;
     }
     Ok(report)
 }

@@ -31,7 +31,7 @@ pub struct Testbed<'a> {
     pub nodes: Vec<String>,
     /// The sampler of the nodes' CPU and memory, or `None` if they are not all on this host.
     pub sampler: Option<ResourceSampler>,
-    common: &'a GlobalArgs,
+    global: &'a GlobalArgs,
     client: MigrationClient,
     progress: Progress,
     run_id: u32,
@@ -50,15 +50,15 @@ pub fn seconds_between(job: &Job, from: &str, to: &str) -> f64 {
 
 impl<'a> Testbed<'a> {
     /// Validates the destination and discovers the cluster's nodes, without changing anything.
-    pub async fn new(common: &'a GlobalArgs, args: &'a MigrationBenchArgs) -> Result<Self> {
+    pub async fn new(global: &'a GlobalArgs, args: &'a MigrationBenchArgs) -> Result<Self> {
         if !args.to.starts_with("s3://") {
             return Err(exit::usage_error("--to must have the form s3://bucket/prefix"));
         }
-        let view = probe::cluster_view(&common.endpoints.0, common.timeout).await?;
+        let view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
         let nodes: Vec<String> = view.nodes.iter().map(|probed| probed.address.clone()).collect();
         let sampler = ResourceSampler::start(&nodes);
-        let (client, progress) = (MigrationClient::new(common), Progress::spinner());
-        let testbed = Self { args, nodes, sampler, common, client, progress, run_id: rand::random() };
+        let (client, progress) = (MigrationClient::new(global), Progress::spinner());
+        let testbed = Self { args, nodes, sampler, global, client, progress, run_id: rand::random() };
         testbed.target()?;
         if testbed.sampler.is_none() {
             testbed
@@ -89,7 +89,7 @@ impl<'a> Testbed<'a> {
 
     /// Returns the timeout of one request.
     pub fn timeout(&self) -> Duration {
-        self.common.timeout
+        self.global.timeout
     }
 
     /// Waits for compactions of earlier writes to finish, so that they are not attributed to the next step.
@@ -115,7 +115,7 @@ impl<'a> Testbed<'a> {
     pub async fn start_writers(&self) -> Result<GapMonitor> {
         let per_group = self.args.writers;
         let started =
-            GapMonitor::start(&self.common.endpoints.0, per_group, rand::random(), self.common.timeout).await;
+            GapMonitor::start(&self.global.endpoints.0, per_group, rand::random(), self.global.timeout).await;
         started.map_err(to_exit_error)
     }
 
@@ -148,14 +148,14 @@ impl<'a> Testbed<'a> {
     }
 
     /// Deletes all objects of this run.
-    pub async fn clean(&self) -> Result<()> {
+    pub async fn delete_all_dumps(&self) -> Result<()> {
         self.set_label("cleaning up");
         self.target()?.delete_objects(&self.run_prefix()).await.map_err(|error| store_error(&error))?;
         Ok(())
     }
 
     /// Deletes the objects of the dump `name`.
-    pub async fn remove(&self, name: &str) -> Result<()> {
+    pub async fn delete_dump(&self, name: &str) -> Result<()> {
         let prefix = format!("{}/{name}", self.run_prefix());
         self.target()?.delete_objects(&prefix).await.map_err(|error| store_error(&error))?;
         Ok(())

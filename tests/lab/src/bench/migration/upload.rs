@@ -76,7 +76,7 @@ pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<BackupResult>
     result.memory_mib = memory.map(|usage| usage.memory_mib());
     testbed.println(format_args!("backup {number}: {}", result.summary()));
     if number < testbed.args.rounds {
-        testbed.remove(&dump_name(number)).await?;
+        testbed.delete_dump(&dump_name(number)).await?;
     }
     Ok(result)
 }
@@ -100,7 +100,7 @@ async fn time_baseline_upload(testbed: &Testbed<'_>, job: &Job, number: u32) -> 
     let baseline_name = format!("baseline-{number}");
     let client = BaselineClient::open(&testbed.location(&baseline_name)).map_err(failed)?;
     let elapsed = client.send("objects", &lengths, &limits).await.map_err(failed)?;
-    testbed.remove(&baseline_name).await?;
+    testbed.delete_dump(&baseline_name).await?;
     Ok(elapsed.as_secs_f64())
 }
 

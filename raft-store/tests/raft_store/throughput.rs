@@ -12,7 +12,7 @@ const DURATION: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, not a test"]
-async fn measure_throughput_rate() {
+async fn measure_throughput() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "warm", "up")).await;
     for clients in [1, 16, 64, 256] {

@@ -23,7 +23,7 @@ use flotilla_env::Rng;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The client numbers outside the main workload.
-const DRIVER_CLIENT: u64 = 900;
+const HARNESS_CLIENT: u64 = 900;
 const FIRST_READER_CLIENT: u64 = 910;
 const FIRST_ADMIN_CLIENT: u64 = 500;
 
@@ -89,7 +89,7 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
 /// Waits until all nodes have registered, then joins two groups.
 async fn bootstrap(context: &WorkloadContext) -> Client {
     let client = loop {
-        match Box::pin(context.connect(DRIVER_CLIENT)).await {
+        match Box::pin(context.connect(HARNESS_CLIENT)).await {
             Ok(client) => break client,
             Err(_) => sleep(POLL_INTERVAL).await,
         }

@@ -16,8 +16,8 @@ use super::process::{NodeProcess, ProcessSpec};
 use super::resources::ResourceUsage;
 use crate::host::disk::{Disk, path_string};
 use crate::net::link_faults::Links;
+use crate::net::network::{Network, NodeAddresses};
 use crate::net::proxy::Proxy;
-use crate::net::topology::{Network, NodeAddresses};
 
 /// How long a node may take to start listening.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);

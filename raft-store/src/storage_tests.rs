@@ -52,7 +52,7 @@ impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for 
         let mut replica = Replica::<TestKv>::open(id, (), replica_dir, db).expect("replica");
         replica.allows_gaps = self.allows_gaps;
         let log = Arc::new(log.expect("log"));
-        let log_store = LogStore { log: log.clone(), checked_against: None };
+        let log_store = LogStore { log: log.clone(), replica_for_invariants: None };
         Ok(((dir, store), log_store, RaftStateMachineImpl { replica: Arc::new(replica), log }))
     }
 }
@@ -90,7 +90,7 @@ async fn log_gap_is_neither_read_nor_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn vote_is_synced_and_committed_flag_rides_on_next_batch() {
+async fn vote_is_synced_and_committed_flag_is_written_with_next_batch() {
     let (store, log, _machine) = STRICT_BUILDER.build().await.expect("build");
     let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
     let vote = |committed| pb::Vote { term: 2, member: 3, committed };

@@ -100,14 +100,14 @@ mod tests {
     /// Returns the number of violations if the value contains the appends in `order`. Appends 1 and 2 were
     /// acknowledged, 3 has an unknown outcome, and 4 failed.
     fn count_violations(order: &[u32]) -> u64 {
-        let (lists, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
-        lists.record_append(tag(1), 10, WriteOutcome::Acked, 20);
-        lists.record_append(tag(2), 30, WriteOutcome::Acked, 40);
-        lists.record_append(tag(3), 50, WriteOutcome::Unknown, 60);
-        lists.record_append(tag(4), 50, WriteOutcome::Failed, 60);
+        let (verifier, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        verifier.record_append(tag(1), 10, WriteOutcome::Acked, 20);
+        verifier.record_append(tag(2), 30, WriteOutcome::Acked, 40);
+        verifier.record_append(tag(3), 50, WriteOutcome::Unknown, 60);
+        verifier.record_append(tag(4), 50, WriteOutcome::Failed, 60);
         let value: Vec<u8> = order.iter().flat_map(|number| values.encode(tag(*number))).collect();
-        lists.verify(0, Some(&value), &values);
-        lists.findings().violations()
+        verifier.verify(0, Some(&value), &values);
+        verifier.findings().violations()
     }
 
     #[test]
@@ -124,10 +124,10 @@ mod tests {
 
     #[test]
     fn truncated_append_is_detected() {
-        let (lists, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
-        lists.record_append(tag(1), 10, WriteOutcome::Acked, 20);
+        let (verifier, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        verifier.record_append(tag(1), 10, WriteOutcome::Acked, 20);
         let value = values.encode(tag(1));
-        lists.verify(0, Some(&value[..20]), &values);
-        assert_eq!(lists.findings().violations(), 2, "one corrupt chunk and one missing append");
+        verifier.verify(0, Some(&value[..20]), &values);
+        assert_eq!(verifier.findings().violations(), 2, "one corrupt chunk and one missing append");
     }
 }
