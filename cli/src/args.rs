@@ -93,6 +93,9 @@ pub enum Command {
     /// Delete a key
     Delete(KeyArgs),
     /// Compare and set: set a key to NEW only if its value is OLD
+    ///
+    /// If the comparison fails, the `version` field of the `--json` output is the key's version, or the
+    /// shard's write counter if the key does not exist.
     Cas(CasArgs),
     /// List keys and values in key order
     Scan(ScanArgs),

@@ -108,7 +108,7 @@ pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
     let client = connect::for_one_operation(global).await?;
     if args.if_absent {
         let outcome = client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?;
-        return report_cas(global, &key, outcome, "it already exists");
+        return report_cas(global, &key, outcome, |version| format!("it already exists (version {version})"));
     }
     let written = match args.ttl {
         Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await?,
@@ -148,7 +148,8 @@ pub async fn cas(global: &GlobalArgs, args: CasArgs) -> Result<()> {
     let (old, new) = (read_value(args.old)?, read_value(args.new)?);
     let client = connect::for_one_operation(global).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
-    report_cas(global, &key, outcome, "it does not exist or its value differs from OLD")
+    // The result does not say whether the key exists, so its version may be the shard's write counter.
+    report_cas(global, &key, outcome, |_| "it does not exist or its value differs from OLD".to_owned())
 }
 
 /// Runs `flotilla scan`.
@@ -221,7 +222,14 @@ fn print_written(global: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Res
     output::json(&object.into())
 }
 
-fn report_cas(global: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str) -> Result<()> {
+/// Reports a compare-and-set. After a failed compare, the JSON field `version` and the argument of `reason`
+/// are the key's version, or the shard's write counter if the key does not exist.
+fn report_cas(
+    global: &GlobalArgs,
+    key: &Bytes,
+    outcome: CasResult,
+    reason: impl FnOnce(u64) -> String,
+) -> Result<()> {
     let version = match outcome {
         CasResult::Done(written) => return print_written(global, key, &written),
         CasResult::Failed { version, .. } => version,
@@ -233,7 +241,7 @@ fn report_cas(global: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str
         object.insert("version".into(), version.into());
         output::json(&object.into())?;
     }
-    Err(exit::failure(format!("key {} was not changed: {reason} (version {version})", abbreviate(key))))
+    Err(exit::failure(format!("key {} was not changed: {}", abbreviate(key), reason(version))))
 }
 
 fn no_such_key(key: &Bytes) -> anyhow::Error {

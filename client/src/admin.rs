@@ -24,33 +24,34 @@ use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
 use crate::topology::TopologyView;
 
-/// The delay before retrying a change that the controller has paused, for example during a cloud migration.
+/// The delay before retrying an admin operation that the controller has paused, for example during a cloud
+/// migration.
 const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A handle for cluster administration and distributed locks, returned by [`Client::admin`].
 ///
 /// Each change carries a random request id. The controller caches its responses to the latest 1024 requests,
-/// so automatic retries apply a change at most once. While a cloud migration or restore has paused config
-/// changes, such a change waits until the pause ends or the call times out.
+/// so automatic retries apply an admin operation at most once. While a cloud migration or restore has paused
+/// config changes, such an admin operation waits until the pause ends or the call times out.
 ///
 /// # Common errors
-/// * [`ClientError::Admin`] if the controller refused the change. Nothing was changed.
+/// * [`ClientError::Admin`] if the controller refused the admin operation. Nothing was changed.
 /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller was unavailable, or the
 ///   change was paused, for the whole timeout. Nothing was changed.
-/// * [`ClientError::Unknown`] if the change may have been committed or may still be. Check the state with
-///   [`Admin::query`] or [`Admin::registry`]. Calling the method again sends a new request, which may be
+/// * [`ClientError::Unknown`] if the admin operation may have been committed or may still be. Check the state
+///   with [`Admin::query`] or [`Admin::registry`]. Calling the method again sends a new request, which may be
 ///   refused because the first one succeeded.
 #[derive(Clone, Debug)]
 pub struct Admin {
     client: Client,
 }
 
-/// The result of a change that the controller has committed.
+/// The result of an admin operation that the controller has committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AdminResult {
-    /// The number of the latest config after the change.
+    /// The number of the latest config after the admin operation.
     pub config: u64,
-    /// The registry revision after the change.
+    /// The registry revision after the admin operation.
     pub revision: u64,
 }
 
@@ -150,8 +151,8 @@ impl Admin {
 
     /// Cancels the move of `shard` by assigning it back to the source group.
     ///
-    /// If the source has not sealed the shard yet, it keeps serving it. Otherwise the move completes and the
-    /// shard then moves back.
+    /// If the source has not sealed (stopped serving) the shard yet, it keeps serving it. Otherwise the move
+    /// completes and the shard then moves back.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the shard is not moving (which includes a move that has completed), if the
@@ -213,7 +214,8 @@ impl Admin {
     /// skip either.
     ///
     /// The call returns when the controller has committed the decision. The group's leader then performs the
-    /// Raft membership change in the background. Requesting a change that is already in progress succeeds.
+    /// Raft membership change in the background. Requesting a replica change that is already in progress
+    /// succeeds.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the group does not exist, if a conflicting change is in progress, or if a
@@ -542,7 +544,8 @@ impl RetryableRequest for AdminCall {
             // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
             // controller caches the refusal and also refuses the lost attempt if it arrives late.
             Code::Refused if matches!(self.op, AdminOp::Lock(_)) => RetryDecision::Done(response),
-            // The change is blocked temporarily, for example by a cloud migration. Retry until the deadline.
+            // The admin operation is blocked temporarily, for example by a cloud migration. Retry until the
+            // deadline.
             Code::Paused => RetryDecision::RetryLater {
                 after: PAUSED_RETRY_DELAY,
                 try_other_replica: false,

@@ -109,7 +109,7 @@ pub(crate) async fn refresh_topology(
 }
 
 /// Finds the latest config before `start_config` in which `shard` had a different owner than in config `start_config`.
-/// Returns that config's number and the owner's gid.
+/// Returns that config's number and the shard owner's gid.
 pub(crate) async fn find_previous_owner(
     context: &ClientContext,
     shard: ShardId,

@@ -109,8 +109,8 @@
 //! * `call` and `retry` run the retry loop, and `decision` classifies replies for it.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
-//! * `topology` caches the config, the registry and the leaders, and `watch` keeps the first two current.
-//!   `failover` finds the successor of an unresponsive leader.
+//! * `topology` caches the config, the registry and each group's leader, and `watch` keeps the first two
+//!   current. `failover` finds the successor of an unresponsive leader.
 //! * `limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,

@@ -172,7 +172,10 @@ impl StreamWorker {
                     // check.
                     last_probe = None;
                     if in_flight.len() == 0 {
-                        break Status::deadline_exceeded("no reply, and other nodes are now the leaders");
+                        break Status::deadline_exceeded(
+                            "no reply, and every group with a pending request now has its leader on \
+                             another node",
+                        );
                     }
                 }
             }

@@ -266,10 +266,10 @@ pub enum MembershipError {
     /// An earlier membership change has not been committed yet.
     #[error("another membership change is in progress: {0}")]
     InProgress(String),
-    /// The change is invalid, or the target of a leader transfer is not eligible.
+    /// The membership change is invalid, or the target of a leader transfer is not eligible.
     #[error("the membership change was refused: {0}")]
     Refused(String),
-    /// The change may or may not take effect.
+    /// The membership change may or may not take effect.
     #[error("the outcome of the membership change is unknown: {0}")]
     Unknown(String),
     /// The replica has stopped.

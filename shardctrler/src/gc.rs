@@ -1,4 +1,5 @@
-//! Garbage collection of settled configs and of the records of torn-down groups.
+//! Garbage collection of settled configs (whose shard moves have all finished) and of the records of
+//! torn-down groups.
 
 use crate::api::GroupState;
 use crate::state_machine::ShardCtrler;

@@ -19,9 +19,9 @@
 //!
 //! # Invariants
 //!
-//! - Config numbers increase by one, and a Move that changes no owner creates no config. From the first Join
-//!   on, the latest config assigns every shard to a live group. A Join or a Leave balances the shard counts
-//!   with the fewest possible moves ([`rebalance()`]).
+//! - Config numbers increase by one, and a Move that changes no shard owner creates no config. From the first
+//!   Join on, the latest config assigns every shard to a `Live` group. A Join or a Leave balances the shard
+//!   counts with the fewest possible moves ([`rebalance()`]).
 //! - A member id is issued once, for one (group, node, disk), and is never reused. A node that registers with
 //!   a different disk keeps its replicas, but they get new member ids and join Raft as new members. If the
 //!   old disk returns before the membership change has finished, its member is reinstated.

@@ -34,9 +34,9 @@ pub struct ShardUsage {
 pub struct PlannedMove {
     /// The shard to move.
     pub shard: u32,
-    /// The gid of the current owner.
+    /// The gid of the shard's current owner.
     pub from: u64,
-    /// The gid of the new owner.
+    /// The gid of the shard's new owner.
     pub to: u64,
     /// The size of the shard, which is how much data the move copies.
     pub bytes: u64,
@@ -78,7 +78,7 @@ const MARGIN_DIVISOR: u64 = 16;
 /// Plans moves between the `live` groups if one exceeds the average weight by more than `tolerance_percent`.
 ///
 /// `shards` holds each shard's owner and `loads` its usage, both indexed by shard. A missing usage counts as
-/// zero. Shards of groups that are not live are ignored, because Leave reassigns those.
+/// zero. Shards of groups that are not `Live` are ignored, because Leave reassigns those.
 pub fn plan(
     shards: &[u64],
     loads: &[ShardUsage],

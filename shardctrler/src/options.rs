@@ -4,7 +4,8 @@
 /// commands are refused and which rows are deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// The number of newest configs that are retained even if every group has settled them. Default: 1000.
+    /// The number of newest configs that are retained even if every group has settled them (finished their
+    /// shard moves). Default: 1000.
     pub retained_configs_min: u64,
     /// The maximum number of retained configs. When a lagging group causes it to be reached, Join, Leave and
     /// Move are refused. Default: 10,000.

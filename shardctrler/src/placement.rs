@@ -11,8 +11,8 @@
 //!
 //! These rules prevent a storm of replica changes:
 //!
-//! - A group has one change in flight, and the cluster at most `changes_max`. Changes that cannot complete do
-//!   not count toward that limit.
+//! - A group has one replica change in flight, and the cluster at most `changes_max`. Changes that cannot
+//!   complete do not count toward that limit.
 //! - Nothing is planned unless more than half of the nodes are reachable, because the controller's leader is
 //!   then more likely to be the partitioned one.
 //! - A group without a quorum is skipped, because it could not commit a membership change.
@@ -42,20 +42,20 @@ pub type StoppedReplicaHealth = BTreeMap<(u64, u64), Health>;
 /// The result of [`plan`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct PlacementPlan {
-    /// Changes to propose, the most urgent first.
+    /// Replica changes to propose, the most urgent first.
     pub changes: Vec<ChangeReplicas>,
-    /// Messages for the operator: why a needed change is not made, or which nodes share an address.
+    /// Messages for the operator: why a needed replica change is not made, or which nodes share an address.
     pub blockers: Vec<String>,
-    /// The number of additional groups that may start a change after those in `changes`.
+    /// The number of additional groups that may start a replica change after those in `changes`.
     pub changes_available: usize,
 }
 
 /// Plans the replica changes to propose now, with at most `changes_max` groups changing at a time. A node
 /// that is missing from `health` counts as suspect.
 ///
-/// `defer_reason` can postpone a change by returning a reason, which is reported as a blocker. A deferred
-/// change does not count toward `changes_max`. Changes that are already in flight and removals from lost
-/// nodes are never deferred.
+/// `defer_reason` can postpone a replica change by returning a reason, which is reported as a blocker. A
+/// deferred change does not count toward `changes_max`. Changes that are already in flight and removals from
+/// lost nodes are never deferred.
 pub fn plan(
     registry: &Registry,
     health: &BTreeMap<u64, Health>,
@@ -182,7 +182,7 @@ pub fn balance(
 }
 
 /// Returns whether a quorum of the members from before the group's change is alive and still has its disks.
-/// The change cannot complete without that quorum.
+/// The replica change cannot complete without that quorum.
 pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
     let first_new = group.change.as_ref().map_or(0, |change| change.first_new_member);
     let old =
@@ -357,7 +357,8 @@ impl PlacementView<'_> {
             .map(|replica| replica.node)
     }
 
-    /// Returns a change that moves the group's replica from `node` to the best target, if there is one.
+    /// Returns a replica change that moves the group's replica from `node` to the best target, if there is
+    /// one.
     fn replace_replica(
         &self,
         group: &GroupRecord,
@@ -370,7 +371,8 @@ impl PlacementView<'_> {
         self.best_target(group, &remaining, counts).map(|to| change_request(group, to, node, cause))
     }
 
-    /// Returns the group's most urgent change, or a blocker if it needs a change that is impossible now.
+    /// Returns the group's most urgent replica change, or a blocker if it needs a replica change that is
+    /// impossible now.
     fn next_change(
         &self,
         group: &GroupRecord,
@@ -415,8 +417,8 @@ impl PlacementView<'_> {
         self.candidates(group).min_by_key(order).map(|record| record.node)
     }
 
-    /// Returns a change that moves a replica out of a shared zone, to a node that shares a zone with none of
-    /// the group's replicas.
+    /// Returns a replica change that moves a replica out of a shared zone, to a node that shares a zone with
+    /// none of the group's replicas.
     fn fix_zone_conflict(
         &self,
         group: &GroupRecord,

@@ -93,13 +93,13 @@ impl ShardCtrler {
         self.bootstrap.is_some()
     }
 
-    /// Returns the shard groups that are live or leaving.
+    /// Returns the shard groups that are `Live` or `Leaving`.
     pub(crate) fn active_groups(&self) -> impl Iterator<Item = &GroupRecord> {
         let shard_groups = self.registry.groups.iter().filter(|group| group.gid != 0);
         shard_groups.filter(|group| group.state() != GroupState::TornDown)
     }
 
-    /// Returns the live shard groups, which are those that can be assigned shards.
+    /// Returns the `Live` shard groups, which are those that can be assigned shards.
     pub fn live_groups(&self) -> impl Iterator<Item = &GroupRecord> {
         self.active_groups().filter(|group| group.state() == GroupState::Live)
     }

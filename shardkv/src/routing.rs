@@ -59,7 +59,7 @@ impl ShardKv {
             Some(Phase::Pulling(moving)) if state.moved_to == 0 => GroupId(moving.from),
             None if state.moved_to == 0 => self.owner(self.config(), shard),
             // The shard was moved out earlier. It may have moved on since, but the group that received it can
-            // redirect further, whereas the owner in the latest config may not have it yet.
+            // redirect further, whereas the shard's owner in the latest config may not have it yet.
             _ => GroupId(state.moved_to),
         }
     }

@@ -18,10 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The flags for waiting until a replica change or drain is complete.
 #[derive(clap::Args, Clone, Debug)]
 pub struct WaitArgs {
-    /// Wait until the change is complete
+    /// Wait until the replica change is complete
     #[arg(long)]
     wait: bool,
-    /// Exit with 3 after waiting this long; the change continues [default: no limit]
+    /// Exit with 3 after waiting this long; the replica change continues [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "wait")]
     wait_timeout: Option<Duration>,
 }
@@ -94,7 +94,7 @@ pub async fn undrain(global: &GlobalArgs, client: &Client, node: NodeId) -> Resu
     output::line(format_args!("node {node} may host replicas again"))
 }
 
-/// A description of the remaining work, or `None` if the change is complete.
+/// A description of the remaining work, or `None` if the replica change is complete.
 pub type PendingWork = Option<String>;
 
 async fn wait_until_done(

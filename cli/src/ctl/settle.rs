@@ -1,4 +1,5 @@
-//! Reports a committed config and, with `--wait`, waits until every group has settled it.
+//! Reports a committed config and, with `--wait`, waits until every group has settled it (finished all its
+//! shard moves up to it).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ pub struct WaitArgs {
     /// down
     #[arg(long)]
     wait: bool,
-    /// Exit with 3 after waiting this long; the change continues [default: no limit]
+    /// Exit with 3 after waiting this long; the shard moves continue [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "wait")]
     wait_timeout: Option<Duration>,
 }

@@ -111,7 +111,7 @@ impl MigrationClient {
     }
 }
 
-/// Returns `response` if the controller accepted the change.
+/// Returns `response` if the controller accepted the job change.
 ///
 /// # Errors
 /// Returns the refusal, with exit code 2 if the request was invalid and 1 otherwise.

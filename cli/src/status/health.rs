@@ -16,7 +16,8 @@ pub struct Health {
     pub problems: Vec<String>,
     /// The shards that each group serves now.
     pub serving: BTreeMap<u64, Vec<u32>>,
-    /// The shards in cutover: the source has sealed them and the target has not yet applied the last chunk.
+    /// The shards in cutover: the source has sealed them (stopped serving them) and the target has not yet
+    /// applied the last chunk.
     pub sealed: Vec<u32>,
 }
 

@@ -82,7 +82,7 @@ pub(crate) struct RetryState<'a> {
     delay: Duration,
     /// Whether a topology update ends the next delay early.
     wake_on_topology_change: bool,
-    /// The group that redirects have led to. `None` means the owner in the topology cache.
+    /// The group that redirects have led to. `None` means the shard's owner in the topology cache.
     gid: Option<u64>,
     preferred: Option<Arc<str>>,
     /// The index of the first replica to try. It is chosen at random on first use and advances each round.
@@ -90,7 +90,7 @@ pub(crate) struct RetryState<'a> {
     attempts: Vec<Attempt>,
     /// The groups that replied in this round that they do not serve the shard.
     denied_gids: Vec<u64>,
-    /// The config number from which the next search for a previous owner goes backwards.
+    /// The config number from which the next search for a previous shard owner goes backwards.
     owner_search_config: Option<u64>,
     /// Whether an attempt of a write got no definite reply, so the write may have been applied.
     outcome_unknown: bool,

@@ -70,8 +70,8 @@ impl RetryState<'_> {
                 self.preferred = self.hint_address(hint);
                 self.gid = Some(gid);
             }
-            // The groups redirect to each other, or no owner is known. A move or config change is probably in
-            // progress, so back off.
+            // The groups redirect to each other, or no shard owner is known. A move or config change is
+            // probably in progress, so back off.
             None => {
                 self.end_round(Duration::ZERO);
                 self.wake_on_topology_change = hint.gid == 0;

@@ -114,7 +114,7 @@ impl RetryState<'_> {
     }
 
     /// Clears the shard's owner override if no replica of `gid` replied about the shard in this round. The
-    /// group may have left the cluster, so routing falls back to the owner in the config.
+    /// group may have left the cluster, so routing falls back to the shard's owner in the config.
     pub(super) fn clear_stale_override(&self, gid: u64) {
         let knows_shard = self.attempts.iter().any(|attempt| attempt.gid == gid && attempt.knows_shard);
         if let Route::Shard(shard) = self.options.route
@@ -125,9 +125,9 @@ impl RetryState<'_> {
     }
 
     /// Returns the shard's previous owner if no replica of `gid` replied about the shard. The previous owner
-    /// keeps serving the shard until it seals it. The search starts only after one round if `gid` is
-    /// unreachable, or three if it responds, so that an ordinary election does not make every client query
-    /// old configs.
+    /// keeps serving the shard until it seals it (stops serving it for the cutover). The search starts only
+    /// after one round if `gid` is unreachable, or three if it responds, so that an ordinary election does
+    /// not make every client query old configs.
     pub(super) async fn find_previous_owner(&mut self, gid: u64) -> Option<u64> {
         let Route::Shard(shard) = self.options.route else { return None };
         let of_gid = || self.attempts.iter().filter(|attempt| attempt.gid == gid);

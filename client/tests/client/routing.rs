@@ -51,7 +51,7 @@ async fn group_hint_is_followed_and_cached() {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 1, "the old owner serves while the shard moves");
     }
     assert_eq!((new_owner.received().len(), old_owner.received().len()), (1, 10));
-    // After the move, the old owner redirects and the new owner serves.
+    // After the move, the old shard owner redirects and the new owner serves.
     new_owner.on_command(|_, command| Behavior::Reply(ok(command)));
     let hint = Hint { gid: 2, ..Hint::default() };
     old_owner.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, hint.clone())));
@@ -227,7 +227,7 @@ async fn previous_owner_search_returns_to_current_owner() {
     [4, 1, 3, 2].into_iter().for_each(|gid| cluster.assign_all_shards(gid));
     earlier
         .on_command(|_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
-    // The owner has no leader for long enough that the client searches for previous owners.
+    // The shard's owner has no leader for long enough that the client searches for previous owners.
     let leaderless = || hinted(Code::WrongLeader, 2, Hint::default());
     owner.on_command(move |nth, command| Behavior::Reply(if nth < 6 { leaderless() } else { ok(command) }));
     assert_eq!(connect(&[&owner]).await.put("k", "v").await.unwrap().gid, 2);

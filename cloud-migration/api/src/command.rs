@@ -12,7 +12,7 @@ pub struct Command {
     /// The job id. It is 0 for `Create` and `Restore`, and for a `Cancel` of all jobs.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The sender's fencing token: the owner's epoch, or a worker's assignment number. 0 for an operator.
+    /// The sender's fencing token: the job owner's epoch, or a worker's assignment number. 0 for an operator.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// The command. A missing kind is refused as invalid.
@@ -27,7 +27,7 @@ pub struct Command {
 ///
 /// Operators send `Create`, `Cancel`, `Retry` and `Forget`. Workers send the commands about files and
 /// `GroupFailed`, fenced by their assignment number. `Claim`, `CompensationDone` and `Restore` ignore the
-/// epoch. The owner sends the rest, fenced by its epoch.
+/// epoch. The job owner sends the rest, fenced by its epoch.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
     /// Creates a job. Refused while another job is active.
@@ -42,20 +42,20 @@ pub enum Kind {
     /// Deletes a job that has ended and has been cleaned up.
     #[prost(message, tag = "6")]
     Forget(Forget),
-    /// Makes a node the owner, unless another owner holds the lease. Returns the new epoch.
+    /// Makes a node the job owner, unless another owner holds the lease. Returns the new epoch.
     #[prost(message, tag = "7")]
     Claim(NodeRef),
-    /// Renews the owner's lease.
+    /// Renews the job owner's lease.
     #[prost(message, tag = "8")]
     Renew(Empty),
-    /// Ends the lease of this epoch, because the owner released it or stopped renewing it.
+    /// Ends the lease of this epoch, because the job owner released it or stopped renewing it.
     #[prost(message, tag = "9")]
     Release(Empty),
     /// Advances the job's state or progress.
     #[prost(message, tag = "10")]
     SetProgress(SetProgress),
     /// Pins the latest config, that is, records it as the config of the dump. Every group must have settled
-    /// it. Returns the freeze id.
+    /// it (finished all its shard moves up to it). Returns the freeze id.
     #[prost(message, tag = "11")]
     PinConfig(Empty),
     /// Records a group's acknowledgement of the freeze.
@@ -97,7 +97,7 @@ pub enum Kind {
     /// Records that a group's worker has failed.
     #[prost(message, tag = "24")]
     GroupFailed(GroupFailed),
-    /// Opens, publishes or abandons a restore.
+    /// Opens, publishes (completes, making the data visible) or abandons a restore.
     #[prost(message, tag = "25")]
     Restore(RestoreAction),
 }

@@ -1,4 +1,4 @@
-//! The replicated state of one cloud migration. Every node can read it, and a new owner resumes from it.
+//! The replicated state of one cloud migration. Every node can read it, and a new job owner resumes from it.
 //!
 //! The job stays small even for a large dump: its files ([`crate::file::DumpFile`]) and their parts are
 //! separate rows, and the job holds only their totals. It never contains a secret, such as an access key or a
@@ -96,7 +96,7 @@ pub struct JobOwner {
     /// The fencing token of that claim, from 1. Commands with an earlier epoch are refused.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Whether the owner still holds the lease, which ends when it is released or expires.
+    /// Whether the job owner still holds the lease, which ends when it is released or expires.
     #[prost(bool, tag = "3")]
     pub leased: bool,
     /// The number of lease renewals. Another node expires the lease if it sees this stay unchanged for too
@@ -111,8 +111,8 @@ pub struct JobFreeze {
     /// The freeze id, which increases with every freeze in the cluster.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The pinned config. Every group had settled it, and no new config is created while the job pauses
-    /// moves.
+    /// The pinned config. Every group had settled it (finished all its shard moves up to it), and no new
+    /// config is created while the job pauses moves.
     #[prost(uint64, tag = "2")]
     pub config: u64,
     /// When the config was pinned. Groups are frozen from then on, and keys do not expire in a frozen group.
@@ -305,7 +305,7 @@ impl Compensation {
 }
 
 impl Job {
-    /// Returns whether the job needs an owner, because it is active or has cleanup pending.
+    /// Returns whether the job needs a job owner, because it is active or has cleanup pending.
     pub fn has_pending_work(&self) -> bool {
         !self.state().is_terminal() || self.is_cleanup_pending()
     }
@@ -321,7 +321,7 @@ impl Job {
         if self.reuses_dump_of == 0 { self.id } else { self.reuses_dump_of }
     }
 
-    /// Returns the owner's epoch, or 0 if the job has never been claimed.
+    /// Returns the job owner's epoch, or 0 if the job has never been claimed.
     pub fn epoch(&self) -> u64 {
         self.owner.map_or(0, |owner| owner.epoch)
     }

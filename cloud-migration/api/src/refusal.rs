@@ -28,7 +28,7 @@ pub enum RefusalKind {
     Fenced,
     /// The job's current state does not allow the command.
     Refused,
-    /// The command would exceed a limit.
+    /// The command would exceed `FILES_MAX` (dump files per job) or `JOBS_MAX` (retained jobs).
     TooMany,
 }
 

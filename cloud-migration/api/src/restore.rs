@@ -1,4 +1,5 @@
-//! The controller's record of the latest restore into this cluster.
+//! The controller's record of the latest restore into this cluster. Publishing a restore completes it and
+//! makes its data visible.
 //!
 //! ```text
 //!   (none) --open--> Open --publish--> Published    final: a cluster is restored only once

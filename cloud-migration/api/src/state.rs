@@ -13,9 +13,9 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum JobState {
-    /// The job has been created, and no owner has started it.
+    /// The job has been created, and no job owner has started it.
     Init = 0,
-    /// The owner waits for shard moves to finish, pins the config and freezes the groups.
+    /// The job owner waits for shard moves to finish, pins the config and freezes the groups.
     Setup = 1,
     /// The workers write the frozen state of each group to local files.
     Dump = 2,
@@ -36,7 +36,7 @@ pub enum Transition {
     Forward,
     /// Legal: the state stays the same, as in a progress update or a retried command.
     Repeat,
-    /// Illegal: the change goes back or skips a state.
+    /// Illegal: the state transition goes back or skips a state.
     OutOfOrder,
     /// Illegal: the job is in a terminal state, which cannot even be repeated.
     Terminal,

@@ -19,7 +19,7 @@ pub struct FileHeader {
     pub format: u32,
     /// The id of the source cluster.
     pub cluster: String,
-    /// The id of the job that wrote the file.
+    /// The id of the cloud migration that wrote the file.
     pub migration: u64,
     /// The group that owned the shard.
     pub gid: u64,

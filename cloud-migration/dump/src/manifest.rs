@@ -23,7 +23,7 @@ pub struct Manifest {
     pub format: u32,
     /// The id of the source cluster.
     pub cluster: String,
-    /// The id of the job that wrote the manifest.
+    /// The id of the cloud migration that wrote the manifest.
     pub migration: u64,
     /// The job's attempt number, starting at 1.
     pub attempt: u32,

@@ -18,7 +18,7 @@ pub struct DumpPlan {
     pub format: u32,
     /// The id of the source cluster.
     pub cluster: String,
-    /// The job id.
+    /// The id of the cloud migration.
     pub migration: u64,
     /// The job's attempt number, starting at 1.
     pub attempt: u32,

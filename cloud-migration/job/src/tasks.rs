@@ -1,4 +1,4 @@
-//! Derives the pending work from a job. The tasks depend only on replicated state, so a new owner resumes
+//! Derives the pending work from a job. The tasks depend only on replicated state, so a new job owner resumes
 //! exactly where the previous one stopped.
 
 use crate::job::{Compensation, CompensationKind, Job, JobGroup};

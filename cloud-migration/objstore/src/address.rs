@@ -23,7 +23,7 @@ pub enum TargetAddress {
     MigrationStore {
         /// The URL up to [`STORE_PATH`], without a trailing slash.
         base: String,
-        /// The id that the migration store assigned. `None` until the migration is registered.
+        /// The store migration id. `None` until the upload is registered with the migration store.
         id: Option<String>,
     },
 }
@@ -90,11 +90,11 @@ fn parse_store(text: &str) -> Result<TargetAddress, ObjstoreError> {
     Ok(TargetAddress::MigrationStore { base: base.to_owned(), id: (!id.is_empty()).then(|| id.to_owned()) })
 }
 
-/// Checks that an id assigned by a migration store is safe to embed in URL paths and object keys.
+/// Checks that a store migration id is safe to embed in URL paths and object keys.
 pub fn validate_id(id: &str) -> Result<(), ObjstoreError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if id.is_empty() || id.len() > 64 || !id.bytes().all(allowed) {
-        return Err(invalid("the migration id must be 1 to 64 letters, digits, hyphens or underscores"));
+        return Err(invalid("a store migration id must be 1 to 64 letters, digits, `-` or `_`"));
     }
     Ok(())
 }

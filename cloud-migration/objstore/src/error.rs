@@ -20,7 +20,7 @@ use crate::retry::FailureClass;
 /// failures according to its [`RetryPolicy`](crate::RetryPolicy).
 #[derive(thiserror::Error, Debug)]
 pub enum ObjstoreError {
-    /// The target URL or the migration id is invalid.
+    /// The target URL or the store migration id is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The credentials are missing, unreadable or invalid.

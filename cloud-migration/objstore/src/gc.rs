@@ -1,4 +1,4 @@
-//! Garbage collection of the objects and incomplete multipart uploads that failed migrations left at a
+//! Garbage collection of the objects and incomplete multipart uploads that failed cloud migrations left at a
 //! target.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use crate::error::ObjstoreError;
 use crate::target::Target;
 use crate::xml::{ListedObject, ListedUpload};
 
-/// Objects and multipart uploads that belong to neither a complete dump nor a running migration.
+/// Objects and multipart uploads that belong to neither a complete dump nor a running cloud migration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Orphans {
     /// Objects that the manifest does not reference.
@@ -27,9 +27,9 @@ pub struct Orphans {
 impl Target {
     /// Finds unreferenced objects and incomplete multipart uploads in migration directories.
     ///
-    /// If there is no manifest, every object is unreferenced. A running migration has no manifest yet, so the
-    /// caller must list its directory (such as `m7-a1-54058a51`) in `active` to protect it. Keys outside
-    /// migration directories are never reported.
+    /// If there is no manifest, every object is unreferenced. A running cloud migration has no manifest yet,
+    /// so the caller must list its directory (such as `m7-a1-54058a51`) in `active` to protect it. Keys
+    /// outside migration directories are never reported.
     ///
     /// # Errors
     /// Fails as [`Self::get_manifest`] does if a manifest exists but cannot be read, and as

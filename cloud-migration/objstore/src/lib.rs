@@ -29,7 +29,7 @@
 //!   [`Target::seal`] makes it read-only at a migration store.
 //! * **Restore.** [`Target::get_manifest`] lists the files, and [`Target::read_file`] streams their rows.
 //! * **Maintenance.** [`Target::verify`] checks a dump without a cluster. [`Target::find_orphans`] finds the
-//!   objects and multipart uploads that failed migrations left behind.
+//!   objects and multipart uploads that failed cloud migrations left behind.
 //!
 //! # Invariants
 //!

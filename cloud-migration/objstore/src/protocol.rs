@@ -1,7 +1,8 @@
 //! The JSON messages of the migration store's HTTP API. [`crate::server`] lists the endpoints.
 //!
-//! The base protocol uploads a dump as a single file: create a migration, upload the file with one PUT or as
-//! a multipart upload, and seal the migration. Three optional extensions build on it:
+//! The base protocol uploads a dump as a single file: create a *store migration* (the store's record of one
+//! upload), upload the file with one PUT or as a multipart upload, and seal the store migration (mark it
+//! complete and read-only). Three optional extensions build on it:
 //!
 //! * The `file` field supports dumps that consist of many files.
 //! * The `parts` field requests part URLs in batches, so that they do not expire before they are used.
@@ -16,7 +17,8 @@ use crate::target::S3Op;
 /// The response to `POST /api/v2/migration`.
 #[derive(Serialize, Deserialize)]
 pub struct CreateMigrationResponse {
-    /// The id assigned to the new migration.
+    /// The store migration id: the migration store's own string id for this upload. It is unrelated to the
+    /// controller's numeric cloud migration id.
     pub id: String,
     /// A presigned PUT URL for uploading a single-file dump.
     #[serde(default)]
@@ -28,7 +30,7 @@ pub struct CreateMigrationResponse {
 pub struct MultipartRequest {
     /// The total number of parts.
     pub part_count: u32,
-    /// The key relative to the migration's prefix. `None` means the single-file dump.
+    /// The key relative to the store migration's prefix. `None` means the single-file dump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
     /// An existing upload to issue URLs for. `None` starts a new upload.
@@ -55,7 +57,7 @@ pub struct CompleteRequest {
     pub multipart_upload_id: String,
     /// The verbatim ETags, by part number.
     pub multipart_etags: BTreeMap<u32, String>,
-    /// The key relative to the migration's prefix. `None` means the single-file dump.
+    /// The key relative to the store migration's prefix. `None` means the single-file dump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
 }
@@ -73,7 +75,7 @@ pub struct CompleteResponse {
 pub struct UrlRequest {
     /// The S3 operation to presign.
     pub op: OpKind,
-    /// The key relative to the migration's prefix. For a listing it is a key prefix and may be empty.
+    /// The key relative to the store migration's prefix. For a listing it is a key prefix and may be empty.
     #[serde(default)]
     pub file: String,
     /// The S3 upload id, or the upload id marker for [`OpKind::ListUploads`].

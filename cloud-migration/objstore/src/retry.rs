@@ -27,7 +27,7 @@ pub enum FailureClass {
     AlreadyExists,
     /// HTTP 501: the store does not support the operation.
     NotImplemented,
-    /// The migration store has sealed the migration, so its dump is complete and read-only.
+    /// The migration store has sealed the store migration, so its dump is complete and read-only.
     Sealed,
     /// Any other failure, usually an invalid request. Not retried.
     Refused,

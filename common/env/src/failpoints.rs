@@ -111,7 +111,7 @@ pub mod probe {
         MOVE_MID_COPY = "move_mid_copy";
         /// The target committed a chunk of the delta phase.
         MOVE_DELTA = "move_delta";
-        /// The source sealed the shard.
+        /// The source sealed the shard (stopped serving it).
         MOVE_SEALED = "move_sealed";
         /// The target committed the final chunk and now serves the shard.
         MOVE_INSTALLED = "move_installed";

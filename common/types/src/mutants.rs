@@ -53,7 +53,7 @@ pub enum Mutant {
     KeepsLostShard,
     /// A group refuses requests for all of its shards while any one of them is moving.
     WaitsForMoves,
-    /// The source of a move keeps serving the shard after the seal.
+    /// The source of a move keeps serving the shard after the seal (the log entry that must end its service).
     ServesAfterSeal,
     /// A move does not copy the shard's session rows.
     SessionsNotMoved,

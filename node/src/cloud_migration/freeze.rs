@@ -17,7 +17,7 @@ use crate::replica::reconciler::ActionError;
 pub struct FreezeSpec {
     /// The id of the freeze.
     pub freeze: u64,
-    /// The id of the migration that holds it.
+    /// The id of the cloud migration that holds the freeze.
     pub migration: u64,
     /// How long a group stays frozen without a renewal.
     pub lease_ms: u64,

@@ -55,7 +55,7 @@ pub enum JobRpcError {
 
 impl JobRpcError {
     /// Returns whether the caller must stop: the job has ended or was deleted, or the caller was fenced
-    /// because its work now belongs to another owner or worker.
+    /// because its work now belongs to another job owner or worker.
     pub fn is_terminal_or_fenced(&self) -> bool {
         let final_codes = [ChangeCode::Terminal, ChangeCode::Fenced, ChangeCode::NotFound];
         matches!(self, Self::Refused { code, .. } if final_codes.contains(code))

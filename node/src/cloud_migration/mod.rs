@@ -29,8 +29,8 @@
 //!
 //! # Invariants
 //!
-//! - The dump is a consistent cut. There is a moment at which all groups are frozen, and the owner verifies
-//!   that no group accepted a write during its freeze.
+//! - The dump is a consistent cut. There is a moment at which all groups are frozen, and the job owner
+//!   verifies that no group accepted a write during its freeze.
 //! - Every replica of a group produces byte-identical files, so another node can take over a group and resume
 //!   its uploads.
 //! - The owner's commands carry its epoch, and a worker's carry its assignment number. The controller uses

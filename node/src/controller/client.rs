@@ -83,7 +83,8 @@ impl ControllerClient {
         .await
     }
 
-    /// Reports that a group is initialised, and the latest config that it has settled.
+    /// Reports that a group is initialised, and the latest config that it has settled (finished all its shard
+    /// moves up to it).
     ///
     /// # Errors
     /// Fails if no leader replies. A refusal is returned as an `Ok` response.

@@ -121,8 +121,8 @@ fn is_between_leaders(raft_state: &RaftState) -> bool {
     }
 }
 
-// Whether this leader is requesting the seal. The shard is then two commits away: the seal at the source, and
-// the final chunk here.
+// Whether this leader is requesting the seal, after which the source stops serving the shard. The shard is
+// then two commits away: the seal at the source, and the final chunk here.
 fn is_arriving(group: &Group<ShardKv>, shard: ShardId) -> bool {
     let sealing = |action: &Action| match action {
         Action::Pull { shard: moving, seal: true, .. } => *moving == shard,

@@ -169,7 +169,7 @@ impl ReplicaManager {
 
     // Whether to open a replica that is being removed. It votes until the membership change commits, so it is
     // reopened if it is on disk. If it was never created, it is created only if it is an initial member:
-    // those are voters from the start, and the others may need its vote to commit the change.
+    // those are voters from the start, and the others may need its vote to commit the membership change.
     fn should_reopen(&self, replica: ReplicaId, record: &GroupRecord) -> bool {
         let closed = !self.replicas.running.read().contains_key(&replica.gid);
         let on_disk = || self.store.replicas().is_ok_and(|on_disk| on_disk.contains(&replica));

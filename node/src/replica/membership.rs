@@ -1,8 +1,8 @@
 //! Keeps a group's Raft membership equal to the registry.
 //!
 //! The leader adds missing members as learners, waits for them to catch up, and changes the voters by joint
-//! consensus. It also reports to the controller that a new group is initialised, and that a change has
-//! finished.
+//! consensus. It also reports to the controller that a new group is initialised, and that a replica change
+//! has finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -117,8 +117,8 @@ async fn remove_learners<M: StateMachine>(
 ) {
     let active = group.active_members(group.member_timeout());
     // Such a learner's disk was replaced before it was promoted. The leader would otherwise keep replicating
-    // to it for as long as the change is pending. Wait until the replacement responds, because the old disk
-    // may only have been unavailable for a while.
+    // to it for as long as the replica change is pending. Wait until the replacement responds, because the
+    // old disk may only have been unavailable for a while.
     let is_replaced =
         |old: &Peer| desired.iter().any(|(new, peer)| peer.node == old.node && active.contains(new));
     let obsolete = current.learners.iter().filter(|(member, _)| !desired.contains_key(member));
@@ -158,7 +158,8 @@ async fn change_voters<M: StateMachine>(
     let is_ready = new_voters_ready && 2 * active_count > desired.len();
     let voters: BTreeSet<MemberId> = desired.keys().copied().collect();
     let remaining = voters.iter().filter(|member| current.voters.contains_key(member)).copied().collect();
-    // A leader that is being removed transfers leadership first, and the new leader makes the change.
+    // A leader that is being removed transfers leadership first, and the new leader makes the membership
+    // change.
     let is_leaving = !voters.contains(&group.id().member) && !current.is_joint;
     match group.best_transfer_target(&remaining) {
         Some(next) if is_leaving && is_ready => {

@@ -228,7 +228,9 @@ impl GroupClient {
         self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
     }
 
-    // The timeout grows because a large row on a slow link might never fit into the initial one.
+    // Returns the per-attempt timeout of every `call` to `gid`, not only of chunk pulls. It doubles with each
+    // consecutive call that timed out, up to 16-fold, because a large row on a slow link might never fit into
+    // the initial timeout.
     fn attempt_timeout(&self, gid: GroupId) -> Duration {
         let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))

@@ -120,8 +120,8 @@ fn check_move_targets(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]
 
 /// Refuses a `CancelMove` if the target group already serves the shard.
 ///
-/// The controller learns that a shard has arrived only when the group has settled *all* its moves, so this
-/// asks the group directly.
+/// The controller learns that a shard has arrived only when the group has settled (finished) *all* its moves,
+/// so this asks the group directly.
 pub async fn check_cancel_move(
     peers: &GroupClient,
     controller: &Group<ShardCtrler>,
@@ -227,7 +227,8 @@ pub fn check_change_replicas(
         );
         return Some(refused(&machine, message));
     }
-    // Skip this check while a change is in progress, so that the change can still be rolled back.
+    // Skip this check while a replica change is in progress, so that the replica change can still be rolled
+    // back.
     if group.change.is_none()
         && let Some(reason) = no_quorum_reason(liveness, registry, group)
     {

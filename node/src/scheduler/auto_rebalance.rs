@@ -50,7 +50,7 @@ impl RecentMoves {
     }
 }
 
-/// The config that all groups have settled, and since when.
+/// The config that all groups have settled (finished all shard moves up to it), and since when.
 #[derive(Default)]
 struct Cooldown(Option<(u64, Instant)>);
 

@@ -226,8 +226,8 @@ impl SchedulerLoop {
         }
     }
 
-    /// Returns a change that evens out the replica counts of the nodes, once they have been unbalanced for
-    /// `after`.
+    /// Returns a replica change that evens out the replica counts of the nodes, once they have been
+    /// unbalanced for `after`.
     fn balance_replicas(
         &mut self,
         machine: &ShardCtrler,

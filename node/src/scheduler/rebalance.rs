@@ -137,7 +137,8 @@ fn active_shard_groups(machine: &ShardCtrler) -> impl Iterator<Item = &GroupReco
     machine.registry().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
 }
 
-/// Returns a group that has not settled the latest config, if there is one.
+/// Returns a group that has not settled the latest config (finished all its shard moves up to it), if there
+/// is one.
 pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
     active_shard_groups(machine).find(|group| group.settled < machine.latest_config().num)
 }

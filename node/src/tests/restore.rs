@@ -172,7 +172,7 @@ async fn abandoned_restore_leaves_cluster_empty_and_restorable() {
         assert_eq!(new.get("key1").await, None, "abandoned data must not be visible");
         abandoned.push(restore);
     }
-    // The drivers of the abandoned attempts can neither publish nor abandon the new attempt.
+    // The drivers of the abandoned attempts can neither publish (complete) nor abandon the new attempt.
     let restore = restore_into(&new, 1, &manifest).await.expect("reopen the restore");
     for late in abandoned {
         late.publish().await.expect_err("a stale driver must not publish the new, empty attempt");

@@ -55,8 +55,8 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
 /// Leaves a joint configuration that has lasted a whole poll interval, by proposing a no-op membership
 /// change.
 ///
-/// openraft leaves the second step of a change to the call that started it, so a leader change can strand the
-/// group in the joint configuration, where every commit needs a quorum of both voter sets.
+/// openraft leaves the second step of a membership change to the call that started it, so a leader change can
+/// strand the group in the joint configuration, where every commit needs a quorum of both voter sets.
 async fn finish_joint_change(raft: &Raft, peers: &PeerClients) {
     let no_op_change = ChangeMembers::AddVoterIds(BTreeSet::new());
     if let Err(error) = raft.change_membership(no_op_change, false).await {

@@ -84,15 +84,15 @@ impl<M: StateMachine> Group<M> {
         self.raft().add_learner(member, peer, false).await.map(drop).map_err(membership_error)
     }
 
-    /// Replaces the set of voters, and waits until the change is committed. New voters must already be
-    /// learners. Voters that are left out are removed from the group.
+    /// Replaces the set of voters, and waits until the membership change is committed. New voters must
+    /// already be learners. Voters that are left out are removed from the group.
     ///
     /// # Errors
     /// - [`MembershipError::NotLeader`] if this replica is not the leader, or loses leadership during the
     ///   change.
     /// - [`MembershipError::InProgress`] if an earlier change is not committed yet.
     /// - [`MembershipError::Refused`] if the resulting membership is invalid.
-    /// - [`MembershipError::Unknown`] if the change may or may not take effect.
+    /// - [`MembershipError::Unknown`] if the membership change may or may not take effect.
     /// - [`MembershipError::Stopped`] if the replica has stopped.
     pub async fn change_members(&self, voters: BTreeSet<MemberId>) -> Result<(), MembershipError> {
         let change = ChangeMembers::ReplaceAllVoters(voters);

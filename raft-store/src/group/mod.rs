@@ -13,7 +13,7 @@
 //!
 //! openraft implements elections, replication and membership changes. This module replaces its heartbeat
 //! timer and its snapshot policy with tasks that suit many groups per node. The tasks run until
-//! [`Group::shutdown`] or [`Group::crash`], one of which the owner must call.
+//! [`Group::shutdown`] or [`Group::crash`], one of which the holder of the `Group` must call.
 //!
 //! * Startup: [`options`], [`open`].
 //! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`].

@@ -115,9 +115,10 @@ pub(super) struct RoutedHeartbeat {
 fn check_sender(vote: Option<&pb::Vote>, from: MemberId) -> Result<pb::Vote, Status> {
     match vote {
         Some(vote) if vote.member == from.get() => Ok(*vote),
-        Some(vote) => {
-            Err(Status::permission_denied(format!("member {from} sent the vote of member {}", vote.member)))
-        }
+        Some(vote) => Err(Status::permission_denied(format!(
+            "member {from} named member {} in its vote; a member may only name itself as leader or candidate",
+            vote.member
+        ))),
         None => Err(Status::invalid_argument("the request has no vote")),
     }
 }

@@ -255,7 +255,8 @@ async fn abandoned_joint_membership_change_is_completed() {
     };
     let other = cluster.nodes.keys().copied().find(|n| *n != leader).expect("a follower");
     let two = [leader, other].map(MemberId).into();
-    // The new configuration has no quorum without this member, so the change stalls in the joint phase.
+    // The new configuration has no quorum without this member, so the membership change stalls in the joint
+    // phase.
     cluster.kill(other).await;
     let change = tokio::spawn({
         let group = group.clone();

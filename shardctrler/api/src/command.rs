@@ -102,7 +102,8 @@ pub struct Register {
     pub zone: String,
 }
 
-/// Creates groups and rebalances the shards over all live groups, in one new config.
+/// Creates groups and rebalances the shards over all `Live` groups (joined and not leaving), in one new
+/// config.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Join {
     /// The groups to create. Must not be empty.
@@ -124,7 +125,7 @@ pub struct NewGroup {
 /// Removes groups and assigns their shards to the remaining groups, in one new config.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Leave {
-    /// The groups to remove. At least one live group must remain.
+    /// The groups to remove. At least one `Live` group (joined and not leaving) must remain.
     #[prost(uint64, repeated, tag = "1")]
     pub gids: Vec<u64>,
 }
@@ -135,13 +136,13 @@ pub struct Move {
     /// The shard to move.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The target group, which must be live. Naming the current owner succeeds and changes nothing.
+    /// The target group, which must be `Live`. Naming the shard's current owner succeeds and changes nothing.
     #[prost(uint64, tag = "2")]
     pub gid: u64,
 }
 
 /// Rolls back a shard move, with a new config that assigns the shard to its source again. If the source has
-/// already sealed the shard, the move completes and the shard then moves back.
+/// already sealed the shard (stopped serving it), the move completes and the shard then moves back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct CancelMove {
     /// The shard that is moving.
@@ -225,8 +226,8 @@ pub struct Unlock {
     pub token: u64,
 }
 
-/// Adds a replica to a group, removes one, or does both to move a replica. A group has one change in progress
-/// at a time. Requesting the opposite of that change rolls it back.
+/// Adds a replica to a group, removes one, or does both to move a replica. A group has one replica change in
+/// progress at a time. Requesting the opposite of that change rolls it back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeReplicas {
     /// The group. 0 is the controller.
@@ -241,7 +242,7 @@ pub struct ChangeReplicas {
     /// The node whose replica is removed, or 0 for none.
     #[prost(uint64, tag = "4")]
     pub remove: u64,
-    /// The reason for the change. Clients leave it at its default, `Requested`.
+    /// The reason for the replica change. Clients leave it at its default, `Requested`.
     #[prost(enumeration = "super::ChangeCause", tag = "5")]
     pub cause: i32,
 }
@@ -257,7 +258,7 @@ pub struct FinishReplicaChange {
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
     /// The registry revision that the leader knew before it read its membership. The report is ignored if
-    /// this is older than the change.
+    /// this is older than the replica change.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
     /// The member ids of the voters.

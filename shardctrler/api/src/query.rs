@@ -53,7 +53,8 @@ pub enum ConfigLookup {
     Found(ShardConfig),
     /// The config does not exist yet. Holds the latest config number, which is 0 before bootstrap.
     NotYet(ConfigNum),
-    /// The config was deleted after every group had settled it. Holds the oldest retained config number.
+    /// The config was deleted after every group had settled it (finished all its shard moves up to it). Holds
+    /// the oldest retained config number.
     Compacted(ConfigNum),
 }
 
@@ -66,7 +67,7 @@ pub struct ControllerStatus {
     pub config_oldest: u64,
     /// The registry's revision.
     pub revision: u64,
-    /// The number of live shard groups.
+    /// The number of `Live` shard groups (joined and not leaving).
     pub groups: u64,
     /// The number of registered nodes.
     pub nodes: u64,

@@ -36,7 +36,7 @@ pub struct GroupRecord {
     /// groups that reuse a gid.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The desired replicas. During a change, the Raft membership may not match them yet.
+    /// The desired replicas. During a replica change, the Raft membership may not match them yet.
     #[prost(message, repeated, tag = "3")]
     pub replicas: Vec<Replica>,
     /// The group's lifecycle state.
@@ -46,10 +46,11 @@ pub struct GroupRecord {
     /// the group.
     #[prost(bool, tag = "5")]
     pub initialised: bool,
-    /// The latest config that the group has reported as settled.
+    /// The latest config that the group has reported as settled (all its shard moves up to that config have
+    /// finished).
     #[prost(uint64, tag = "6")]
     pub settled: u64,
-    /// The number of the config that the group's Leave created, or 0 while the group is live.
+    /// The number of the config that the group's Leave created, or 0 while the group is `Live`.
     #[prost(uint64, tag = "7")]
     pub leave_config: u64,
     /// The registry revision at which the group was torn down, or 0 before that.
@@ -70,7 +71,7 @@ pub struct GroupRecord {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum ChangeCause {
-    /// An operator requested the change.
+    /// An operator requested the replica change.
     Requested = 0,
     /// The replica's node is drained.
     Drain = 1,
@@ -90,20 +91,20 @@ pub enum ChangeCause {
 /// the desired replicas.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct ReplicaChange {
-    /// The registry revision that recorded the change. A report based on an earlier revision cannot complete
-    /// it.
+    /// The registry revision that recorded the replica change. A report based on an earlier revision cannot
+    /// complete it.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The reason for the change.
+    /// The reason for the replica change.
     #[prost(enumeration = "ChangeCause", tag = "2")]
     pub cause: i32,
     /// The node that gets a new replica, or 0 for none.
     #[prost(uint64, tag = "3")]
     pub adding_node: u64,
-    /// The replicas being removed. Their nodes keep them running until the change is complete.
+    /// The replicas being removed. Their nodes keep them running until the replica change is complete.
     #[prost(message, repeated, tag = "4")]
     pub removing: Vec<Replica>,
-    /// The next member id when the change began. Members with lower ids predate the change.
+    /// The next member id when the replica change began. Members with lower ids predate the replica change.
     #[prost(uint64, tag = "5")]
     pub first_new_member: u64,
 }
@@ -114,7 +115,7 @@ impl GroupRecord {
         self.replicas.iter().any(|replica| replica.node == node)
     }
 
-    /// Returns the replicas that the change in progress removes.
+    /// Returns the replicas that the replica change in progress removes.
     pub fn removing_replicas(&self) -> &[Replica] {
         self.change.as_ref().map_or(&[], |change| &change.removing)
     }

@@ -61,7 +61,7 @@ pub struct Response {
     #[prost(uint64, tag = "8")]
     pub migration: u64,
     /// For a cancellation, the number of migrations cancelled. For a step of a restore, 1 if the restore is
-    /// published.
+    /// published (completed, with its data visible).
     #[prost(uint64, tag = "9")]
     pub count: u64,
 }

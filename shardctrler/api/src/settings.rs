@@ -1,8 +1,8 @@
 //! The cluster settings, which an operator can change at run time with `flotilla ctl settings`.
 //!
-//! The controller replicates them as part of the registry. Connected nodes therefore see a change within
-//! milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes the value
-//! of its [`Fallback`].
+//! The controller replicates them as part of the registry. Connected nodes therefore see a changed setting
+//! within milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes
+//! the value of its [`Fallback`].
 
 /// The values of the cluster settings. `None` means that the setting is unset.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
@@ -19,7 +19,8 @@ pub struct ClusterSettings {
     /// The percentage by which a group's load may exceed the average before a rebalance moves shards off it.
     #[prost(uint64, optional, tag = "4")]
     pub rebalance_tolerance_percent: Option<u64>,
-    /// The time for which all groups must have been settled before an automatic rebalance, in seconds.
+    /// The time for which all groups must have been settled (no shard move pending) before an automatic
+    /// rebalance, in seconds.
     #[prost(uint64, optional, tag = "5")]
     pub rebalance_pause_seconds: Option<u64>,
     /// The time without a heartbeat after which a node is declared lost and its replicas are replaced; 0

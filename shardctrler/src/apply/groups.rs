@@ -15,7 +15,7 @@ use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
 
-/// Adds the requested groups atomically and rebalances the shards over all live groups.
+/// Adds the requested groups atomically and rebalances the shards over all `Live` groups.
 pub(crate) fn join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Join) -> CommandResult {
     ensure(!request.groups.is_empty(), || "groups: the list is empty; specify at least one".to_owned())?;
     check_counts(txn, request.groups.len())?;
@@ -60,7 +60,7 @@ pub(crate) fn leave(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Leave) -> Command
     Ok(CommandOutput::default())
 }
 
-/// Refuses unless `gid` is a live shard group.
+/// Refuses unless `gid` is a `Live` shard group.
 pub(crate) fn check_live(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
     ensure(gid >= 1, || "gid: group 0 is the controller and owns no shards; groups start at 1".to_owned())?;
     match state.registry.group(gid).map(GroupRecord::state) {
@@ -80,8 +80,9 @@ fn check_counts(state: &ShardCtrler, new: usize) -> Result<(), Refusal> {
             "groups: {active} existing and {new} new groups exceed the limit of {GROUPS_MAX}"
         )));
     }
-    // The record of a torn-down group is retained until every active group has settled its Leave, so a
-    // lagging group makes such records accumulate. Bound their number too.
+    // The record of a torn-down group is retained until every active group has settled its Leave (finished
+    // all shard moves up to that config), so a lagging group makes such records accumulate. Bound their
+    // number too.
     let records = state.registry.groups.len() - 1;
     if records + new > GROUPS_MAX + state.options.retained_torn_down_groups {
         return Err(Refusal::too_many(format!(

@@ -54,7 +54,7 @@ fn check_shard(state: &ShardCtrler, shard: u32) -> Result<u64, Refusal> {
     })
 }
 
-/// Creates a config with `moves` applied, unless no owner would change.
+/// Creates a config with `moves` applied, unless no shard owner would change.
 fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResult {
     let mut shards = txn.latest_config.shards.clone();
     for Move { shard, gid } in moves {
@@ -72,9 +72,9 @@ fn assign_shards(txn: &mut CtrlerTxn<'_, '_, '_>, moves: &[Move]) -> CommandResu
 
 /// Cancels a shard's move by creating a config that assigns the shard back to the source group.
 ///
-/// The order of entries in the source group's log decides the effect. If the source has not sealed the shard
-/// yet, it keeps serving it as if the move had never started. Otherwise the move completes, and the shard
-/// then moves back.
+/// The order of entries in the source group's log decides the effect. If the source has not sealed (stopped
+/// serving) the shard yet, it keeps serving it as if the move had never started. Otherwise the move
+/// completes, and the shard then moves back.
 pub(crate) fn cancel(
     txn: &mut CtrlerTxn<'_, '_, '_>,
     request: &CancelMove,
@@ -130,8 +130,8 @@ fn roll_back_move(
     if from == 0 || has_settled(to, num) {
         return Err(not_moving(shard));
     }
-    // If the latest change reverses an earlier move that has not settled, it is itself a cancellation.
-    // Reversing it would restart the cancelled move.
+    // If the shard's latest change of owner reverses an earlier move that has not settled (finished), it is
+    // itself a cancellation. Reversing it would restart the cancelled move.
     if previous.is_some_and(|previous| previous.from == to && !has_settled(from, previous.num)) {
         return Err(Refusal::refused(format!(
             "shard: the move of shard {shard} was already cancelled by config {num}"

@@ -12,15 +12,17 @@
 //!
 //! ChangeReplicas writes the desired replica set to the registry immediately. The group's leader then adds a
 //! learner, catches it up and changes the Raft membership by joint consensus. After a crash the next leader
-//! continues from the registry. An outgoing replica stays listed in the change until the leader reports, with
-//! FinishReplicaChange, that the voters match the desired set. Only then does its node delete it.
+//! continues from the registry. An outgoing replica stays listed in the replica change until the leader
+//! reports, with FinishReplicaChange, that the voters match the desired set. Only then does its node delete
+//! it.
 //!
-//! While a change is in flight, a different ChangeReplicas is refused unless it does one of the following:
+//! While a replica change is in flight, a different ChangeReplicas is refused unless it does one of the
+//! following:
 //!
-//! - It removes the node that is being added. This rolls the change back, or redirects it if the request also
-//!   adds another node.
+//! - It removes the node that is being added. This rolls the replica change back, or redirects it if the
+//!   request also adds another node.
 //! - It adds the node of a plain removal, which cancels the removal.
-//! - It replaces a lost node. The replacement becomes part of the change.
+//! - It replaces a lost node. The replacement becomes part of the replica change.
 
 use std::collections::BTreeSet;
 
@@ -185,8 +187,8 @@ fn reverse_change(
     Ok(next)
 }
 
-/// Returns the outgoing node if the change is a removal that can be cancelled: an operator requested it, it
-/// removes exactly one replica and adds none, and the node still has that replica's disk.
+/// Returns the outgoing node if the replica change is a removal that can be cancelled: an operator requested
+/// it, it removes exactly one replica and adds none, and the node still has that replica's disk.
 fn cancellable_removal_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
     let ([replica], 0, ChangeCause::Requested) =
         (&in_flight.removing[..], in_flight.adding_node, in_flight.cause())
@@ -229,7 +231,7 @@ fn change_in_progress(state: &ShardCtrler, group: &GroupRecord, in_flight: &Repl
     ))
 }
 
-/// Describes a change for a refusal message, for example `adding node 4, removing node 2`.
+/// Describes a replica change for a refusal message, for example `adding node 4, removing node 2`.
 fn describe_change(change: &ReplicaChange) -> String {
     if change.cause() == ChangeCause::Wiped {
         return format!("node {} has a new disk", change.adding_node);

@@ -1,5 +1,5 @@
 //! The Report command, by which a group tells the controller that it is initialised and which config it has
-//! settled.
+//! settled (finished all its shard moves up to it).
 //!
 //! A group has settled config `n` when, according to its own log, all its shards have reached `n`, none is
 //! Pulling, BePulling or GCing, and no source group still has to delete a shard that this group pulled.
@@ -7,7 +7,7 @@
 //! A leaving group is torn down once it has settled the config of its Leave. Deleting its replicas is then
 //! safe:
 //!
-//! - The group will receive no more shards, because only live groups are assigned any.
+//! - The group will receive no more shards, because only `Live` groups are assigned any.
 //! - No group still has to pull from it. Each shard that it lost was BePulling, and only DeleteShards ends
 //!   that state. The target requests the deletion only after committing GCing, when it has every row.
 //! - A target whose deletion request got no response may still retry it. The target finds the group torn down

@@ -221,12 +221,12 @@ fn group_key(group: &flotilla_shardctrler::api::GroupRecord) -> (u64, u64) {
     (group.gid, group.incarnation)
 }
 
-/// Returns the number of shards that each live group owns.
+/// Returns the number of shards that each `Live` group owns.
 pub fn shard_counts(shards: &[u64], live: &BTreeSet<u64>) -> BTreeMap<u64, usize> {
     live.iter().map(|gid| (*gid, shards.iter().filter(|owner| *owner == gid).count())).collect()
 }
 
-/// Panics unless live groups own all shards and their shard counts differ by at most one.
+/// Panics unless `Live` groups own all shards and their shard counts differ by at most one.
 pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
     let counts = shard_counts(shards, live);
     let floor = shards.len() / live.len();

@@ -434,7 +434,8 @@ fn change_to_lost_node_is_redirected_or_rolled_back() {
     assert_eq!(next(&health), (5, 4));
 }
 
-/// Returns a group on nodes 1 to 3 with a change in flight that replaces the wiped replicas on `nodes`.
+/// Returns a group on nodes 1 to 3 with a replica change in flight that replaces the wiped replicas on
+/// `nodes`.
 fn group_with_wiped_disks(gid: u64, nodes: &[u64]) -> GroupRecord {
     let new = |node| {
         if nodes.contains(&node) {
@@ -502,7 +503,7 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
     assert_eq!(next(&enough, 4, Health::Lost), PlacementPlan::default(), "nodes 1 and 4 are a quorum");
 }
 
-/// Returns an initialised group on `nodes` with no change in flight.
+/// Returns an initialised group on `nodes` with no replica change in flight.
 fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
     let replicas = nodes.iter().copied().map(replica_on).collect();
     GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }

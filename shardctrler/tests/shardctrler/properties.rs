@@ -196,7 +196,8 @@ fn command() -> impl Strategy<Value = Command> {
         .prop_map(|(request_id, now_ms, kind)| Command { request_id, now_ms, kind })
 }
 
-/// Reports for every group that is not torn down that it has settled the latest config.
+/// Reports for every group that is not torn down that it has settled the latest config (finished all its
+/// shard moves up to it).
 fn settle_all(ctrler: &mut TestCtrler) {
     let settled = ctrler.state_machine.latest_config().num;
     for group in ctrler.state_machine.registry().groups.clone() {

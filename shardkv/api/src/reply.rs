@@ -23,8 +23,8 @@ pub enum Code {
     /// The comparison of a compare-and-set failed, and nothing was written.
     CompareFailed = 3,
     /// This group does not serve the shard. Retry at the group in the hint, which during a move may differ
-    /// from the owner in the latest config. Refresh the config if there is no hint or the reply's `config` is
-    /// newer than the client's.
+    /// from the shard's owner in the latest config. Refresh the config if there is no hint or the reply's
+    /// `config` is newer than the client's.
     WrongGroup = 4,
     /// This node does not lead the group. Retry at the address in the hint, or at another replica if there is
     /// none.

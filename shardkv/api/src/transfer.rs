@@ -21,8 +21,8 @@ pub struct TransferCursor {
     #[prost(uint64, tag = "3")]
     pub counter: u64,
     /// In the delta phase, 1 plus the number of rounds that were not at least a quarter smaller than their
-    /// predecessor. When it reaches a limit, the target requests the seal although the copy has not caught
-    /// up. The maximum value, 2^32 - 1, means that the source has sealed the shard.
+    /// predecessor. When it reaches its limit on such rounds, the target requests the seal although the copy
+    /// has not caught up. The maximum value, 2^32 - 1, means that the source has sealed the shard.
     #[prost(uint32, tag = "4")]
     pub rounds: u32,
     /// In the delta phase, the number of the last change-log entry when the current round began. The round

@@ -20,7 +20,8 @@ pub struct Verdict {
     pub elapsed: Duration,
 }
 
-/// The parameters and search limits of the checkers. A key that exceeds a limit is reported as undecided.
+/// The parameters and search limits of the checkers. A key that exceeds a search limit is reported as
+/// undecided.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CheckLimits {
     /// The number of shards. If set, the `version` checker also compares versions across the keys of a shard.

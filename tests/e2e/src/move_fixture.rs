@@ -2,7 +2,7 @@
 //!
 //! The source, group 1, runs on nodes 4 to 6. The target, group 2, runs on nodes 1 to 3, with the controller.
 //! An appender writes to the shard throughout. A test can rewrite rows during the base phase, which makes the
-//! delta phase long enough to observe it and the seal.
+//! delta phase long enough to observe it and the seal (when the source stops serving the shard).
 
 use std::time::Duration;
 

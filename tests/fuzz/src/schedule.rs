@@ -14,7 +14,8 @@ use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard_bat
 /// Bounds the time per input. Longer schedules would add no coverage.
 const STEPS_MAX: usize = 400;
 
-/// Runs one input: two bytes that select the chunk size and the seal threshold, followed by the steps.
+/// Runs one input: two bytes that select the chunk size and the seal threshold (the backlog at which the
+/// source of a move stops serving the shard), followed by the steps.
 pub fn run(data: &[u8]) {
     let mut choices = Choices::new(data);
     let chunk_bytes = [1, 80, 1 << 20][choices.index(3)];

@@ -1,4 +1,4 @@
-//! Bookkeeping after each step: in-flight requests, the states of lagging replicas, and the owners that
+//! Bookkeeping after each step: in-flight requests, the states of lagging replicas, and the shard owners that
 //! clients could observe.
 
 use super::moves::MoveModel;

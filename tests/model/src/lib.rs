@@ -17,6 +17,7 @@
 //!        |  still serves             - rows ->       | InsertShards: Base(1), Delta(0), Delta(c), ...
 //!        |                        <- Seal(n) -       |
 //!     BePulling at n, sealed         - last ->    Serving at n, source GC n pending (GCing)
+//!        |  no longer serves                         |
 //!        | DeleteShards(n)        <- DeleteShards -  |
 //!     Absent at n                    - done ->    Serving at n
 //! ```

@@ -1,4 +1,5 @@
-//! The liveness check: every state is either settled or has an enabled step that its sender keeps retrying.
+//! The liveness check: every state is either settled (all requests answered and all moves finished) or has an
+//! enabled step that its sender keeps retrying.
 
 use stateright::Model;
 
@@ -10,7 +11,7 @@ use super::shard::{Cursor, Shard, ShardPhase, config_bit};
 use super::state::MoveState;
 
 impl MoveModel {
-    /// Returns whether every client has all its replies and every live group has finished all moves.
+    /// Returns whether every client has all its replies and every `Live` group has finished all moves.
     pub(super) fn is_settled(&self, state: &MoveState) -> bool {
         let last = self.schedule.last_config();
         let all_replied = (0..self.schedule.scripts.len())

@@ -97,8 +97,8 @@ impl MoveModel {
         Some(next)
     }
 
-    /// Aborts the move of config `num` at the source. The shard must be unsealed, and the source must have
-    /// adopted a later config that rolls the move back.
+    /// Aborts the move of config `num` at the source. The shard must be unsealed (still served by the
+    /// source), and the source must have adopted a later config that rolls the move back.
     pub(super) fn abort(&self, state: &MoveState, shard_id: usize, num: u8) -> Option<MoveState> {
         let source = self.owner(shard_id, num - 1);
         let rollback_num = self.schedule.rollback_config(shard_id, num)?;

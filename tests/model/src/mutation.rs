@@ -13,7 +13,7 @@ pub enum MoveMutation {
     GetIgnoresConfig,
     /// `Seal` does not check the config number.
     SealIgnoresConfig,
-    /// The shard can be sealed during the base phase.
+    /// The shard can be sealed (no longer served by the source) during the base phase.
     SealInBasePhase,
     /// `DeleteShards` does not check the config number.
     DeleteIgnoresConfig,
@@ -72,7 +72,7 @@ pub enum MoveMutation {
     DroppedShardHandedOff,
     /// The target stops retrying a source GC once the shard has advanced to a later config.
     PendingGcEndsWithConfig,
-    /// The source does not record the new owner for redirects.
+    /// The source does not record the shard's new owner for redirects.
     NoNextOwnerHint,
 }
 

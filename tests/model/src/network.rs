@@ -126,7 +126,7 @@ impl MoveModel {
             }
     }
 
-    /// Adds the client steps. Every write sent so far may reach any live group, any number of times.
+    /// Adds the client steps. Every write sent so far may reach any `Live` group, any number of times.
     fn push_client_steps(&self, state: &MoveState, steps: &mut Vec<MoveStep>) {
         for (client, script) in self.schedule.scripts.iter().enumerate() {
             let sent = (state.replies_received[client] + 1).min(script.len() as u8);
@@ -179,8 +179,9 @@ impl MoveModel {
         }
     }
 
-    /// Returns whether `SealNotIdempotent` suppresses the source's reply. The first reply to a seal is
-    /// treated as lost, so the mutated source never delivers one.
+    /// Returns whether `SealNotIdempotent` suppresses the source's reply. The first reply to a seal (the
+    /// request that makes the source stop serving) is treated as lost, so the mutated source never delivers
+    /// one.
     fn refuses_repeated_seal(&self, source: &Shard) -> bool {
         self.has_mutation(MoveMutation::SealNotIdempotent)
             && source.phase == (ShardPhase::BePulling { sealed: true })

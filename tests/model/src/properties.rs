@@ -23,13 +23,14 @@ pub const MONOTONIC_VERSIONS: &str = "monotonic versions";
 pub const SOURCE_KEPT_UNTIL_INSTALLED: &str = "source kept until installed";
 /// The source stops serving only in the delta phase, never in the base phase.
 pub const SEALED_ONLY_IN_DELTA_PHASE: &str = "sealed only in delta phase";
-/// Following redirect hints from any live group leads to the serving group, if there is one.
+/// Following redirect hints from any `Live` group leads to the serving group, if there is one.
 pub const HINTS_REACH_OWNER: &str = "hints reach owner";
 /// Eventually the last config's owner serves, every live source has deleted its copy, and every client has
 /// its replies.
 ///
 /// The check is that every other state enables a step that its sender keeps retrying. The state graph is
-/// acyclic, which every step asserts, so any execution in which retries eventually succeed must settle.
+/// acyclic, which every step asserts, so any execution in which retries eventually succeed must settle
+/// (answer all requests and finish all moves).
 pub const EVENTUALLY_SETTLED: &str = "eventually settled";
 /// Coverage: some write is applied during a move.
 pub const WRITE_DURING_MOVE: &str = "write during move";
@@ -139,7 +140,7 @@ fn is_sealed_only_in_delta_phase(
 }
 
 /// Returns the group to which `gid` redirects a client: the recorded next owner if there is one, otherwise
-/// the owner according to its configs.
+/// the shard's owner according to its configs.
 fn owner_hint(model: &MoveModel, state: &MoveState, shard_id: usize, gid: Gid) -> Gid {
     let shard = state.shard(gid, shard_id);
     match (shard.phase, shard.next_owner) {

@@ -48,7 +48,7 @@ pub enum FailurePoint {
     /// At any time after the target has installed the final chunk. Used for the source.
     AfterInstall(u8),
     /// Until the base phase ends. Used for the target. Later a `Seal` may be in flight, and a shard that is
-    /// sealed for a dead target stays unavailable.
+    /// sealed (no longer served by the source) for a dead target stays unavailable.
     InBasePhase(u8),
 }
 

@@ -24,7 +24,8 @@ pub enum ShardPhase {
     },
     /// The group serves the shard. The real `GCing` phase is `Serving` with a non-empty `pending_source_gc`.
     Serving,
-    /// The group is the source of a move, and serves the shard until it is sealed.
+    /// The group is the source of a move, and serves the shard until it is sealed (closed to clients for the
+    /// cutover).
     BePulling {
         /// Whether the source has stopped serving so that the final changes can be copied.
         sealed: bool,

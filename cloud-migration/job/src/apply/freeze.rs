@@ -2,8 +2,8 @@
 //! when to thaw.
 //!
 //! Groups become read-only at different times. Their data is a consistent image only if all of them were
-//! frozen at one instant. So after the last group has acknowledged, the owner verifies that each group has
-//! stayed frozen, with no writes, since its own acknowledgement.
+//! frozen at one instant. So after the last group has acknowledged, the job owner verifies that each group
+//! has stayed frozen, with no writes, since its own acknowledgement.
 
 use crate::apply::{check_owner, log_event};
 use crate::command::GroupFrozen;
@@ -13,8 +13,8 @@ use crate::refusal::{Refusal, RefusalKind, ensure};
 use crate::state::JobState;
 use crate::store::JobStore;
 
-/// Pins the latest config, which every group must have settled, and starts a freeze. Returns the freeze id.
-/// Idempotent.
+/// Pins the latest config, which every group must have settled (finished all shard moves up to it), and
+/// starts a freeze. Returns the freeze id. Idempotent.
 pub(super) fn pin_config(
     store: &mut impl JobStore,
     job: &mut Job,

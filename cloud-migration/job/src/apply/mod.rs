@@ -28,8 +28,8 @@ pub struct ApplyResult {
     /// The new epoch for `Claim`, the assignment number for `Assign`, the freeze id for `PinConfig`, and the
     /// restore's config number for `Restore`. Other commands return their own epoch or 0.
     pub token: u64,
-    /// The number of jobs cancelled for `Cancel`. For `Restore`, 1 if the restore is published and 0
-    /// otherwise.
+    /// The number of jobs cancelled for `Cancel`. For `Restore`, 1 if the restore is published (completed,
+    /// with its data visible) and 0 otherwise.
     pub count: u64,
 }
 
@@ -128,7 +128,7 @@ fn check_active(job: &Job) -> Result<(), Refusal> {
     ))
 }
 
-/// Refuses unless the job is active and `epoch` is that of its current owner.
+/// Refuses unless the job is active and `epoch` is that of its current job owner.
 fn check_owner(job: &Job, epoch: u64) -> Result<(), Refusal> {
     check_active(job)?;
     if epoch == job.epoch() && epoch > 0 {

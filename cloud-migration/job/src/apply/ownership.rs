@@ -4,8 +4,8 @@ use crate::apply::log_event;
 use crate::job::{Job, JobOwner};
 use crate::refusal::{Refusal, RefusalKind, ensure};
 
-/// Makes `node` the owner and returns its epoch, if the job has pending work and is not leased. A terminal
-/// job can be claimed too, because an owner runs its compensations.
+/// Makes `node` the job owner and returns its epoch, if the job has pending work and is not leased. A
+/// terminal job can be claimed too, because an owner runs its compensations.
 pub(super) fn claim(job: &mut Job, node: u64, now_ms: u64) -> Result<u64, Refusal> {
     ensure(node >= 1, || "node: 0 is not a valid node id; ids start at 1".to_owned())?;
     if !job.has_pending_work() {
@@ -26,15 +26,15 @@ pub(super) fn claim(job: &mut Job, node: u64, now_ms: u64) -> Result<u64, Refusa
     Ok(epoch)
 }
 
-/// Renews the owner's lease by incrementing a counter that other nodes watch.
+/// Renews the job owner's lease by incrementing a counter that other nodes watch.
 pub(super) fn renew(job: &mut Job, epoch: u64) -> Result<u64, Refusal> {
     let owner = current_owner(job, epoch)?;
     owner.renewals += 1;
     Ok(epoch)
 }
 
-/// Ends the lease. The owner sends this to step down, and another node sends it when renewals have stopped
-/// for too long. The state machine never expires a lease by time.
+/// Ends the lease. The job owner sends this to step down, and another node sends it when renewals have
+/// stopped for too long. The state machine never expires a lease by time.
 pub(super) fn release(job: &mut Job, epoch: u64) -> Result<u64, Refusal> {
     current_owner(job, epoch)?.leased = false;
     Ok(epoch)

@@ -1,5 +1,5 @@
-//! The state of a restore into this cluster. One command opens it, and one either publishes or abandons it,
-//! atomically for all groups.
+//! The state of a restore into this cluster. One command opens it, and one either publishes (completes,
+//! making the data visible) or abandons it, atomically for all groups.
 
 use crate::apply::{ApplyResult, truncate_utf8};
 use crate::command::{RestoreAction, RestoreStep};

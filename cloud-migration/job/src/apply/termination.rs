@@ -35,7 +35,7 @@ pub(super) fn cancel_all(store: &mut impl JobStore, now_ms: u64) -> ApplyResult 
     ApplyResult { id, token: 0, count }
 }
 
-/// Fails the job on behalf of its owner. A terminal job refuses this, so an error never overwrites a
+/// Fails the job on behalf of its job owner. A terminal job refuses this, so an error never overwrites a
 /// cancellation.
 pub(super) fn fail(job: &mut Job, epoch: u64, failure: &JobFailure, now_ms: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;

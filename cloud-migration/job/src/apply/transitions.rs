@@ -1,4 +1,4 @@
-//! The owner's commands that advance the job's state and progress.
+//! The job owner's commands that advance the job's state and progress.
 
 use crate::apply::{check_owner, log_event, truncate_utf8};
 use crate::command::SetProgress;
@@ -63,7 +63,7 @@ pub(super) fn set_external_id(job: &mut Job, epoch: u64, external_id: &str) -> R
     Ok(epoch)
 }
 
-/// Appends an event from the owner to the timeline.
+/// Appends an event from the job owner to the timeline.
 pub(super) fn add_event(job: &mut Job, epoch: u64, description: &str, now_ms: u64) -> Result<u64, Refusal> {
     check_owner(job, epoch)?;
     log_event(job, now_ms, description);

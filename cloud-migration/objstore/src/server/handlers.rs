@@ -20,13 +20,13 @@ use crate::protocol::{
 use crate::target::S3Op;
 use crate::upload::PARTS_MAX;
 
-/// The marker object that records that a migration exists.
+/// The marker object that records that a store migration exists.
 const CREATED_MARKER: &str = "MIGRATION.json";
-/// The marker object that records that a migration is sealed.
+/// The marker object that records that a store migration is sealed (complete and read-only).
 const SEALED_MARKER: &str = "UPLOADED.json";
 /// The file name used when a request does not specify one.
 const SINGLE_FILE_NAME: &str = "dump.kvd";
-/// The maximum length of a key relative to the migration's prefix.
+/// The maximum length of a key relative to the store migration's prefix.
 const FILE_PATH_BYTES_MAX: usize = 512;
 /// The maximum length of an upload id, which is repeated in up to 10,000 part URLs per response. AWS upload
 /// ids are about 130 bytes long.
@@ -43,7 +43,7 @@ pub async fn status(State(store): StoreState, headers: HeaderMap) -> ApiResult<s
     Ok(Json(serde_json::json!({ "status": "ready" })))
 }
 
-/// Creates a migration with a random id.
+/// Creates a store migration with a random id.
 pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<CreateMigrationResponse> {
     store.authorize(&headers)?;
     let id = format!("{:032x}", rand::rng().random::<u128>());
@@ -52,7 +52,7 @@ pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<C
     store.inner.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), false).await?;
     cache_id(&store.inner.known_ids, &id);
     let upload_url = store.sign(&S3Op::Put, &id, SINGLE_FILE_NAME).await?;
-    tracing::info!("migration created");
+    tracing::info!("store migration created");
     Ok(Json(CreateMigrationResponse { id, upload_url }))
 }
 
@@ -131,7 +131,7 @@ pub async fn presign_url(
     Ok(Json(UrlResponse { url: store.sign(&op, &id, file).await? }))
 }
 
-/// Seals a migration, after which no more URLs for writing or deleting are issued. Idempotent.
+/// Seals a store migration, after which no more URLs for writing or deleting are issued. Idempotent.
 pub async fn seal(
     State(store): StoreState,
     Path(id): Path<String>,
@@ -142,7 +142,7 @@ pub async fn seal(
     let target = &store.inner.target;
     let candidates = [MANIFEST_NAME, SINGLE_FILE_NAME].map(|name| format!("{id}/{name}"));
     if target.head(&candidates[0]).await?.is_none() && target.head(&candidates[1]).await?.is_none() {
-        let detail = format!("cannot seal the migration: upload {MANIFEST_NAME} or {SINGLE_FILE_NAME} first");
+        let detail = format!("cannot seal the upload: upload {MANIFEST_NAME} or {SINGLE_FILE_NAME} first");
         return Err(ApiError::new(StatusCode::CONFLICT, "Incomplete", detail));
     }
     match target.put(&format!("{id}/{SEALED_MARKER}"), "{}".into(), true).await {
@@ -150,7 +150,7 @@ pub async fn seal(
         Err(error) => return Err(error.into()),
     }
     cache_id(&store.inner.sealed_ids, &id);
-    tracing::info!("migration sealed");
+    tracing::info!("store migration sealed");
     Ok(Json(serde_json::json!({ "status": "uploaded" })))
 }
 
@@ -175,7 +175,11 @@ impl MigrationStore {
             return Ok(());
         }
         if self.inner.target.head(&format!("{id}/{CREATED_MARKER}")).await?.is_none() {
-            return Err(ApiError::new(StatusCode::NOT_FOUND, "NoSuchMigration", "unknown migration id"));
+            return Err(ApiError::new(
+                StatusCode::NOT_FOUND,
+                "NoSuchMigration",
+                "unknown store migration id",
+            ));
         }
         cache_id(&self.inner.known_ids, id);
         Ok(())
@@ -185,7 +189,7 @@ impl MigrationStore {
         self.ensure_exists(id).await?;
         let sealed = self.inner.sealed_ids.lock().contains(id);
         if sealed || self.inner.target.head(&format!("{id}/{SEALED_MARKER}")).await?.is_some() {
-            let detail = "the migration is sealed and read-only";
+            let detail = "the store migration is sealed and read-only";
             return Err(ApiError::new(StatusCode::CONFLICT, "Sealed", detail));
         }
         Ok(())
@@ -207,7 +211,7 @@ fn validate_file(name: Option<&str>) -> Result<&str, ApiError> {
     Ok(file)
 }
 
-/// Checks that `path` is printable ASCII, is not too long and cannot escape the migration's prefix.
+/// Checks that `path` is printable ASCII, is not too long and cannot escape the store migration's prefix.
 fn validate_relative_path(path: &str) -> Result<&str, ApiError> {
     let plain = path.bytes().all(|byte| byte.is_ascii_graphic()) && path.len() <= FILE_PATH_BYTES_MAX;
     if !plain || path.split('/').any(|part| matches!(part, "." | "..")) {

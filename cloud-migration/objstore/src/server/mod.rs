@@ -1,8 +1,9 @@
 //! The migration store: an HTTP service that holds a bucket's credentials and issues presigned URLs.
 //!
 //! With it, a cluster can back up to a bucket or restore from one without having S3 credentials. A client
-//! creates a migration, requests presigned URLs, transfers the data directly to S3, and finally seals the
-//! migration. The message types are in [`crate::protocol`].
+//! creates a *store migration* (the store's record of one upload), requests presigned URLs, transfers the
+//! data directly to S3, and finally seals the store migration (marks it complete and read-only). The message
+//! types are in [`crate::protocol`].
 //!
 //! ```text
 //!   GET  /api/v2/migration                          {status}
@@ -10,16 +11,16 @@
 //!   PUT  /api/v2/migration/ID/multipart             {part_count} -> {multipart_upload_id, multipart_urls}
 //!   PUT  /api/v2/migration/ID/multipart/complete    {multipart_upload_id, multipart_etags}
 //!   POST /api/v2/migration/ID/urls                  {op, file, ...} -> {url}
-//!   PUT  /api/v2/migration/ID/uploaded              seals the migration
+//!   PUT  /api/v2/migration/ID/uploaded              seals the store migration
 //! ```
 //!
-//! * The service is stateless. Marker objects in the bucket record which migrations exist and which are
+//! * The service is stateless. Marker objects in the bucket record which store migrations exist and which are
 //!   sealed, so the service can be restarted at any time and can run as several instances.
-//! * A migration id is 128 random bits and acts as a capability: URLs are issued only for keys under
+//! * A store migration id is 128 random bits and acts as a capability: URLs are issued only for keys under
 //!   `<prefix>/<id>/`. If a bearer token is configured, every request must also carry it.
 //! * Dump data never passes through the service.
-//! * A sealed migration is read-only. Sealing cannot revoke URLs that were already issued; they stay valid
-//!   until they expire.
+//! * A sealed store migration is read-only. Sealing cannot revoke URLs that were already issued; they stay
+//!   valid until they expire.
 //! * The service speaks plain HTTP. Use a reverse proxy for TLS.
 
 mod accept;
@@ -41,7 +42,8 @@ use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
 use crate::target::{Bucket, Location, RequestOptions, Target};
 
-/// The capacity of each cache of migration ids. On a miss, the marker object is looked up in the bucket.
+/// The capacity of each cache of store migration ids. On a miss, the marker object is looked up in the
+/// bucket.
 const CACHED_IDS_MAX: usize = 10_000;
 /// The limit on a request body, large enough for the ETags of 10,000 parts.
 const REQUEST_BYTES_MAX: usize = 4 << 20;

@@ -151,9 +151,10 @@ impl Target {
 
     /// Deletes all objects in the migration directory `prefix` and returns their number.
     ///
-    /// A migration can be cancelled just after it wrote the manifest. If the manifest references this
+    /// A cloud migration can be cancelled just after it wrote the manifest. If the manifest references this
     /// directory, it is deleted first, so that it never lists missing files. If a migration store has already
-    /// sealed the migration, the dump is complete: nothing is deleted and the result is 0.
+    /// sealed the store migration (made it read-only), the dump is complete: nothing is deleted and the
+    /// result is 0.
     ///
     /// # Errors
     /// Stops at the first [request error](ObjstoreError#request-errors) or invalid listing. Calling it again

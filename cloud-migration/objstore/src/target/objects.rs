@@ -142,8 +142,8 @@ impl Target {
     /// Checks that the target holds no dump yet and that the credentials allow listing, writing, reading and
     /// deleting.
     ///
-    /// Before [`Self::register`], a migration store has no objects for this migration, so only its status
-    /// endpoint is queried.
+    /// Before [`Self::register`], a migration store has no objects for this cloud migration, so only its
+    /// status endpoint is queried.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Exists`] if the target has a manifest, [`ObjstoreError::Mismatch`] if a test

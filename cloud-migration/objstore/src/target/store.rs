@@ -22,14 +22,14 @@ use crate::retry::{FailureClass, RequestFailure};
 /// The number of part URLs requested at a time. A larger batch would risk expiring before it is used.
 const PART_URL_BATCH: u32 = 64;
 
-/// A migration's registration at a migration store.
+/// A cloud migration's registration at a migration store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Registration {
-    /// The id that the migration store assigned.
+    /// The store migration id that the migration store assigned.
     pub id: String,
 }
 
-/// A client for one migration at a migration store. Its methods do not retry.
+/// A client for one store migration at a migration store. Its methods do not retry.
 pub struct StoreClient {
     base: String,
     id: Option<String>,
@@ -97,7 +97,7 @@ impl StoreClient {
         let id = self
             .id
             .as_ref()
-            .ok_or_else(|| refused("the migration is not registered with the migration store"))?;
+            .ok_or_else(|| refused("the upload is not registered with the migration store"))?;
         Ok(format!("/{id}{rest}"))
     }
 
@@ -234,8 +234,8 @@ fn refused(detail: &str) -> RequestFailure {
 }
 
 impl Target {
-    /// Registers a new migration with the migration store and returns its id. Returns `None` for a bucket,
-    /// which needs no registration.
+    /// Registers a new store migration with the migration store and returns its id. Returns `None` for a
+    /// bucket, which needs no registration.
     ///
     /// To use the id, set [`Location::external_id`](crate::Location::external_id) and open the target again.
     ///
@@ -244,12 +244,12 @@ impl Target {
     /// responds with 404, or [`ObjstoreError::Invalid`] if the returned id is malformed.
     pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(None) };
-        let created = self.with_retries("registering the migration", || store.register(self.http())).await?;
+        let created = self.with_retries("registering the upload", || store.register(self.http())).await?;
         crate::address::validate_id(&created.id)?;
         Ok(Some(created.id))
     }
 
-    /// Returns true if the target is a bucket or has a migration id, so that it can store objects.
+    /// Returns true if the target is a bucket or has a store migration id, so that it can store objects.
     pub(crate) fn is_registered(&self) -> bool {
         match &self.inner.urls {
             UrlSource::S3(_) => true,
@@ -257,21 +257,21 @@ impl Target {
         }
     }
 
-    /// Checks that the migration store is ready to accept a migration.
+    /// Checks that the migration store is ready to accept a store migration.
     pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
         self.with_retries("checking the migration store", || store.status(self.http())).await
     }
 
-    /// Marks the migration as complete and read-only at the migration store. Idempotent, and a no-op for a
-    /// bucket.
+    /// Marks the store migration as complete and read-only at the migration store. Idempotent, and a no-op
+    /// for a bucket.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Refused`] if the manifest has not been uploaded, [`ObjstoreError::NotFound`]
-    /// if the migration id is unknown, or another [request error](ObjstoreError#request-errors).
+    /// if the store migration id is unknown, or another [request error](ObjstoreError#request-errors).
     pub async fn seal(&self) -> Result<(), ObjstoreError> {
         let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
-        self.with_retries("sealing the migration", || store.seal(self.http())).await
+        self.with_retries("sealing the store migration", || store.seal(self.http())).await
     }
 
     /// Calls the migration store's own API, retrying [`FailureClass::Busy`] failures with backoff.
@@ -287,7 +287,9 @@ impl Target {
                 Err(failure) if failure.class == FailureClass::Busy && attempts <= retries.retries_max => {
                     tokio::time::sleep(retries.delay(attempts)).await;
                 }
-                Err(failure) => return Err(failure.into_error(operation, "the migration", self.host())),
+                Err(failure) => {
+                    return Err(failure.into_error(operation, "the store migration", self.host()));
+                }
             }
         }
         unreachable!("the retry loop always returns")

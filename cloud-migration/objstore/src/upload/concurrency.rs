@@ -33,7 +33,7 @@ pub struct Permit {
 }
 
 impl ConcurrencyLimit {
-    /// Creates a limit that starts at `limit_max`. A value of 0 is treated as 1.
+    /// Creates a concurrency limit that starts at `limit_max`. A value of 0 is treated as 1.
     pub fn new(limit_max: usize) -> Self {
         let limit_max = limit_max.max(1);
         let state = LimitState { limit_max, limit: limit_max, permits_to_forget: 0, successes: 0 };

@@ -70,7 +70,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
     (bytes, listed)
 }
 
-/// Uploads and seals a complete dump.
+/// Uploads a complete dump and seals it (makes it read-only at a migration store).
 async fn upload_dump(target: &Target) -> Manifest {
     let dir = tempfile::tempdir().unwrap();
     let uploader = Uploader::new(target.clone(), UploadLimits::default());
@@ -198,7 +198,8 @@ async fn valid_file_under_wrong_key_is_detected() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = upload_dump(&target).await;
-    // Same shard and size, but a different migration id in the header: only the digest check detects this.
+    // Same shard and size, but a different cloud migration id in the header: only the digest check detects
+    // this.
     let other = dump_file_of_migration(1, 2).0;
     assert_eq!(other.len() as u64, manifest.files[1].length);
     corrupt_object(&fake, &key(1), |bytes| *bytes = other);
@@ -379,7 +380,7 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     assert_eq!(remaining.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);
 }
 
-/// A migration can be cancelled after it wrote the manifest but before it is marked as done.
+/// A cloud migration can be cancelled after it wrote the manifest but before it is marked as done.
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_objects_removes_only_its_own_manifest() {
     let fake = crate::support::fake_s3::start().await;
@@ -396,8 +397,8 @@ async fn delete_objects_removes_only_its_own_manifest() {
     upload_dump(&target).await;
 }
 
-/// A migration can be cancelled just after it was sealed. Cleanup then aborts leftover uploads but keeps the
-/// dump.
+/// A cloud migration can be cancelled just after its store migration was sealed. Cleanup then aborts leftover
+/// uploads but keeps the dump.
 #[tokio::test(flavor = "multi_thread")]
 async fn sealed_dump_is_not_deleted() {
     let fake = crate::support::fake_s3::start().await;

@@ -114,7 +114,7 @@ impl JobOwner {
     /// Moves `group` from its unresponsive node to another one, if possible.
     ///
     /// Another replica can produce the same files while the group is frozen, or if every replica took a
-    /// checkpoint. Otherwise only the unresponsive node has the files, and the owner waits for it. If the
+    /// checkpoint. Otherwise only the unresponsive node has the files, and the job owner waits for it. If the
     /// group cannot be reassigned within [`node_lost_timeout`], the job fails.
     async fn reassign(&self, job: &Job, group: &JobGroup, unresponsive_for: Duration) {
         let freeze_until = job.options.clone().unwrap_or_default().freeze_until();

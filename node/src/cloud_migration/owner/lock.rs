@@ -9,7 +9,8 @@ use flotilla_shardctrler::api::{Code, Command, Response};
 use super::tasks::{JobOwner, TaskOutcome, job_failure};
 
 const LOCK_NAME: &str = "cloud-migration";
-/// The lock's time to live. It is longer than an owner failover, so the migration keeps the lock across one.
+/// The lock's time to live. It is longer than a job owner failover, so the migration keeps the lock across
+/// one.
 const LOCK_TTL: Duration = Duration::from_secs(15);
 /// How long a migration waits for the lock. The controller also refuses locks while it detects clock skew.
 /// This is longer than [`LOCK_TTL`], so a lock left by an earlier migration whose owner died expires in time.

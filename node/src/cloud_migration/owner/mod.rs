@@ -33,10 +33,10 @@ use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::peers::GroupClient;
 
-/// How often the supervisor checks for jobs that need an owner.
+/// How often the supervisor checks for jobs that need a job owner.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts an owner for every migration that needs one, while this node leads the controller.
+/// Starts a job owner for every migration that needs one, while this node leads the controller.
 pub struct OwnerSupervisor {
     pub node: NodeId,
     pub env: Environment,
@@ -70,7 +70,7 @@ impl OwnerSupervisor {
     }
 }
 
-/// Returns the ids of the jobs that need an owner. It is empty unless this node leads the controller.
+/// Returns the ids of the jobs that need a job owner. It is empty unless this node leads the controller.
 fn jobs_to_own(replicas: &Replicas) -> Vec<u64> {
     let Some(group) = replicas.controller().filter(flotilla_raft_store::Group::is_leader) else {
         return Vec::new();
@@ -78,7 +78,7 @@ fn jobs_to_own(replicas: &Replicas) -> Vec<u64> {
     group.machine().migrations().values().filter(|job| needs_owner(job)).map(|job| job.id).collect()
 }
 
-/// Returns whether the job has work for an owner. Workers remove their local files without one.
+/// Returns whether the job has work for a job owner. Workers remove their local files without one.
 fn needs_owner(job: &Job) -> bool {
     !job.state().is_terminal() || !owner_tasks(job).is_empty()
 }

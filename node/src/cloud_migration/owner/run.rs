@@ -19,17 +19,17 @@ use super::{OwnerSupervisor, needs_owner};
 use crate::cloud_migration::job_client::JobRpcError;
 use crate::replica::Replicas;
 
-/// The owner's lease. A new leader revokes a lease that it has not seen renewed for this long, and an owner
-/// stops if none of its renewals has succeeded for this long.
+/// The job owner's lease. A new leader revokes a lease that it has not seen renewed for this long, and an
+/// owner stops if none of its renewals has succeeded for this long.
 const OWNER_LEASE: Duration = Duration::from_secs(3);
 /// How often a lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the owner rereads the job when no event wakes it.
+/// How often the job owner rereads the job when no event wakes it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before a failed task is retried.
 const TASK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Owns migration `id` until it has no work left, another owner claims it, or this node stops leading the
+/// Owns migration `id` until it has no work left, another job owner claims it, or this node stops leading the
 /// controller.
 pub(super) async fn run_owner(supervisor: &OwnerSupervisor, id: u64) {
     let Some(epoch) = claim(supervisor, id).await else { return };
@@ -72,7 +72,7 @@ async fn release_lease(owner: Arc<JobOwner>) {
 }
 
 /// Waits until the previous lease is released or can be revoked, claims the job, and returns the new epoch.
-/// Returns `None` if this node no longer leads, the job needs no owner, or the claim fails.
+/// Returns `None` if this node no longer leads, the job needs no job owner, or the claim fails.
 async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
     let (node, replicas, job_client) = (supervisor.node.get(), &supervisor.replicas, &supervisor.job_client);
     let mut observed: Option<(u64, u64, Instant)> = None;
@@ -109,9 +109,9 @@ async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
     }
 }
 
-/// Returns whether `node`, the current leader, should revoke the lease of the previous owner.
+/// Returns whether `node`, the current leader, should revoke the lease of the previous job owner.
 fn should_revoke_lease(job: &Job, node: u64, unrenewed_for: Duration) -> bool {
-    // A lease held by this node dates from before a restart, or from an owner that has just stopped.
+    // A lease held by this node dates from before a restart, or from a job owner that has just stopped.
     let is_own_lease = job.owner.is_some_and(|owner| owner.node == node);
     // If the job has ended but groups are still frozen, take over at once: writes are blocked, and a thaw by
     // two owners is harmless. The other cleanup steps wait until `OwnerLoop::cleanup_not_before`.
@@ -134,9 +134,9 @@ struct OwnerLoop {
     delayed: Vec<(OwnerTask, Instant)>,
     failing: FailingTasks,
     state: Option<JobState>,
-    /// The earliest time for cleanup steps other than thawing. Until then a previous owner or a worker may
-    /// not know that the job has ended, and may still upload. An object that arrived after the cleanup would
-    /// stay in the object store.
+    /// The earliest time for cleanup steps other than thawing. Until then a previous job owner or a worker
+    /// may not know that the job has ended, and may still upload. An object that arrived after the cleanup
+    /// would stay in the object store.
     cleanup_not_before: Instant,
 }
 
@@ -244,7 +244,7 @@ impl OwnerLoop {
             self.started.clear();
             self.delayed.clear();
             let is_first_poll = self.state.replace(job.state()).is_none();
-            // If the job ended under a previous owner, that owner has logged the outcome and updated its
+            // If the job ended under a previous job owner, that owner has logged the outcome and updated its
             // metrics.
             if !(is_first_poll && job.state().is_terminal() && self.owner.epoch > 1) {
                 self.owner.on_state_entered(job);

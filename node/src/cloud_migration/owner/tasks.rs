@@ -30,9 +30,9 @@ use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::peers::GroupClient;
 
-/// How long a group stays frozen without a renewal. It is longer than an owner failover.
+/// How long a group stays frozen without a renewal. It is longer than a job owner failover.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);
-/// How long the owner retries an unavailable target before it fails the job, if no group is frozen.
+/// How long the job owner retries an unavailable target before it fails the job, if no group is frozen.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay after which the `LATE_FREEZE` failpoint resends a freeze that was already thawed.
 const LATE_FREEZE_DELAY: Duration = Duration::from_millis(300);

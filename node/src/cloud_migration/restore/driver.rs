@@ -81,7 +81,8 @@ async fn run(
     let readers = ReaderPool::new(restore.importer(), request, &target);
     match import_and_publish(&restore, &readers, reporter).await {
         Err(error) if error.is_permanent() => roll_back(&restore, reporter, error).await,
-        // The publish command may have been applied, so do not report the restore as still open.
+        // The publish command, which completes the restore, may have been applied, so do not report the
+        // restore as still open.
         Err(error) if reporter.current().phase == "publish" => Err(error),
         result => result.map_err(|error| RestoreError::LeftOpen(error.into())),
     }

@@ -74,7 +74,8 @@ impl Importer {
         self.send_step(gid, Step::Rows(encoded)).await.map(drop)
     }
 
-    /// Returns how much of `file` the shard has imported, and whether the restore is published.
+    /// Returns how much of `file` the shard has imported, and whether the restore is published (completed,
+    /// with its data visible).
     ///
     /// # Errors
     /// Fails like [`Self::send_step`]. The group refuses the query if the restore is neither open nor

@@ -12,7 +12,7 @@
 //! has been verified and the cluster's contents match the manifest; then one controller command publishes all
 //! of it. A corrupt dump, or a cluster that is not empty, abandons the restore.
 //!
-//! Unlike a migration, a restore has no owner. If the node that drives it fails, the operator repeats or
+//! Unlike a migration, a restore has no job owner. If the node that drives it fails, the operator repeats or
 //! abandons it.
 //!
 //! * `service`: the gRPC service. `driver` runs one restore and streams its progress.

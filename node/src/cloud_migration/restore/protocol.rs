@@ -1,4 +1,5 @@
-//! The idempotent steps of a restore at the controller and the groups: open, verify, publish, abandon.
+//! The idempotent steps of a restore at the controller and the groups: open, verify, publish (make the data
+//! visible), abandon.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -289,7 +290,7 @@ async fn propose_step(
         match restorer.job_client.propose(command.clone()).await {
             Ok(response) => return Ok(response),
             // Some refusals are transient, for example while groups that have just joined are not settled
-            // yet.
+            // (done with their shard moves) yet.
             Err(error) if is_transient(&error) => last_error = error.into(),
             Err(error) => return Err(error.into()),
         }

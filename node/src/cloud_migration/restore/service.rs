@@ -153,7 +153,7 @@ async fn check_empty(group: &Group<ShardKv>, restore: u64) -> Result<StepRespons
     let machine = group.machine();
     match machine.first_written_shard() {
         // Data from this same restore is allowed: a driver that has just started may not know yet that it was
-        // published.
+        // published (completed, with its data visible).
         Some(shard) if !machine.has_restore(restore) => {
             let message = format!("shard {shard} was written to: restore into an empty cluster");
             Err(Reply::refused(Code::Invalid, message))

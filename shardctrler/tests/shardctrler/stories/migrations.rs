@@ -1,8 +1,8 @@
 //! Parses the cloud migration commands of golden stories, and formats jobs and dump files.
 //!
 //! Operator commands are `create URL`, `cancel ID`, `retry ID`, `forget ID` and `restore`. The others are
-//! named after the variants of `Kind` and start with `ID EPOCH`, where `EPOCH` is the owner's epoch or the
-//! worker's assignment number. Their remaining arguments are:
+//! named after the variants of `Kind` and start with `ID EPOCH`, where `EPOCH` is the job owner's epoch or
+//! the worker's assignment number. Their remaining arguments are:
 //!
 //! ```text
 //! claim NODE                           renew                      release

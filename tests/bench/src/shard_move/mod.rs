@@ -196,7 +196,7 @@ impl ShardMover {
         Ok((to, client.admin().move_shard(*shard, GroupId(to)).await.map_err(move_error)?.config))
     }
 
-    /// Waits until every live group has settled `config`.
+    /// Waits until every `Live` group has settled `config` (finished all its shard moves up to it).
     async fn wait_settled(&self, config: u64) -> Result<(), BenchError> {
         let settled = || live_groups(&self.client.registry()).all(|group| group.settled >= config);
         self.wait_until("has not finished moving", settled).await
@@ -273,7 +273,7 @@ async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
     connected.map_err(|reason| BenchError::Connect { target: Target::Flotilla.name(), endpoints, reason })
 }
 
-/// Returns the gids of the first two live groups.
+/// Returns the gids of the first two `Live` groups.
 fn pick_two_groups(client: &Client) -> Result<[u64; 2], BenchError> {
     let registry = client.registry();
     let mut gids = live_groups(&registry).map(|group| group.gid);

@@ -154,7 +154,8 @@ impl Prober {
         self.shared.owner.lock().gid
     }
 
-    /// Returns the time between the previous owner's last acknowledgement and the current owner's first.
+    /// Returns the time between the previous shard owner's last acknowledgement and the current owner's
+    /// first.
     pub fn cutover(&self) -> Duration {
         self.shared.owner.lock().cutover
     }

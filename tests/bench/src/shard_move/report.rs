@@ -15,7 +15,8 @@ use crate::compare::median;
 pub struct MoveStats {
     /// The time from the request to the target group's first acknowledgement.
     pub served_after: Duration,
-    /// The time from the request until every group had settled the new config.
+    /// The time from the request until every group had settled the new config (finished all its shard moves
+    /// up to it).
     pub settled_after: Duration,
     /// The number of writes to the moving shard that were acknowledged within `settled_after`.
     pub writes: u64,

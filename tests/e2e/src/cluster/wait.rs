@@ -83,8 +83,8 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every live group has settled the latest config and serves exactly its shards. Returns that
-    /// config.
+    /// Waits until every `Live` group has settled the latest config (finished all its shard moves up to it)
+    /// and serves exactly its shards. Returns that config.
     pub async fn wait_settled(&self, client: &Client) -> ShardConfig {
         let mut reached = None;
         eventually("every group has settled the latest config", WAIT_TIMEOUT, async || {
@@ -127,7 +127,7 @@ impl Cluster {
     }
 }
 
-/// Checks that every live group has settled `config` and serves exactly its shards.
+/// Checks that every `Live` group has settled `config` and serves exactly its shards.
 ///
 /// # Errors
 /// Describes the first group that has no leader, lags behind, or serves other shards.

@@ -338,7 +338,7 @@ async fn queries_and_idle_time_append_no_log_entries() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let leader = cluster.wait_leader(0).await;
-    // Groups still send reports for a moment after they have settled.
+    // Groups still send reports for a moment after they have settled (finished their shard moves).
     let before = wait_log_stable(&cluster, leader).await;
 
     let config = cluster.config(&client).await;

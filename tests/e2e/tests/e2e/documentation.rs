@@ -81,7 +81,7 @@ async fn run_page(path: &str) {
         writeln!(script, "{}\necho \"{SEPARATOR}$?\"", step.command).expect("writing to a string succeeds");
     }
 
-    let _permit = limiter::acquire(Weight::Medium).await;
+    let _permit = limiter::acquire(Weight::Heavy).await;
     let dir = tempfile::tempdir().expect("a temporary directory can be created");
     let cluster_dir = dir.path().join(".flotilla");
     let _guard = DownGuard(&cluster_dir);

@@ -36,8 +36,9 @@ pub struct MoveArgs {
     /// Size of each written value
     #[arg(long, value_name = "SIZE", default_value = "256B", value_parser = units::parse_size::<usize>)]
     value_size: usize,
-    /// Time to keep measuring after each move has settled. A baseline without a move follows, as long as the
-    /// move plus this time. Also the wait after prefilling and the writers' warm-up
+    /// Time to keep measuring after each move has settled (finished in both groups). A baseline without a
+    /// move follows, as long as the move plus this time. Also the wait after prefilling and the writers'
+    /// warm-up
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     baseline: Duration,
     /// Skip prefilling, because an earlier run with the same --shard-bytes filled the shard

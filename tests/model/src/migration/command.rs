@@ -20,7 +20,8 @@ use super::mutation::MigrationMutation;
 pub struct JobCommand {
     /// The job's id, or 0 for `Create`.
     pub job_id: u64,
-    /// The fencing token: the owner's epoch, a worker's assignment number, or 0 if the command needs none.
+    /// The fencing token: the job owner's epoch, a worker's assignment number, or 0 if the command needs
+    /// none.
     pub epoch: u64,
     /// The operation.
     pub kind: JobCommandKind,
@@ -35,7 +36,7 @@ pub enum JobCommandKind {
     Cancel,
     /// Makes a node the job's owner, with the next epoch.
     Claim,
-    /// Ends the owner's lease for this epoch.
+    /// Ends the job owner's lease for this epoch.
     Release,
     /// Advances the job to this state.
     Advance(JobState),
@@ -68,7 +69,7 @@ pub enum JobCommandKind {
 }
 
 impl JobCommandKind {
-    /// Returns whether the command is fenced by the owner's epoch.
+    /// Returns whether the command is fenced by the job owner's epoch.
     pub fn is_from_owner(self) -> bool {
         use JobCommandKind::{Advance, Assign, Fail, FreezeVerified, Frozen, PinConfig, Release};
         matches!(self, Release | Advance(_) | PinConfig | Frozen(..) | FreezeVerified(_) | Fail | Assign(..))

@@ -1,10 +1,10 @@
 //! A model of the cloud migration job, built around the real job state machine (see
 //! `wiki/Model-checking.md`).
 //!
-//! A job is replicated in the controller. Its owner freezes every group and assigns each to a worker node,
-//! which checkpoints, dumps and uploads it. The owner may crash or be replaced at any step, and its messages
-//! may arrive long afterwards. The manifest must still describe a consistent cut, that is, the state of all
-//! groups at one instant, and no group may be left frozen.
+//! A job is replicated in the controller. Its job owner freezes every group and assigns each to a worker
+//! node, which checkpoints, dumps and uploads it. The owner may crash or be replaced at any step, and its
+//! messages may arrive long afterwards. The manifest must still describe a consistent cut, that is, the state
+//! of all groups at one instant, and no group may be left frozen.
 //!
 //! ```text
 //! job (controller)             owner, epoch e             group g         worker node
@@ -67,7 +67,7 @@ pub struct MigrationModel {
     pub writes: u8,
     /// Whether a job may be cancelled at any time.
     pub allow_cancel: bool,
-    /// Whether an owner may fail its job at any time.
+    /// Whether a job owner may fail its job at any time.
     pub allow_failure: bool,
     /// Whether the lease of a group's freeze may expire at any time.
     pub allow_lease_expiry: bool,

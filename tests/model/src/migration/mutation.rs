@@ -14,7 +14,7 @@ pub enum MigrationMutation {
     ThawNotRecorded,
     /// A thaw also ends the freezes of other jobs.
     ThawEndsAll,
-    /// The epoch of an owner's command is not checked.
+    /// The epoch of a job owner's command is not checked.
     EpochNotCompared,
     /// A worker checkpoints a group without checking that the freeze is intact.
     CheckpointUnchecked,

@@ -26,7 +26,7 @@ pub const CONSISTENT_CUT: &str = "consistent cut";
 pub const FROZEN_UNTIL_CHECKPOINT: &str = "frozen until checkpoint";
 /// No manifest refers to deleted objects.
 pub const MANIFEST_OBJECTS_EXIST: &str = "manifest objects exist";
-/// An owner's command changes the job only if it has the current epoch.
+/// A job owner's command changes the job only if it has the current epoch.
 pub const SINGLE_OWNER: &str = "single owner";
 /// At most one job is in a non-terminal state.
 pub const SINGLE_ACTIVE_JOB: &str = "single active job";
@@ -37,7 +37,7 @@ pub const FROZEN_IS_READ_ONLY: &str = "frozen is read-only";
 pub const JOB_TERMINATES: &str = "job terminates";
 /// Coverage: some execution completes a job.
 pub const JOB_DONE: &str = "job done";
-/// Coverage: some execution completes a job after a change of owner.
+/// Coverage: some execution completes a job after a change of job owner.
 pub const JOB_TAKEN_OVER: &str = "job taken over and done";
 /// Coverage: in some state two jobs have frozen the same group.
 pub const FROZEN_TWICE: &str = "group frozen by two jobs";

@@ -14,7 +14,7 @@ use super::mutation::MigrationMutation;
 use super::state::{Message, MigrationState};
 
 impl MigrationModel {
-    /// Returns every message that a live owner or a worker could send in `state`. All are sent at once:
+    /// Returns every message that a `Live` owner or a worker could send in `state`. All are sent at once:
     /// sending one later is equivalent to the network delaying it.
     pub(super) fn outgoing_messages(&self, state: &MigrationState) -> Vec<Message> {
         let mut messages = Vec::new();
@@ -40,7 +40,7 @@ impl MigrationModel {
                     messages.extend(
                         frozen_counter.map(|counter| command(JobCommandKind::Frozen(group_index, counter))),
                     );
-                    // The freeze expired or was thawed, so the group refuses it from now on and the owner
+                    // The freeze expired or was thawed, so the group refuses it from now on and the job owner
                     // times out.
                     let can_never_freeze =
                         frozen_counter.is_none() && state.groups[group_index].thawed_up_to >= freeze;
@@ -85,7 +85,7 @@ impl MigrationModel {
         }
     }
 
-    /// Returns the owner's tasks from the real code, adjusted for the mutations that skip a step.
+    /// Returns the job owner's tasks from the real code, adjusted for the mutations that skip a step.
     fn tasks(&self, job: &Job) -> Vec<OwnerTask> {
         let mut tasks = tasks::owner_tasks(job);
         let totals = job.totals();

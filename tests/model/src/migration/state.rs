@@ -45,7 +45,7 @@ pub struct Oracle {
     pub terminal: BTreeMap<u64, JobState>,
     /// Whether a job's state or progress went backward.
     pub state_regressed: bool,
-    /// Whether an owner's command with a stale epoch changed a job.
+    /// Whether a job owner's command with a stale epoch changed a job.
     pub stale_write: bool,
     /// Whether a frozen group applied a write.
     pub frozen_write: bool,
@@ -66,7 +66,7 @@ pub struct MigrationState {
     pub groups: [GroupState; GROUPS],
     /// The checkpoints, by job id, group and node.
     pub checkpoints: BTreeMap<(u64, usize, u64), Checkpoint>,
-    /// The jobs whose current owner has crashed.
+    /// The jobs whose current job owner has crashed.
     pub crashed: BTreeSet<u64>,
     /// The sent messages that can still have an effect.
     pub in_flight: BTreeSet<Message>,

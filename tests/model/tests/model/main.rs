@@ -44,7 +44,8 @@ fn assert_violates(mutation: MoveMutation, property: &'static str, schedule: Sch
     path.into_actions().iter().for_each(|step| println!("  {step:?}"));
 }
 
-/// Adds two clients with one write each, which keeps the state space of long owner sequences small.
+/// Adds two clients with one write each, which keeps the state space small for schedules in which a shard
+/// changes its owner group many times.
 fn with_two_writes(schedule: Schedule) -> Schedule {
     schedule.with_client(&[append(0)]).with_client(&[delete(1)])
 }

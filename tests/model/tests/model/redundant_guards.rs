@@ -5,8 +5,8 @@ use flotilla_model::{MoveMutation, Schedule};
 
 use super::{assert_holds_with, with_three_writes};
 
-/// The target sends `DeleteShardsData` only after installing the final chunk, which only a sealed source
-/// sends.
+/// The target sends `DeleteShardsData` only after installing the final chunk, which only a sealed source (one
+/// that has stopped serving the shard) sends.
 #[test]
 fn seal_check_in_delete_is_redundant() {
     let schedule = with_three_writes(Schedule::chain(&[S, T, S, T]));

@@ -4,6 +4,9 @@ use std::path::Path;
 
 use crate::repo::{files, read, relative_path, root};
 
+/// Table rows are exempt, because they cannot be wrapped.
+const LINE_COLUMNS_MAX: usize = 120;
+
 /// Returns the text of a page without its fenced code blocks, which hold commands and diagrams.
 fn prose(page: &str) -> String {
     let mut fenced = false;
@@ -59,6 +62,11 @@ fn violations(path: &Path, page: &str, top_level: &[String]) -> Vec<String> {
     for target in links(page).iter().filter(|target| !dir.join(target).exists()) {
         found.push(format!("{page_name} links to {target}, which does not exist"));
     }
+    for (number, line) in (1..).zip(page.lines()) {
+        if line.chars().count() > LINE_COLUMNS_MAX && !line.starts_with('|') {
+            found.push(format!("{page_name}:{number} is longer than {LINE_COLUMNS_MAX} columns: wrap it"));
+        }
+    }
     if count_titles(page) != 1 {
         found.push(format!(
             "{page_name} has {} titles (lines that start with `# `); it must have exactly one",
@@ -93,4 +101,5 @@ fn violations_are_reported() {
     );
     assert_eq!(count("# T\n# U\n"), 1);
     assert_eq!(count("no title\n"), 1);
+    assert_eq!(count(&format!("# T\n{}\n", "x".repeat(LINE_COLUMNS_MAX + 1))), 1);
 }

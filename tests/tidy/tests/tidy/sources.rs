@@ -4,6 +4,8 @@ use crate::repo::{files, members, read, relative_path, root};
 
 /// A longer file usually holds more than one concept.
 const FILE_LINES_MAX: usize = 900;
+/// rustfmt's `max_width`, which it does not apply to comments.
+const COMMENT_COLUMNS_MAX: usize = 110;
 
 /// The markers of unfinished work. They are spelled in parts so that this file does not match itself.
 const MARKERS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
@@ -25,6 +27,9 @@ fn violations(text: &str) -> Vec<String> {
     for (number, line) in (1..).zip(text.lines()) {
         if has_bare_marker(line) {
             found.push(format!("line {number}: add a reason, as in {}(reason)", MARKERS[0]));
+        }
+        if line.trim_start().starts_with("//") && line.chars().count() > COMMENT_COLUMNS_MAX {
+            found.push(format!("line {number}: wrap the comment at {COMMENT_COLUMNS_MAX} columns"));
         }
         if line.trim_start().starts_with("#[path") {
             found.push(format!("line {number}: share code through a crate instead of #[path]"));
@@ -66,5 +71,6 @@ fn violations_are_reported() {
     assert_eq!(violations(&format!("// {todo}(needs the dump format)\nlet {todo}S = 1;\n")).len(), 0);
     assert_eq!(violations(&format!("// {todo}\n// {todo}()\n// {fixme}: soon\n")).len(), 3);
     assert_eq!(violations("#[path = \"../x.rs\"]\nmod x;\n").len(), 1);
+    assert_eq!(violations(&"/".repeat(COMMENT_COLUMNS_MAX + 1)).len(), 1);
     assert_eq!(violations(&"\n".repeat(FILE_LINES_MAX + 1)).len(), 1);
 }

@@ -31,7 +31,7 @@ fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
 
 /// Returns at least one request for every method.
 ///
-/// None of them harms a cluster in which group 1 is live. Requests that would change the cluster refer to
+/// None of them harms a cluster in which group 1 is `Live`. Requests that would change the cluster refer to
 /// groups, nodes, jobs and files that do not exist, and Raft messages carry the id of another cluster.
 pub fn requests() -> Vec<SampleRequest> {
     [kv_requests(), ctrl::requests(), migration::requests(), raft_requests()].into_iter().flatten().collect()

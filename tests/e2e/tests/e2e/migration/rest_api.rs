@@ -32,8 +32,8 @@ struct RestFixture {
     other_node: u64,
 }
 
-/// Covers concurrent starts, cancellation in each state, an owner crash during setup, and secrets in HTTP
-/// responses.
+/// Covers concurrent starts, cancellation in each state, a crash of the job owner during setup, and secrets
+/// in HTTP responses.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_starts_and_cancels_via_rest() {
     let Some(api) = RestFixture::start().await else { return };

@@ -127,7 +127,8 @@ async fn restore_driver_takes_over_files_of_a_paused_node() {
     assert_eq!(fixture.export().await, exported);
 }
 
-/// Returns the number of files that group leaders read, from the log line of the published restore.
+/// Returns the number of files that group leaders read, from the log line of the published (completed)
+/// restore.
 fn files_read_by_leaders(fixture: &MigrationFixture) -> u32 {
     let logs = fixture.logs();
     let (_, rest) = logs.split_once("files_read_by_leaders=").expect("a restore was published");

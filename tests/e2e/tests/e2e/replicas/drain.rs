@@ -68,8 +68,8 @@ async fn keep_busy(
     Appenders::start_on_keys(cluster, keys, Duration::from_millis(3)).await
 }
 
-/// Waits until the leaders are balanced. Equal leader counts are not enough: no node may lead two busy
-/// groups.
+/// Waits until the groups' Raft leaders are balanced over the nodes. Equal leader counts are not enough: no
+/// node may lead two busy groups.
 async fn wait_leaders_balanced(cluster: &Cluster, busy: &[u64]) -> ClusterView {
     eventually("every node leads two groups, at most one busy", Duration::from_secs(30), async || {
         let view = cluster.view().await;

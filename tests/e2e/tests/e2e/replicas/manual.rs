@@ -17,7 +17,7 @@ pub fn replica_nodes_and_voters(view: &ClusterView, gid: u64) -> (Vec<u64>, Vec<
     let learners = members.iter().filter(|member| !member.voter).count();
     replica_nodes.sort_unstable();
     voters.sort_unstable();
-    // A learner means that a change is in progress, so report no voters until it is done.
+    // A learner means that a replica change is in progress, so report no voters until it is done.
     if learners > 0 { (replica_nodes, Vec::new()) } else { (replica_nodes, voters) }
 }
 
@@ -166,7 +166,7 @@ async fn replica_change_survives_leader_crash() {
     put_all(&client, &make_rows("row-", 200, 50)).await;
     let appenders = Appenders::start(&cluster, 2).await;
     appenders.wait_for_acks(10).await;
-    // The new replica's node is down, so the change is committed but cannot be carried out yet.
+    // The new replica's node is down, so the replica change is committed but cannot be carried out yet.
     cluster.kill9(&[4]);
     client
         .admin()

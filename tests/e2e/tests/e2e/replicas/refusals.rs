@@ -13,7 +13,8 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1])]).await;
     let config = cluster.config(&client).await.num;
-    // The registry learns that a group has settled only from the group's next report.
+    // The registry learns that a group has settled (finished its shard moves) only from the group's next
+    // report.
     eventually("all groups have reported", Duration::from_secs(30), async || {
         let registry = cluster.registry(&client).await;
         let all = registry.groups.iter().all(|group| group.gid == 0 || group.settled == config);
@@ -64,7 +65,8 @@ async fn changes_that_would_lose_quorum_are_refused() {
     let run = cluster.flotilla(&["ctl", "remove-replica", "1", "3"]).await;
     run.expect(1, &["no quorum", "node 4 has sent no heartbeat", "remove-replica 1 4"]);
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["already"]);
-    // A group without a quorum cannot carry out a change, so the change would stay pending forever.
+    // A group without a quorum cannot carry out a replica change, so the replica change would stay pending
+    // forever.
     for change in [&["add-replica", "2", "3"][..], &["remove-replica", "2", "4", "--to", "3"]] {
         let run = cluster.flotilla(&[&["ctl"], change].concat()).await;
         run.expect(1, &["group 2 has no quorum", "node 4 has sent no heartbeat", "bring that node back"]);

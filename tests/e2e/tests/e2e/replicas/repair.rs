@@ -181,7 +181,7 @@ async fn heartbeating_but_unreachable_node_gets_no_replica() {
 }
 
 /// While a replica is being added, another replica loses its disk and then its node. Unless the lost node is
-/// replaced, the change would wait for it forever.
+/// replaced, the replica change would wait for it forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_is_replaced_during_a_replica_change() {
     let builder = Cluster::builder().nodes(5).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);

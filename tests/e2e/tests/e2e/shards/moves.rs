@@ -71,7 +71,8 @@ async fn status_matches_reads_throughout_a_move() {
     loop {
         let before = fixture.cluster.view().await;
         verify::check_single_owner(&before).unwrap_or_else(|reason| panic!("{reason}"));
-        // A read of a sealed shard waits for the cutover, in which case the two views differ.
+        // A read of a sealed shard (one that the source has stopped serving) waits for the cutover, in which
+        // case the two views differ.
         let response = fixture.client.read(key.clone()).await.unwrap();
         assert_read_matches_status(&before, &fixture.cluster.view().await, shard, &response);
         let phase = (before.phase(SOURCE, shard), before.phase(TARGET, shard));
@@ -218,7 +219,8 @@ async fn key_deleted_during_move_stays_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn move_can_be_reversed_before_and_after_seal() {
     let mut fixture = MoveFixture::prepare().await;
-    // Before the seal: either the source keeps serving, or the shard makes a round trip.
+    // Before the seal (when the source stops serving the shard): either the source keeps serving, or the
+    // shard makes a round trip.
     fixture.move_to_mid_copy().await;
     let return_config = fixture.cluster.move_no_wait(&fixture.client, fixture.shard, SOURCE).await;
     fixture.rewrite_rows().await;

@@ -14,7 +14,7 @@ async fn groups_of_one_and_five_replicas_survive_crashes() {
     let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     cluster.join(&client, &[(5, ALL_NODES)]).await;
-    // A quorum of three is enough to settle, so wait for the other two replicas as well.
+    // A quorum of three is enough to settle (finish the move), so wait for the other two replicas as well.
     let has_five_replicas = |view: &ClusterView| {
         (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "not yet".to_owned())
     };
