@@ -132,8 +132,8 @@ pub fn size_in<T: TryFrom<u64>>(range: RangeInclusive<u64>) -> impl Fn(&str) -> 
     }
 }
 
-/// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes. A fraction of one byte is
-/// rejected rather than truncated, because 0 means unlimited for rates.
+/// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes. A fraction of one
+/// byte is rejected rather than truncated, because 0 means unlimited for rates.
 fn size_with_suffix(text: &str) -> Option<u64> {
     let bytes = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with(['B', 'b']))?.0;
     (bytes > 0 || !text.contains(|c| matches!(c, '1'..='9'))).then_some(bytes)

@@ -14,7 +14,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
-use crate::call::{RetryableRequest, call_with_retry, rpc};
 use crate::client::{Client, deadline_after};
 use crate::context::ClientContext;
 use crate::controller::{self, QueryCall};
@@ -22,6 +21,7 @@ use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
+use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 use crate::topology::TopologyView;
 
 /// The delay before retrying an admin operation that the controller has paused, for example during a cloud

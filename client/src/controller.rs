@@ -7,12 +7,12 @@ use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig};
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
-use crate::call::{RetryableRequest, call_with_retry, rpc};
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, redirect_to_leader};
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
+use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 
 /// The timeout of the first attempt of a stale query. It is short, because any other node can serve the
 /// query.
@@ -108,8 +108,8 @@ pub(crate) async fn refresh_topology(
     Ok(())
 }
 
-/// Finds the latest config before `start_config` in which `shard` had a different owner than in config `start_config`.
-/// Returns that config's number and the shard owner's gid.
+/// Finds the latest config before `start_config` in which `shard` had a different owner than in config
+/// `start_config`. Returns that config's number and the shard owner's gid.
 pub(crate) async fn find_previous_owner(
     context: &ClientContext,
     shard: ShardId,

@@ -18,10 +18,10 @@ use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
-use crate::call::rpc;
 use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::retry::AttemptTarget;
+use crate::retry_loop::rpc;
 
 /// The time without a reply after which the other replicas are probed. It is longer than almost every write
 /// and shorter than the election timeout.

@@ -106,22 +106,21 @@
 //! The private modules are organized as follows:
 //!
 //! * `client`, `scan`, `batch`, `admin`, `lock` and `status` implement the public operations.
-//! * `call` and `retry` run the retry loop, and `decision` classifies replies for it.
+//! * `retry_loop` and `retry` run the retry loop, and `decision` classifies replies for it.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `watch` keeps the first two
 //!   current. `failover` finds the successor of an unresponsive leader.
-//! * `limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
+//! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
 //! so the client is deterministic in a simulation.
 
 mod admin;
 mod batch;
-mod call;
 mod client;
 mod clock;
-mod command;
+mod concurrency_limits;
 mod connections;
 mod context;
 mod controller;
@@ -130,11 +129,12 @@ mod endpoint_error;
 mod error;
 mod failover;
 mod inflight;
+mod kv_request;
 mod lanes;
-mod limits;
 mod lock;
 mod options;
 mod retry;
+mod retry_loop;
 mod scan;
 mod status;
 mod stream;

@@ -12,7 +12,6 @@ use flotilla_types::{Bytes, ShardId};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use crate::call::{RetryableRequest, call_with_retry};
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, classify_reply};
@@ -20,6 +19,7 @@ use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
+use crate::retry_loop::{RetryableRequest, call_with_retry};
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 

@@ -9,12 +9,12 @@ use flotilla_types::ClusterId;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use crate::call::rpc;
 use crate::client::Client;
 use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::EndpointError;
 use crate::retry::AttemptTarget;
+use crate::retry_loop::rpc;
 
 /// The maximum number of nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 64;

@@ -24,12 +24,12 @@ use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::call::wait_until;
 use crate::connections::KvClient;
 use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::failover::{find_new_leaders, should_probe, superseded_error};
 use crate::inflight::{InFlight, QueuedCommand};
+use crate::retry_loop::wait_until;
 
 /// The capacity of the worker's queue. Callers wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;

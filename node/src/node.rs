@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::net::Listener;
-use flotilla_env::process::Process;
+use flotilla_env::pausable_process::Process;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
@@ -49,7 +49,7 @@ pub struct Node {
     /// Cancels the node's tasks when the node, or the future that starts it, is dropped.
     _tasks: DropGuard,
     #[cfg(test)]
-    pub(crate) commands: crate::kv::commands::CommandRouter,
+    pub(crate) commands: crate::kv::command_router::CommandRouter,
     #[cfg(test)]
     pub(crate) restorer: crate::cloud_migration::restore::Restorer,
 }

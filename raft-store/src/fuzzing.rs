@@ -19,7 +19,7 @@ use crate::log::record::{
     AppliedState, BatchSequence, FormatVersion, ReplicaLogRecord, decode_record, encode_record,
 };
 use crate::log::sync_marker::SyncMarker;
-use crate::log::wal;
+use crate::log::wal_corruption;
 use crate::state::dir::DirGuard;
 use crate::store::Store;
 use crate::transport::snapshot::recv::SnapshotReceiver;
@@ -79,11 +79,11 @@ pub fn log(data: &[u8]) {
 fn wal(body: &[u8]) {
     // A bad record counts as corruption only if a later block has valid records, so use at least two blocks.
     let mut file = body[body.len() / 2..].to_vec();
-    file.resize(wal::BLOCK_BYTES, 0);
+    file.resize(wal_corruption::BLOCK_BYTES, 0);
     file.extend(body);
-    let was_corrupt = wal::is_corrupt(8, &file);
+    let was_corrupt = wal_corruption::is_corrupt(8, &file);
     file.extend(body);
-    assert!(wal::is_corrupt(8, &file) || !was_corrupt);
+    assert!(wal_corruption::is_corrupt(8, &file) || !was_corrupt);
 }
 
 /// Prefixes `body` with the checksum that `encode_record` would compute for `key`.

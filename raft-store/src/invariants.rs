@@ -7,7 +7,7 @@
 use std::io;
 
 use crate::ids::ReplicaId;
-use crate::log::replica::next_index;
+use crate::log::replica_log::next_index;
 use crate::raft_types::{LogId, Vote};
 
 /// `Err` describes the violation.

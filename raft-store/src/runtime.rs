@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use flotilla_env::process::Process;
+use flotilla_env::pausable_process::Process;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 /// Delegates everything except `spawn` to [`TokioRuntime`].

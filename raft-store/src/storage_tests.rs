@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::convert::vote_from_pb;
 use crate::ids::ReplicaId;
-use crate::log::replica::{ReplicaLog, read_log_record};
+use crate::log::replica_log::{ReplicaLog, read_log_record};
 use crate::log::store::LogStore;
 use crate::log::writer::Completion;
 use crate::raft_types::{C, Entry, LogId, Payload, Runtime, SnapshotMeta};

@@ -177,8 +177,8 @@ pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
     validate_chunk(chunk, shards).ok()?.into_iter().map(new).collect()
 }
 
-// `new_keys_from` is the smallest key that is known not to exist at the target, or `None` if no key is known to be
-// new.
+// `new_keys_from` is the smallest key that is known not to exist at the target, or `None` if no key is known
+// to be new.
 fn check_data_row(
     row: &Row,
     shard: u32,

@@ -141,7 +141,7 @@
 //!
 //! - [`api`]: commands, queries and replies.
 //! - [`rows`], [`values`], [`state`]: the storage layout.
-//! - `write`, `validate`, `session`, `staging`, `shard_txn`: the write path. `read`: gets and scans.
+//! - `write`, `validate`, `session`, `write_stager`, `shard_txn`: the write path. `read`: gets and scans.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 
@@ -165,7 +165,6 @@ mod session;
 mod shard_table;
 mod shard_txn;
 mod sideload;
-mod staging;
 pub mod state;
 mod state_machine;
 mod status;
@@ -173,6 +172,7 @@ mod transfer;
 mod validate;
 pub mod values;
 mod write;
+mod write_stager;
 
 pub use actions::{Action, Outcome};
 pub use flotilla_shardkv_api as api;

@@ -16,10 +16,10 @@ use crate::api::op::{Batch, Kind};
 use crate::api::{Code, Reply, WriteId};
 use crate::session::SessionLookup;
 use crate::shard_txn::ShardTxn;
-use crate::staging::{StagedWrite, WriteStager};
 use crate::state_machine::ShardKv;
 use crate::validate::{ValidatedWrite, is_read_only, validate_write};
 use crate::values::SessionRow;
+use crate::write_stager::{StagedWrite, WriteStager};
 
 /// The maximum total size of the values that a read-only batch may return. Such batches go through the Raft
 /// log, so every replica builds their replies, many per apply batch. Larger values must be read by single

@@ -45,7 +45,7 @@
 //!   is buffered in memory. This keeps the order of events deterministic.
 
 mod address;
-mod baseline;
+mod bench_baseline;
 mod cpu_limit;
 mod credentials;
 mod download;
@@ -61,7 +61,7 @@ mod verify;
 mod xml;
 
 pub use address::{STORE_PATH, TargetAddress};
-pub use baseline::BaselineClient;
+pub use bench_baseline::BaselineClient;
 pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR};
 pub use download::{DumpItem, DumpStream};

@@ -6,7 +6,7 @@
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
-//! * [`process`] lets the simulator pause all tasks of one simulated process.
+//! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
 //!
 //! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
@@ -17,7 +17,7 @@ mod backoff;
 pub mod failpoints;
 pub mod leader;
 pub mod net;
-pub mod process;
+pub mod pausable_process;
 mod rate_limiter;
 pub mod rng;
 
@@ -32,7 +32,7 @@ use tokio_util::task::TaskTracker;
 pub use crate::backoff::Backoff;
 use crate::failpoints::Failpoints;
 use crate::net::{Network, TcpNetwork};
-use crate::process::Process;
+use crate::pausable_process::Process;
 pub use crate::rate_limiter::RateLimiter;
 pub use crate::rng::Rng;
 

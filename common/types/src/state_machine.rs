@@ -103,7 +103,8 @@ pub trait StateMachine:
     }
 }
 
-/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl PerformanceHints<C, Q> for M {}` will do.
+/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl PerformanceHints<C, Q> for M
+/// {}` will do.
 pub trait PerformanceHints<Command, Query> {
     /// Whether `command` is certain to decode, because it contains no recursive message that could exceed the
     /// decoder's nesting limit. The leader test-decodes all other commands before it proposes them.
@@ -129,7 +130,8 @@ pub trait PerformanceHints<Command, Query> {
         None
     }
 
-    /// Whether `command` came from [`PerformanceHints::split_sideloaded`]. Such a command is refused without its SST.
+    /// Whether `command` came from [`PerformanceHints::split_sideloaded`]. Such a command is refused without
+    /// its SST.
     fn is_sideloaded(_command: &Command) -> bool {
         false
     }

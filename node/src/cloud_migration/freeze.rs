@@ -9,7 +9,7 @@ use flotilla_proto::kv_v1::{Code, Hint};
 use flotilla_shardkv::api::freeze::{Freeze, FreezeProof, RenewFreeze, Thaw};
 use flotilla_types::{ConfigNum, GroupId};
 
-use crate::replica::peers::{GroupClient, PeerResponse};
+use crate::replica::group_client::{GroupClient, PeerResponse};
 use crate::replica::reconciler::ActionError;
 
 /// The parameters of a freeze.

@@ -8,7 +8,7 @@ use flotilla_proto::migration_v1::GetWorkerStatusResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::jobs::JobsSnapshot;
+use super::job_cache::JobsSnapshot;
 
 /// This node's migration counters. Cheap to clone.
 #[derive(Clone, Debug, Default)]

@@ -25,8 +25,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
+use super::job_cache::{JobCache, JobsSnapshot};
 use super::job_client::JobClient;
-use super::jobs::{JobCache, JobsSnapshot};
 use super::metrics::MigrationMetrics;
 use super::{dumper, preflight};
 use crate::controller::topology::Topology;

@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::dumper::{self, DumpError, Dumper};
+use super::job_cache::{JobCache, JobsSnapshot};
 use super::job_client::{JobClient, JobRpcError};
-use super::jobs::{JobCache, JobsSnapshot};
 use super::target;
 use super::uploader::{FileUploader, UploadError};
 

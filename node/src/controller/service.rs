@@ -28,7 +28,7 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 use crate::scheduler::{Scheduler, admission, leader_transfer, rebalance};
 use crate::server::status::role_name;
 

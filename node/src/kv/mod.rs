@@ -17,7 +17,7 @@
 //! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
 //! that the state machine would give. `reply` converts Raft errors into replies.
 
-pub mod commands;
+pub mod command_router;
 mod parked;
 mod read;
 pub mod reply;

@@ -8,7 +8,7 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::timeout_at;
 
-use super::commands::{CommandRouter, deadline};
+use super::command_router::{CommandRouter, deadline};
 use super::reply::{propose_refusal, read_refusal};
 
 /// A validated request for one page of one shard.

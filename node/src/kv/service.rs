@@ -22,7 +22,7 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::commands::CommandRouter;
+use super::command_router::CommandRouter;
 use super::read::ScanParams;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;

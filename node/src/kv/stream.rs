@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::commands::{CommandRouter, RoutedCommand};
+use super::command_router::{CommandRouter, RoutedCommand};
 use super::reply::invalid;
 use super::write::{BatchOutcome, into_batches};
 use crate::replica::Replicas;

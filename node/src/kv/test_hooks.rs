@@ -5,7 +5,7 @@ use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
-use super::commands::{RoutedCommand, routing_key};
+use super::command_router::{RoutedCommand, routing_key};
 
 #[derive(Clone)]
 pub(super) struct TestHooks {

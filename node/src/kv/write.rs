@@ -13,7 +13,7 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, timeout_at};
 
-use super::commands::{CommandRouter, RoutedCommand, is_transient, routing_key};
+use super::command_router::{CommandRouter, RoutedCommand, is_transient, routing_key};
 use super::reply::{applied_reply, propose_refusal};
 
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.

@@ -7,15 +7,15 @@
 //! * `reconciler` runs for each replica. On the leader it performs the I/O that the state machine asks for.
 //! * `membership` runs for each replica. On the leader it changes the Raft membership to match the registry.
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
-//! * `peers` is the client by which one group calls another.
+//! * `group_client` is the client by which one group calls another.
 //!
 //! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
 //! id. A wiped node gets a new disk id and rejoins as a new member, so no member ever forgets a vote or an
 //! acknowledged entry.
 
+pub mod group_client;
 pub mod manager;
 mod membership;
-pub mod peers;
 pub mod reconciler;
 mod shutdown;
 

@@ -16,7 +16,7 @@ use flotilla_shardctrler::{ShardCtrler, placement, rebalance};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use super::liveness::Liveness;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 
 /// Describes a node that is down.
 pub(super) fn describe_down_node(liveness: &Liveness, node: u64) -> String {

@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 
 use super::health;
 use super::status::NodeStatus;
-use crate::cloud_migration::jobs::JobCache;
+use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::metrics::MigrationMetrics;
 
 /// The largest request body. A request holds a URL, a path and a few numbers.

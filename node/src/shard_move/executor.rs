@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::MoveTarget;
-use crate::cloud_migration::jobs::JobCache;
+use crate::cloud_migration::job_cache::JobCache;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::reconciler::{ActionError, ActionExecutor};

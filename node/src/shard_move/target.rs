@@ -23,7 +23,7 @@ use super::limiter::MoveSlot;
 use super::prefetch::Prefetcher;
 use super::{MoveKey, ShardMoves};
 use crate::controller::topology::Topology;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 use crate::replica::reconciler::ActionError;
 
 /// The chunk size until the link has proved fast. On a slow link, larger chunks would hit the peer timeout.

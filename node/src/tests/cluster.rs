@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cloud_migration::dumper::Dumper;
 use crate::cloud_migration::freeze::{self, FreezeSpec};
 use crate::cloud_migration::staging::StagingArea;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 use crate::{Node, NodeOptions, NodeSettings};
 
 const CLUSTER: ClusterId = ClusterId(0xf107);

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::members::transfer_blocker;
 use crate::blocking::blocking;
 use crate::error::{error_chain, is_corrupt};
-use crate::log::replica::ReplicaLog;
+use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ids::Peer;
-use crate::log::replica::ReplicaLog;
+use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, Raft};
 use crate::transport::handler::LastContact;
 use crate::transport::peer_client::PeerClients;

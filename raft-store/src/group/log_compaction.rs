@@ -23,7 +23,7 @@ use super::options::GroupLimits;
 use super::retention::{self, LaggingMember, ReplicaSizes, Retention};
 use super::status::RaftState;
 use crate::blocking::blocking;
-use crate::log::replica::{LogBounds, ReplicaLog};
+use crate::log::replica_log::{LogBounds, ReplicaLog};
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;

@@ -16,7 +16,7 @@ use super::status::Role;
 use super::{Group, log_reversion};
 use crate::error::MembershipError;
 use crate::ids::Peer;
-use crate::log::replica::{ReplicaLog, next_index};
+use crate::log::replica_log::{ReplicaLog, next_index};
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
 

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use crate::blocking::blocking;
 use crate::error::{LeaderInfo, ProposeError, ReadError, StoreError, error_chain};
 use crate::ids::{Peer, ReplicaId};
-use crate::log::replica::ReplicaLog;
+use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::view::Replica;
 use crate::store::{ReplicaClaim, Store};
@@ -299,7 +299,7 @@ impl<M: StateMachine> Group<M> {
     /// while the replica is receiving a snapshot.
     pub fn apply_lag(&self) -> Option<u64> {
         let committed =
-            crate::log::replica::next_index(&self.raft().metrics().borrow_watched().cluster_committed);
+            crate::log::replica_log::next_index(&self.raft().metrics().borrow_watched().cluster_committed);
         let lag = committed.saturating_sub(*self.inner.replica.applied_next.borrow());
         (self.inner.handler.snapshot_permit.available_permits() > 0).then_some(lag)
     }

@@ -20,7 +20,7 @@ use super::{Group, GroupInner, corrupt_snapshot, fast_failover, heartbeat, log_r
 use crate::blocking::blocking;
 use crate::error::{StoreError, error_chain};
 use crate::ids::ReplicaId;
-use crate::log::replica::{ReplicaLog, next_index, read_log_record};
+use crate::log::replica_log::{ReplicaLog, next_index, read_log_record};
 use crate::log::store::LogStore;
 use crate::raft_types::{C, Raft, Runtime};
 use crate::state::apply::UNKNOWN_COMMAND_ERROR;

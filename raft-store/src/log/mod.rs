@@ -31,17 +31,19 @@
 //! - [`keys`] and [`record`]: the on-disk layout. Every record has its own checksum.
 //! - [`engine`]: the interface of the underlying store. [`rocks`] implements it, and keeps SST payloads in
 //!   separate files ([`sideload`]).
-//! - [`writer`]: group commit. [`sync_marker`] and [`wal`] distinguish lost fsynced data from a torn tail.
-//! - [`replica`]: one replica's part of the log, with its [`entry_cache`]. [`store`] adapts it to openraft.
+//! - [`writer`]: group commit. [`sync_marker`] and [`wal_corruption`] distinguish lost fsynced data from a
+//!   torn tail.
+//! - [`replica_log`]: one replica's part of the log, with its [`entry_cache`]. [`store`] adapts it to
+//!   openraft.
 
 pub(crate) mod engine;
 mod entry_cache;
 pub(crate) mod keys;
 pub(crate) mod record;
-pub(crate) mod replica;
+pub(crate) mod replica_log;
 pub(crate) mod rocks;
 pub(crate) mod sideload;
 pub(crate) mod store;
 pub(crate) mod sync_marker;
-pub(crate) mod wal;
+pub(crate) mod wal_corruption;
 pub(crate) mod writer;

@@ -13,7 +13,7 @@ use rocksdb::{
 use super::engine::{LogEngine, ScanVisitor};
 use super::keys::LogKey;
 use super::sideload::{SideloadDir, SideloadedSsts, is_sst_key};
-use super::wal;
+use super::wal_corruption;
 use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
 
 /// The mean memtable size. It is small because RocksDB recycles a WAL file only after a memtable switch, and
@@ -52,7 +52,7 @@ impl RocksLog {
         // Without fsync, pages may reach the disk in any order, so a hole in the WAL does not prove
         // corruption.
         if fsync {
-            wal::check(dir)?;
+            wal_corruption::check(dir)?;
         }
         let db = open_with_retry(|| DB::open(&options(jittered_write_buffer_bytes()), dir))
             .map_err(rocks_error_to_io)?;
@@ -86,8 +86,8 @@ fn options(write_buffer_bytes: usize) -> Options {
     options.set_level_zero_slowdown_writes_trigger(4 * L0_COMPACTION_TRIGGER);
     options.set_level_zero_stop_writes_trigger(8 * L0_COMPACTION_TRIGGER);
     options.set_recycle_log_file_num(WRITE_BUFFERS_MAX as usize);
-    // Recovery stops at the first bad record. If that drops acknowledged writes, `wal::check` or the sync
-    // marker detects it.
+    // Recovery stops at the first bad record. If that drops acknowledged writes, `wal_corruption::check` or
+    // the sync marker detects it.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Entries are too short-lived to be worth the CPU time, and large entries are already compressed.
     options.set_compression_type(DBCompressionType::None);

@@ -10,7 +10,7 @@ use futures::stream::{self, Stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 
-use super::replica::{READ_BYTES_MAX, ReplicaLog, next_index};
+use super::replica_log::{READ_BYTES_MAX, ReplicaLog, next_index};
 use super::writer::Completion;
 use crate::invariants;
 use crate::raft_types::{C, Entry, LogId, Vote};

@@ -141,7 +141,7 @@ impl<M: StateMachine> Replica<M> {
         drop(reader);
         check_keys(&batch)?;
         applied.write_to(&mut batch);
-        let next_index = crate::log::replica::next_index(&applied.last);
+        let next_index = crate::log::replica_log::next_index(&applied.last);
         let gc_epoch = machine.gc_epoch();
         before.db.engine.set_bulk_loading(machine.is_bulk_loading());
         if let Some((sst, prefix, log_key)) = sst {
@@ -173,7 +173,7 @@ impl<M: StateMachine> Replica<M> {
 /// Checks that `index` is the next entry to apply. Skipping an entry would make this replica diverge silently
 /// and permanently.
 fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError> {
-    match crate::log::replica::next_index(&applied.last) {
+    match crate::log::replica_log::next_index(&applied.last) {
         next_index if next_index == index => Ok(()),
         next_index => Err(EngineError::corrupt(format!(
             "apply found a gap: entry {index} arrived, expected entry {next_index}"

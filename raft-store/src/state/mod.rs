@@ -33,8 +33,8 @@
 //! - [`apply`]: turns committed entries into write batches.
 //! - [`state_machine`] adapts a replica to openraft, through [`erased`].
 //! - [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
-//! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`], [`shared_resources`] and a
-//!   [`write_cache`].
+//! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`],
+//!   [`shared_resources`] and a [`write_cache`].
 //! - [`sst_builder`] and [`ingest_queue`]: build and ingest sideloaded SSTs.
 //! - [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: delete garbage and reclaim its space.
 

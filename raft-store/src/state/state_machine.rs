@@ -12,7 +12,7 @@ use super::erased::ErasedReplica;
 use super::snapshot::SnapshotHandle;
 use crate::blocking::blocking;
 use crate::error::engine_error_to_io;
-use crate::log::replica::ReplicaLog;
+use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;

@@ -169,7 +169,7 @@ impl<M: StateMachine> Replica<M> {
         let view = Self::load_view(&options, db)
             .map_err(|error| StoreError::from_engine(format!("replica {id}"), error))?;
         let snapshot = StoredSnapshot::find_latest(&dir)?;
-        let next_index = crate::log::replica::next_index(&view.applied.last);
+        let next_index = crate::log::replica_log::next_index(&view.applied.last);
         let gc_epoch = view.machine.gc_epoch();
         Ok(Self {
             id,
@@ -282,7 +282,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Replaces the current view with that of an installed snapshot. Fails if the replica has been closed.
     pub fn publish(&self, view: AppliedView<M>) -> Result<(), EngineError> {
-        let next_index = crate::log::replica::next_index(&view.applied.last);
+        let next_index = crate::log::replica_log::next_index(&view.applied.last);
         let gc_epoch = view.machine.gc_epoch();
         let old = {
             let mut current = self.view.write();

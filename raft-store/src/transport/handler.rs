@@ -19,7 +19,7 @@ use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
-use crate::log::replica::next_index;
+use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Raft, Runtime};
 use crate::state::erased::ErasedReplica;
 use crate::transport::read_index_acks::accepts_leader;

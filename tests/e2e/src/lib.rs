@@ -4,7 +4,7 @@
 //! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
 //! * [`load`] generates traffic and [`oracle`] checks its results; [`rows`] and [`datasets`] provide data.
 //! * [`move_fixture`] sets up a slow shard move.
-//! * [`raw`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
+//! * [`raw_requests`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
 //!
 //! A test starts a cluster, runs traffic, injects a fault, waits for recovery, and ends with
 //! [`cluster::Cluster::finish`], which checks the invariants common to all tests:
@@ -37,7 +37,7 @@ pub mod load;
 pub mod move_fixture;
 pub mod oracle;
 pub mod proxy;
-pub mod raw;
+pub mod raw_requests;
 pub mod rows;
 
 /// Reports that a test was skipped because the host lacks something it needs. Writes directly to stderr,

@@ -26,7 +26,7 @@
 //! - [`data`], [`shard`], [`state`]: the model's state. [`oracle`] is the reference that it is compared with.
 //! - [`moves`], `writes`, `move_commands`: the command handlers and their guards. [`chunk`] is the data that
 //!   a move transfers.
-//! - [`network`], `in_flight`: the enabled steps, and the messages that stay in flight after each.
+//! - [`steps`], `bookkeeping`: the enabled steps, and the messages that stay in flight after each.
 //! - [`properties`], `liveness`: the safety and liveness properties.
 //! - [`mutation`]: deliberate bugs, which show that the properties can fail.
 //!
@@ -36,20 +36,20 @@
 //! Not modelled: Raft (a group always has a leader), rows larger than a chunk, rate limits, the limit on
 //! concurrent moves, group teardown and timeouts.
 
+mod bookkeeping;
 pub mod chunk;
 pub mod data;
-mod in_flight;
 mod liveness;
 pub mod migration;
 mod move_commands;
 pub mod moves;
 pub mod mutation;
-pub mod network;
 pub mod oracle;
 pub mod properties;
 pub mod schedule;
 pub mod shard;
 pub mod state;
+pub mod steps;
 mod writes;
 
 pub use moves::MoveModel;

@@ -5,10 +5,10 @@ use stateright::Model;
 
 use super::moves::MoveModel;
 use super::mutation::MoveMutation;
-use super::network::MoveStep;
 use super::schedule::Gid;
 use super::shard::{Cursor, Shard, ShardPhase, config_bit};
 use super::state::MoveState;
+use super::steps::MoveStep;
 
 impl MoveModel {
     /// Returns whether every client has all its replies and every `Live` group has finished all moves.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_env::Environment;
-use flotilla_env::process::Process;
+use flotilla_env::pausable_process::Process;
 use flotilla_node::{Node, NodeError};
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_types::GroupId;

@@ -54,8 +54,11 @@ pub mod fault_matrix;
 pub mod final_checks;
 pub mod host;
 pub mod host_disk;
+pub mod idle_checks;
 #[cfg(test)]
 mod idle_test;
+#[cfg(test)]
+mod latency_test;
 pub mod liveness;
 pub mod migration_workload;
 pub mod monitor;
@@ -69,13 +72,10 @@ pub mod partition;
 #[cfg(test)]
 mod pause_test;
 pub mod plan;
-pub mod quiescence;
 mod restore_workload;
 pub mod run;
 pub mod run_status;
 pub mod runner;
-#[cfg(test)]
-mod scenarios_test;
 pub mod shrink;
 mod stale_replay;
 pub mod tcp;

@@ -5,7 +5,7 @@ use flotilla_node::Node;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_shardkv::api::freeze::FreezeProof;
 use flotilla_types::GroupId;
-use flotilla_workload::views;
+use flotilla_workload::status_views;
 
 use crate::host::NodeStatus;
 use crate::net::HostId;
@@ -25,7 +25,7 @@ fn node_view(world: &World, id: HostId, at_ns: u64, digests: bool) -> NodeView {
 pub fn replica_views(node: &Node, digests: bool) -> Vec<ReplicaView> {
     let GetStatusResponse { replicas, config, .. } = node.status();
     let mut views: Vec<ReplicaView> =
-        replicas.iter().map(|replica| views::replica_view(replica, config)).collect();
+        replicas.iter().map(|replica| status_views::replica_view(replica, config)).collect();
     for view in &mut views {
         add_migrations(node, view);
     }
@@ -45,10 +45,11 @@ fn add_migrations(node: &Node, view: &mut ReplicaView) {
     if view.gid > 0 {
         let Some(group) = node.replicas().shard_group(GroupId(view.gid)) else { return };
         let state_machine = group.machine();
-        let freeze = |proof: &FreezeProof| views::freeze_view(proof, state_machine.is_thawed(proof.freeze));
+        let freeze =
+            |proof: &FreezeProof| status_views::freeze_view(proof, state_machine.is_thawed(proof.freeze));
         view.freezes = state_machine.active_freezes().iter().map(freeze).collect();
     } else if let Some(group) = node.replicas().controller() {
-        view.jobs = group.machine().migrations().values().map(views::job_view).collect();
+        view.jobs = group.machine().migrations().values().map(status_views::job_view).collect();
     }
 }
 

@@ -25,7 +25,7 @@ use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
 use crate::{
-    fault_matrix, final_checks, liveness, nemesis, observe, quiescence, restore_workload, run_status,
+    fault_matrix, final_checks, idle_checks, liveness, nemesis, observe, restore_workload, run_status,
 };
 
 /// The options of one run.
@@ -223,7 +223,7 @@ async fn run_phases(
     read.map_err(|error| RunError::new("liveness", error))?;
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
-    quiescence::check_leaks(world);
+    idle_checks::check_leaks(world);
     if restores {
         count_jobs(world);
         Box::pin(restore_workload::wipe_and_restore(world, context)).await?;
@@ -353,7 +353,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
         world.report_violation(violation);
     }
     if healed_ns.is_some() {
-        quiescence::check_availability(world, &lines);
+        idle_checks::check_availability(world, &lines);
     }
     run_status::panic_violations(world.stopwatch.now_ns())
         .into_iter()

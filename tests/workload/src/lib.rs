@@ -28,7 +28,7 @@
 //! which in the simulator means its host. The *logical client id* appears in the history, like a Jepsen
 //! process.
 //!
-//! [`views`] converts node status reports for the history.
+//! [`status_views`] converts node status reports for the history.
 //!
 //! Not generated: batches that repeat a key, keys-only scans and compare-and-sets with a TTL.
 
@@ -40,21 +40,21 @@ mod execute;
 mod final_reads;
 mod generator;
 mod keys;
-mod load;
 mod options;
 mod rate_limit;
 mod scan;
 mod sink;
+pub mod status_views;
 mod stopwatch;
 mod ttl;
-pub mod views;
 mod worker;
+mod worker_pool;
 
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
 pub use final_reads::{FinalReadError, final_reads};
-pub use load::{StalledError, Workload, WorkloadStats};
 pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use sink::{HistorySink, MemorySink};
 pub use stopwatch::Stopwatch;
 pub use ttl::has_short_ttl;
+pub use worker_pool::{StalledError, Workload, WorkloadStats};

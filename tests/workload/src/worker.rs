@@ -13,11 +13,11 @@ use crate::context::WorkloadContext;
 use crate::execute::execute;
 use crate::generator::{LastValues, random_action, random_batch};
 use crate::keys::KeyPool;
-use crate::load::WorkloadStats;
 use crate::options::WorkloadOptions;
 use crate::rate_limit::RateLimiter;
 use crate::scan::scan;
 use crate::ttl::{execute_ttl_op, expiry_operation};
+use crate::worker_pool::WorkloadStats;
 use flotilla_env::Rng;
 
 /// The delay between connection attempts.

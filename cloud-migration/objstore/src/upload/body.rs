@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 
 use super::events::UploadEvents;
-use super::local::{LocalFile, run_blocking};
+use super::file_system::{LocalFile, run_blocking};
 use crate::http::{ActivityTracker, Body};
 use flotilla_env::RateLimiter;
 

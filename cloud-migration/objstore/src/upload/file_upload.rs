@@ -8,8 +8,8 @@ use http::header::{HeaderName, HeaderValue};
 
 use super::body::{FileRange, body};
 use super::events::{MultipartUpload, UploadEvents};
+use super::file_system::LocalFile;
 use super::fingerprint::{BackgroundHasher, base64, hex, unquote_etag};
-use super::local::LocalFile;
 use super::{ResumeState, UploadJob, Uploader};
 use crate::error::ObjstoreError;
 use crate::http::Request;

@@ -12,7 +12,7 @@ use md5::{Digest, Md5};
 use tokio::sync::watch;
 
 use super::UploadJob;
-use super::local::{LocalFile, run_blocking};
+use super::file_system::{LocalFile, run_blocking};
 use crate::cpu_limit::with_cpu_permit;
 use crate::error::ObjstoreError;
 
@@ -193,7 +193,7 @@ pub fn base64(bytes: &[u8; 16]) -> String {
 mod tests {
     use std::path::Path;
 
-    use super::super::local::{LocalFiles, SystemFiles};
+    use super::super::file_system::{LocalFiles, SystemFiles};
     use super::*;
 
     fn job(path: &Path, content: &[u8]) -> UploadJob {

@@ -34,9 +34,9 @@
 mod body;
 mod concurrency;
 mod events;
+mod file_system;
 mod file_upload;
 mod fingerprint;
-mod local;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -52,8 +52,8 @@ use flotilla_env::RateLimiter;
 
 use concurrency::ConcurrencyLimit;
 pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
+pub use file_system::{LocalFile, LocalFiles, SystemFiles};
 use fingerprint::BackgroundHasher;
-pub use local::{LocalFile, LocalFiles, SystemFiles};
 
 /// S3's limit on the number of parts in one upload.
 pub const PARTS_MAX: u64 = 10_000;

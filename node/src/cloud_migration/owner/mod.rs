@@ -31,7 +31,7 @@ use super::job_client::JobClient;
 use super::metrics::MigrationMetrics;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 
 /// How often the supervisor checks for jobs that need a job owner.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -28,7 +28,7 @@ use crate::cloud_migration::metrics::MigrationMetrics;
 use crate::cloud_migration::target;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 
 /// How long a group stays frozen without a renewal. It is longer than a job owner failover.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);

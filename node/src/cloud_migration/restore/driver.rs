@@ -11,8 +11,8 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::protocol::{RestoreRun, abandon_open_restore};
 use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
+use super::steps::{RestoreRun, abandon_open_restore};
 use super::{RestoreError, Restorer};
 use crate::cloud_migration::target;
 

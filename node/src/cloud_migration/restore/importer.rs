@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
-use crate::replica::peers::PeerResponse;
+use crate::replica::group_client::PeerResponse;
 use crate::replica::reconciler::ActionError;
 
 /// How long a proposal to the local leader may take before the batch is sent by RPC instead.

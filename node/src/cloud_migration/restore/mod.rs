@@ -16,16 +16,16 @@
 //! abandons it.
 //!
 //! * `service`: the gRPC service. `driver` runs one restore and streams its progress.
-//! * `protocol`: opening, verifying, publishing and abandoning.
+//! * `steps`: opening, verifying, publishing and abandoning.
 //! * `readers`: delegates large files to the leaders of the groups that import them.
 //! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
 
 mod driver;
 mod importer;
-mod protocol;
 mod readers;
 mod repartition;
 mod service;
+mod steps;
 
 use std::time::Duration;
 
@@ -33,16 +33,16 @@ use flotilla_dump::DumpError;
 use flotilla_env::{Backoff, Environment};
 use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
 
+use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
-use crate::cloud_migration::jobs::JobCache;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::GroupClient;
+use crate::replica::group_client::GroupClient;
 use crate::replica::reconciler::ActionError;
 
-#[cfg(test)]
-pub use protocol::RestoreRun;
 pub use service::RestoreHandler;
+#[cfg(test)]
+pub use steps::RestoreRun;
 
 /// The maximum number of attempts at one step. It allows for leader elections and slow disks.
 const ATTEMPTS_MAX: u32 = 12;

@@ -10,7 +10,7 @@ use anyhow::Result;
 use flotilla_env::Rng;
 use tokio::time::{sleep, timeout};
 
-use super::trace::{DISK_SYSCALLS, Tracer};
+use super::strace::{DISK_SYSCALLS, Tracer};
 use super::{FaultClass, InjectedFault};
 use crate::node::poller::ClusterStatus;
 use crate::run::context::RunContext;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use flotilla_env::Rng;
 use tokio::time::sleep;
 
-use super::trace::{SYNC_SYSCALLS, Tracer};
+use super::strace::{SYNC_SYSCALLS, Tracer};
 use super::{FaultClass, InjectedFault, corruption};
 use crate::host::disk::Disk;
 use crate::run::context::RunContext;

@@ -17,7 +17,7 @@ mod disk;
 mod host;
 mod links;
 mod process;
-mod trace;
+mod strace;
 
 use std::time::Duration;
 

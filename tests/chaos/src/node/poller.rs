@@ -9,7 +9,7 @@ use flotilla_checker::history::{Event, HistoryLine, JobView, NodeView, ReplicaVi
 use flotilla_checker::invariants::resource_bounds::{ResourceBounds, ResourceLimit};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::GetStatusResponse;
-use flotilla_workload::{HistorySink, Stopwatch, views};
+use flotilla_workload::{HistorySink, Stopwatch, status_views};
 use futures::future::join_all;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{MissedTickBehavior, interval};
@@ -203,7 +203,7 @@ impl NodeReport {
         let replica_views = |status: &GetStatusResponse| {
             let known = status.replicas.iter().filter(|replica| !status_client::is_opening(replica));
             let mut replicas: Vec<_> =
-                known.map(|replica| views::replica_view(replica, status.config)).collect();
+                known.map(|replica| status_views::replica_view(replica, status.config)).collect();
             for controller in replicas.iter_mut().filter(|replica| replica.gid == 0) {
                 controller.jobs.clone_from(&self.jobs);
             }

@@ -10,7 +10,7 @@ use flotilla_proto::kv_v1::{GetDigestRequest, GetStatusRequest, GetStatusRespons
 use flotilla_proto::migration_v1::ListRequest;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use flotilla_workload::views;
+use flotilla_workload::status_views;
 use tokio::time::timeout;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ pub(crate) async fn list_jobs(env: &Environment, address: &str) -> Result<Vec<Jo
     let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = MigrationServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(RPC_TIMEOUT, node.list(ListRequest { stale: true, ..ListRequest::default() })).await {
-        Ok(Ok(response)) => Ok(response.into_inner().jobs.iter().map(views::job_view).collect()),
+        Ok(Ok(response)) => Ok(response.into_inner().jobs.iter().map(status_views::job_view).collect()),
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
     }

@@ -15,7 +15,7 @@
 //! | `replica-consistency` | [`ReplicaConsistency`]               | every view              |
 //! | `terms`               | [`TermMonotonicity`]                 | every view              |
 //! | `leaders`             | [`ElectionSafety`]                   | every view              |
-//! | `commits`             | [`CommitMonotonicity`]               | every view              |
+//! | `commit_monotonicity`             | [`CommitMonotonicity`]               | every view              |
 //! | `jobs`                | [`JobStateOrder`]                    | every view              |
 //! | `dump-consistency`    | [`FreezeSafety`]                     | every view              |
 //! | `dump-consistency`    | [`dump_consistency`]                 | after reading a dump    |
@@ -30,7 +30,7 @@
 //! history checkers ([`crate::check_history`]). Each invariant's module documents its limits.
 
 pub mod availability;
-mod commits;
+mod commit_monotonicity;
 mod config_order;
 pub mod convergence;
 pub mod dump_consistency;
@@ -45,7 +45,7 @@ pub mod resource_bounds;
 mod single_owner;
 mod terms;
 
-pub use commits::CommitMonotonicity;
+pub use commit_monotonicity::CommitMonotonicity;
 pub use config_order::ConfigOrder;
 pub use election_safety::ElectionSafety;
 pub use freezes::FreezeSafety;

@@ -6,7 +6,7 @@
 
 use serde::Serialize;
 
-use super::html::truncate;
+use super::escaping::truncate;
 use super::sorted_history::SortedHistory;
 use super::time::{duration, ms, timestamp};
 use super::traffic::latency;

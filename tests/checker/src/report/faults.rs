@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::html::truncate;
+use super::escaping::truncate;
 use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Fault;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::check_statuses::CHECKED_PREFIX;
 use super::document;
-use super::html::{escape, truncate};
+use super::escaping::{escape, truncate};
+use super::markdown_table::MarkdownTable;
 use super::sections::{self, RunVerdict};
 use super::sorted_history::SortedHistory;
-use super::status::CHECKED_PREFIX;
-use super::table::MarkdownTable;
 use super::time::{count, duration};
 use crate::history::{HistoryLine, OpOutcome};
 

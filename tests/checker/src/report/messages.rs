@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use super::html::truncate;
+use super::escaping::truncate;
 use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Message;

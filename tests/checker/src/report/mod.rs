@@ -18,17 +18,17 @@
 //! [`page`] renders one run, and [`index()`] the overview of a soak test.
 
 mod annotations;
+mod check_statuses;
 mod counterexample;
+mod escaping;
 mod faults;
-mod html;
 mod index;
+mod markdown_table;
 mod messages;
 pub(crate) mod outage;
 mod outage_table;
 mod sections;
 pub(crate) mod sorted_history;
-mod status;
-mod table;
 mod time;
 mod timeline;
 mod traffic;
@@ -38,13 +38,13 @@ use std::io;
 use serde::Serialize;
 
 use crate::history::HistoryLine;
-use html::{escape, json};
+use escaping::{escape, json};
 use sorted_history::SortedHistory;
 use time::ms;
 
+pub use check_statuses::{CHECKED_PREFIX, checked_counts};
 pub use index::{RunSummary, SoakReport, index};
-pub use status::{CHECKED_PREFIX, checked_counts};
-pub use table::MarkdownTable;
+pub use markdown_table::MarkdownTable;
 
 const CSS: &str = include_str!("../../assets/report.css");
 const SCRIPT: &str = include_str!("../../assets/report.js");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::html::{escape, truncate};
+use super::escaping::{escape, truncate};
 use super::outage::{FaultImpact, Outage};
 use super::sorted_history::SortedHistory;
 use super::time::{duration, timestamp};

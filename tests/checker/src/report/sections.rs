@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::html::{escape, truncate};
+use super::check_statuses::{self, CHECKED_PREFIX, CHECKERS, CheckInfo, CheckStatus, INVARIANTS};
+use super::escaping::{escape, truncate};
 use super::outage::FaultImpact;
 use super::sorted_history::SortedHistory;
-use super::status::{self, CHECKED_PREFIX, CHECKERS, CheckInfo, CheckStatus, INVARIANTS};
 use super::time::{count, duration, timestamp};
 use super::traffic::{latency, quantile};
 use crate::history::{OpOutcome, Violation};
@@ -136,12 +136,14 @@ pub(super) fn check_statuses(history: &SortedHistory<'_>) -> String {
         status_item(
             check.id,
             check.description,
-            status::check_status(check, &history.violations, history.end),
+            check_statuses::check_status(check, &history.violations, history.end),
         )
     };
     let checkers: String = CHECKERS.iter().map(of).collect();
-    let others: String =
-        status::other_statuses(history).iter().map(|(name, status)| status_item(name, "", *status)).collect();
+    let others: String = check_statuses::other_statuses(history)
+        .iter()
+        .map(|(name, status)| status_item(name, "", *status))
+        .collect();
     format!(
         "<section><h2>Invariants</h2><ul class=\"checks\" id=\"invariants\">{}</ul>\
          <h3>History checkers and other checks</h3><ul class=\"checks\">{checkers}{others}</ul></section>",

@@ -16,7 +16,7 @@ use crate::describe;
 use crate::history::Operation;
 
 use super::OpViolation;
-use super::positions::{Position, PositionKind};
+use super::real_time_order::{Position, PositionKind};
 
 /// Returns the first atomicity violation among the batches of one shard.
 pub(super) fn check<'a>(positions: &[Position<'a>]) -> Option<OpViolation<'a>> {

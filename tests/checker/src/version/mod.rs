@@ -33,8 +33,8 @@
 
 mod batches;
 mod facts;
-mod positions;
 mod presence;
+mod real_time_order;
 mod replay;
 mod state;
 mod unknown_ops;
@@ -48,7 +48,7 @@ use crate::keys::OpsByKey;
 use crate::verdict::{CheckLimits, Verdict};
 
 use facts::KeyFacts;
-use positions::Position;
+use real_time_order::Position;
 
 /// The name of this checker in verdicts and violations.
 pub(crate) const NAME: &str = "version";
@@ -72,7 +72,7 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
         if let Some(reason) = result.undecided {
             verdict.add_undecided(key, reason);
         }
-        match result.violation.or_else(|| positions::check_key(&result.positions)) {
+        match result.violation.or_else(|| real_time_order::check_key(&result.positions)) {
             Some((op, message)) => verdict.add_violation(op, message),
             None => {
                 let (positions, all) = shards.entry(shard).or_default();
@@ -82,7 +82,8 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
         }
     }
     for (positions, all) in shards.values() {
-        let violation = positions::check_shard(positions).or_else(|| positions::check_config_and_group(all));
+        let violation =
+            real_time_order::check_shard(positions).or_else(|| real_time_order::check_config_and_group(all));
         if let Some((op, message)) = violation.or_else(|| batches::check(positions)) {
             verdict.add_violation(op, message);
         }

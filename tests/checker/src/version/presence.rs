@@ -4,7 +4,7 @@ use crate::describe;
 use crate::history::Operation;
 
 use super::OpViolation;
-use super::positions::{MaxAcknowledged, Position, PositionKind};
+use super::real_time_order::{MaxAcknowledged, Position, PositionKind};
 
 /// Whether the key exists from each version on, sorted by version.
 #[derive(Debug, Default)]

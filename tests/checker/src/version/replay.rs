@@ -6,8 +6,8 @@ use crate::history::{Action, Expected, Operation};
 
 use super::OpViolation;
 use super::facts::{Fact, KeyFacts, VersionedFact, WriteEffect};
-use super::positions::{Position, PositionKind};
 use super::presence::Presence;
+use super::real_time_order::{Position, PositionKind};
 use super::state::KeyState;
 use super::unknown_ops::UnknownOps;
 

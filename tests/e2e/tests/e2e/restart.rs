@@ -12,7 +12,7 @@ use flotilla_client::Client;
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
 use flotilla_e2e::load::Appenders;
-use flotilla_e2e::raw;
+use flotilla_e2e::raw_requests;
 use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::task::JoinSet;
 
@@ -99,7 +99,7 @@ async fn graceful_shutdown_completes_in_flight_calls() {
         callers.spawn(async move {
             let (mut acked, mut is_unknown) = (0, false);
             loop {
-                let append = raw::append(raw::write_id(caller, acked + 1), &key, "x");
+                let append = raw_requests::append(raw_requests::write_id(caller, acked + 1), &key, "x");
                 let Ok(response) = kv.command(CommandRequest { gid: 1, ..append }).await else {
                     return (key, acked, is_unknown);
                 };

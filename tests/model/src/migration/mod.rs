@@ -27,7 +27,7 @@
 //! - [`command`]: the job's commands, applied with or without mutations.
 //! - [`group`]: a group's writes, freezes and thaws.
 //! - [`senders`]: the messages that the owner and the workers send in each state.
-//! - [`state`], [`network`]: the model's state and the enabled steps. Any message may be delayed, duplicated
+//! - [`state`], [`steps`]: the model's state and the enabled steps. Any message may be delayed, duplicated
 //!   or lost.
 //! - [`properties`], [`mutation`]: the properties, and the deliberate bugs that must violate them.
 //!
@@ -41,14 +41,14 @@ pub mod command;
 pub mod group;
 pub mod job_store;
 pub mod mutation;
-pub mod network;
 pub mod properties;
 pub mod senders;
 pub mod state;
+pub mod steps;
 
 pub use mutation::MigrationMutation;
-pub use network::MigrationStep;
 pub use state::MigrationState;
+pub use steps::MigrationStep;
 
 use flotilla_cloud_migration::FreezeUntil;
 

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::database::CachedCheckpoint;
 use super::image::{DiskImage, Entry, Inode};
-use super::incarnation::IncarnationDir;
+use super::incarnation_dir::IncarnationDir;
 use super::{DiskFaults, DiskStats};
 use flotilla_env::Rng;
 use flotilla_env::rng::mix;

@@ -14,7 +14,7 @@
 //!
 //! * [`image`] is the file system with its page cache. `handle` adds fencing and I/O faults.
 //! * `sst`, `database`, `log` and `data` are the storage engines. [`corruption`] damages files at rest.
-//! * `rocks` and `incarnation` wrap real RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
+//! * `rocks` and `incarnation_dir` wrap real RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
 //!
 //! Not modelled: reordering of writes within a file, read errors, read latency, and RocksDB's background work
 //! other than the timing of flushes.
@@ -33,7 +33,7 @@ mod data;
 mod database;
 mod handle;
 pub mod image;
-mod incarnation;
+mod incarnation_dir;
 mod log;
 #[cfg(test)]
 mod node_test;
@@ -49,7 +49,7 @@ use data::DataDatabase;
 use handle::{DiskHandle, DiskState};
 #[cfg(test)]
 use image::DiskImage;
-use incarnation::IncarnationDir;
+use incarnation_dir::IncarnationDir;
 use log::LogDatabase;
 use rocks::RocksIncarnation;
 

@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 
 use super::data::engine_error;
 use super::handle::DiskHandle;
-use super::incarnation::IncarnationDir;
+use super::incarnation_dir::IncarnationDir;
 use super::log::encode_record;
 
 /// A block cache small enough to cause evictions.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
-use flotilla_env::process::Process;
+use flotilla_env::pausable_process::Process;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_env::net::CallError;
-use flotilla_env::process::Process;
+use flotilla_env::pausable_process::Process;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use tokio::sync::{mpsc, oneshot};

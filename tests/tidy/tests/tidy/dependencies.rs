@@ -7,9 +7,11 @@ use toml::{Table, Value};
 
 use crate::repo::{members, read, root};
 
-/// The product crates, without their `flotilla-` prefix, and the crates of this workspace that each may depend on.
+/// The product crates, without their `flotilla-` prefix, and the crates of this workspace that each may
+/// depend on.
 ///
-/// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its tests.
+/// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
+/// tests.
 const PRODUCT: [(&str, &str); 15] = [
     ("types", ""),
     ("env", ""),
@@ -57,7 +59,8 @@ const CONFINED: [(&str, &str); 8] = [
     ("porcupine-rs", "checker"),
 ];
 
-/// The crates that may have the `mutants` feature. Cargo unifies features, so any other would inject bugs everywhere.
+/// The crates that may have the `mutants` feature. Cargo unifies features, so any other would inject bugs
+/// everywhere.
 const MAY_HAVE_MUTANTS: [&str; 2] = ["types", "sim"];
 
 /// Returns the section and the real package name of each dependency.

@@ -12,7 +12,7 @@ use flotilla_types::Wire;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
 
-use crate::raw;
+use crate::raw_requests;
 
 /// An id that no node or group has, even after one of its bits is flipped.
 const UNUSED_ID: u64 = 900;
@@ -39,11 +39,11 @@ pub fn requests() -> Vec<SampleRequest> {
 
 fn kv_requests() -> Vec<SampleRequest> {
     let service = "kv.v1.ShardKvService";
-    let put = raw::put(raw::write_id(0xbad, 1), "wild", "value");
+    let put = raw_requests::put(raw_requests::write_id(0xbad, 1), "wild", "value");
     let get = Kind::Get(kv::Get { key: Bytes::from_static(b"wild") });
     let batch =
         Kind::Batch(kv::Batch { ops: vec![kv::Op { kind: Some(get) }, put.op.clone().unwrap_or_default()] });
-    let batch = kv::CommandRequest { gid: 1, timeout_ms: 500, ..raw::command(put.id, batch) };
+    let batch = kv::CommandRequest { gid: 1, timeout_ms: 500, ..raw_requests::command(put.id, batch) };
     let put = kv::CommandRequest { gid: 1, timeout_ms: 500, ..put };
     let tagged = kv::TaggedCommand { tag: 1, command: Some(put.clone()) };
     let scan = kv::ScanRequest {

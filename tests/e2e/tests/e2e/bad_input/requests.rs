@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use flotilla_e2e::cluster::{Cluster, binary, key_in_shard};
-use flotilla_e2e::raw::{command, get, put, write_id};
+use flotilla_e2e::raw_requests::{command, get, put, write_id};
 use flotilla_proto::ctrl_v1::JoinRequest;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, CommandRequest, CommandResponse};

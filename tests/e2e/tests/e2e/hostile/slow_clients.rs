@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_e2e::hostile::h2::{self, PREFACE, RawConnection};
-use flotilla_e2e::raw;
+use flotilla_e2e::raw_requests;
 use flotilla_proto::kv_v1::{CommandRequest, CommandStreamRequest, TaggedCommand};
 use flotilla_types::Wire;
 use tokio::time::sleep;
@@ -70,7 +70,7 @@ async fn trickle_preface(address: &str) {
 /// responses.
 async fn unread_responses(address: &str) {
     let no_window = [0, 4, 0, 0, 0, 0];
-    let get = CommandRequest { gid: 1, ..raw::get("large") };
+    let get = CommandRequest { gid: 1, ..raw_requests::get("large") };
     let commands = (0..100).map(|tag| TaggedCommand { tag, command: Some(get.clone()) }).collect();
     let message = h2::valid_grpc_message(&CommandStreamRequest { commands }.to_bytes());
     let mut open = Vec::new();

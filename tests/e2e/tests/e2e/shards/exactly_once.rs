@@ -1,7 +1,7 @@
 //! Exactly-once writes: a retry is never applied twice, and one too old to deduplicate is refused.
 
 use flotilla_e2e::cluster::{Cluster, key_in_shard};
-use flotilla_e2e::raw::{append, get, now_ms, put, write_id};
+use flotilla_e2e::raw_requests::{append, get, now_ms, put, write_id};
 use flotilla_proto::kv_v1::{Code, CommandRequest, Reply};
 use flotilla_types::slot::shard_of_key;
 

@@ -5,7 +5,7 @@ use flotilla_client::{ClientError, ErrorKind};
 use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::datasets::{Rows, edge_case_rows};
-use flotilla_e2e::raw::{put, write_id};
+use flotilla_e2e::raw_requests::{put, write_id};
 use flotilla_e2e::rows::{assert_get_all, put_all};
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::limits::{BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};

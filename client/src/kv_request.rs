@@ -3,12 +3,12 @@
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
 
-use crate::call::RetryableRequest;
 use crate::clock::SessionClock;
 use crate::context::ClientContext;
 use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::retry::AttemptTarget;
+use crate::retry_loop::RetryableRequest;
 use crate::validate::first_key;
 
 pub(crate) struct CommandCall<'a> {

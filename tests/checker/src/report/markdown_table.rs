@@ -8,7 +8,7 @@
 //!
 //! Using Markdown lets the tables live in the wiki. A `|` inside a cell is written `\|`.
 
-use super::html::escape;
+use super::escaping::escape;
 
 /// A parsed Markdown table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
