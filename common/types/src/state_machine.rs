@@ -103,8 +103,7 @@ pub trait StateMachine:
     }
 }
 
-/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl PerformanceHints<C, Q> for M
-/// {}` will do.
+/// Performance hints of a [`StateMachine`]. Every default is correct, so an empty `impl` will do.
 pub trait PerformanceHints<Command, Query> {
     /// Whether `command` is certain to decode, because it contains no recursive message that could exceed the
     /// decoder's nesting limit. The leader test-decodes all other commands before it proposes them.

@@ -15,7 +15,7 @@
 //! | `replica-consistency` | [`ReplicaConsistency`]               | every view              |
 //! | `terms`               | [`TermMonotonicity`]                 | every view              |
 //! | `leaders`             | [`ElectionSafety`]                   | every view              |
-//! | `commit_monotonicity`             | [`CommitMonotonicity`]               | every view              |
+//! | `commit_monotonicity` | [`CommitMonotonicity`]               | every view              |
 //! | `jobs`                | [`JobStateOrder`]                    | every view              |
 //! | `dump-consistency`    | [`FreezeSafety`]                     | every view              |
 //! | `dump-consistency`    | [`dump_consistency`]                 | after reading a dump    |

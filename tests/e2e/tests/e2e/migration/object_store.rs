@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_e2e::cluster::binary::{command_with_pdeathsig, flotilla_path};
 use flotilla_e2e::cluster::ports;
@@ -78,23 +78,33 @@ async fn dump_round_trips_via_migration_store() {
 async fn upload_survives_object_store_restart() {
     let Some(store) = TestStore::start_dedicated() else { return };
     let mut fixture = MigrationFixture::with_store(store).await;
-    // Slow enough that the upload is still unfinished during the outage.
-    fixture.start("killed", &["--codec=none", "--upload-bytes-per-second=500000"]).await;
-    let before = fixture.wait_status("upload", |status| is_in_state(status, "upload")).await;
-    fixture.store.kill();
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let during_outage = fixture.status().await;
-    assert_eq!(during_outage["state"], "upload", "the job must wait for the store: {during_outage}");
-    assert!(
-        during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64(),
-        "killed too late"
-    );
-    fixture.store.restart();
-    let final_status = fixture.wait_finished().await;
-    assert_eq!(final_status["state"], "done", "{final_status}");
-    assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
-    fixture.verify("killed").await;
-    fixture.assert_cleaned_up("killed").await;
+    // The upload takes eight seconds. If this test is stalled for that long, the job ends before the kill,
+    // which proves nothing, so the test starts another job.
+    for prefix in ["killed-1", "killed-2", "killed-3"] {
+        fixture.start(prefix, &["--codec=none", "--upload-bytes-per-second=500000"]).await;
+        let has_reached_upload =
+            |status: &Value| is_in_state(status, "upload") || is_in_state(status, "done");
+        let before = fixture.wait_status("upload", has_reached_upload).await;
+        fixture.store.kill();
+        let killed_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let during_outage = fixture.status().await;
+        fixture.store.restart();
+        if during_outage["state"] == "done" && event_time_ms(&during_outage, "done") <= killed_ms {
+            continue;
+        }
+        assert_eq!(during_outage["state"], "upload", "the store died at {killed_ms}: {during_outage}");
+        assert!(
+            during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64(),
+            "killed too late"
+        );
+        let final_status = fixture.wait_finished().await;
+        assert_eq!(final_status["state"], "done", "{final_status}");
+        assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
+        fixture.verify(prefix).await;
+        return fixture.assert_cleaned_up(prefix).await;
+    }
+    panic!("three uploads in a row finished before the store was killed");
 }
 
 /// Returns the time of an event in the job's timeline, in milliseconds.
