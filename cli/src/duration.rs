@@ -1,5 +1,5 @@
 //! Parses and formats durations such as `500ms`, `1.5s`, `2m`, `1h30m` and `30d`, in the syntax of
-//! `humantime`.
+//! `humantime`, restricted to the units ms, s, m, h and d.
 
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ const TTL_DAYS_MAX: u64 = 3650;
 /// Longer input is rejected unparsed, because `humantime` 2.4 panics on some sums just above `u64::MAX`
 /// seconds.
 const TEXT_BYTES_MAX: usize = 24;
+/// The accepted units. `humantime` knows more, and would read `10M` as ten months.
+const UNITS: [&str; 5] = ["ms", "s", "m", "h", "d"];
 
 /// Parses a timeout or another waiting time. A bare number is in seconds.
 ///
@@ -27,14 +29,15 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 
 fn parse_up_to(text: &str, days_max: u64) -> Result<Duration, String> {
     let range = Duration::from_millis(1)..=Duration::from_secs(days_max * SECONDS_PER_DAY);
-    parse_with_unit(text, "s")
-        .filter(|duration| range.contains(duration))
-        .ok_or_else(|| format!("expected a duration from 1ms to {days_max}d, such as 10s, 500ms or 2m"))
+    parse_with_unit(text, "s").filter(|duration| range.contains(duration)).ok_or_else(|| {
+        format!("expected a duration from 1ms to {days_max}d in ms, s, m, h or d, such as 10s or 1h30m")
+    })
 }
 
 /// Parses a duration of any length. `bare_unit` is the unit of a bare number, such as `"ms"`.
 pub(crate) fn parse_with_unit(text: &str, bare_unit: &str) -> Option<Duration> {
-    if text.len() > TEXT_BYTES_MAX {
+    let mut units = text.split(|c: char| !c.is_alphabetic()).filter(|unit| !unit.is_empty());
+    if text.len() > TEXT_BYTES_MAX || !units.all(|unit| UNITS.contains(&unit)) {
         return None;
     }
     let is_bare = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
@@ -72,6 +75,9 @@ mod tests {
         }
         for text in ["", "s", "0", "-1", "ten", "1.2.3", "1e9", "999h", "18446744073709551615s1000ms"] {
             assert!(parse(text).is_err(), "{text}");
+        }
+        for text in ["10M", "1y", "1w", "5min", "2000us", "1h30M"] {
+            assert!(parse_ttl(text).is_err(), "{text}");
         }
         assert!(parse("30d").is_err() && parse_ttl("3651d").is_err());
         assert_eq!(parse_ttl("30d"), Ok(Duration::from_secs(30 * 24 * 3600)));

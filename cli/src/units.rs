@@ -2,8 +2,8 @@
 //!
 //! The name of such a flag or setting states its base unit (`--heartbeat-ms`, `chunk_bytes`), and a bare
 //! number is in that unit. Sizes use the syntax of `bytesize`: `KiB`, `MiB` and `GiB` are powers of 1024, and
-//! `kB`, `MB` and `GB` are powers of 1000. Case is ignored, the `B` is optional, and a fraction of a byte is
-//! dropped. Durations are parsed by [`crate::duration`].
+//! `kB`, `MB` and `GB` are powers of 1000. A suffix must end in an upper-case `B`, and a fraction of a byte
+//! is dropped. Durations are parsed by [`crate::duration`].
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -104,11 +104,11 @@ impl Unit {
 
     fn syntax(self) -> &'static str {
         match self {
-            Self::Number => "a non-negative integer, such as 4",
-            Self::Milliseconds => "a duration in whole milliseconds, such as 500ms, 10s or 2m",
-            Self::Seconds => "a duration in whole seconds, such as 30s, 10m or 1h",
-            Self::Bytes => "a size below 8EiB, such as 4096, 512KiB or 64MiB",
-            Self::BytesPerSecond => "a rate below 8EiB/s, such as 500KiB/s or 100MiB/s",
+            Self::Number => "a non-negative integer",
+            Self::Milliseconds => "whole milliseconds with a unit of ms, s, m, h or d, such as 500ms or 10s",
+            Self::Seconds => "whole seconds with a unit of s, m, h or d, such as 30s or 10m",
+            Self::Bytes => "a size in B, kB, MB, GB, TB, KiB, MiB, GiB or TiB, such as 64MiB",
+            Self::BytesPerSecond => "a rate in B/s, kB/s, MB/s, GB/s, KiB/s, MiB/s or GiB/s, such as 50MB/s",
         }
     }
 }
@@ -132,10 +132,11 @@ pub fn size_in<T: TryFrom<u64>>(range: RangeInclusive<u64>) -> impl Fn(&str) -> 
     }
 }
 
-/// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes. A fraction of one
-/// byte is rejected rather than truncated, because 0 means unlimited for rates.
+/// Parses a size whose suffix ends in `B`, so that `10m` cannot be taken for ten minutes, nor `50Mb`
+/// (megabits) for megabytes. A fraction of one byte is rejected rather than truncated, because 0 means
+/// unlimited for rates.
 fn size_with_suffix(text: &str) -> Option<u64> {
-    let bytes = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with(['B', 'b']))?.0;
+    let bytes = text.parse::<bytesize::ByteSize>().ok().filter(|_| text.ends_with('B'))?.0;
     (bytes > 0 || !text.contains(|c| matches!(c, '1'..='9'))).then_some(bytes)
 }
 
@@ -232,6 +233,9 @@ mod tests {
             (Unit::Bytes, "1MiB/s"),
             (Unit::Bytes, "99999999999999TiB"),
             (Unit::Bytes, "10m"),
+            (Unit::Bytes, "64mb"),
+            (Unit::Milliseconds, "10M"),
+            (Unit::BytesPerSecond, "50Mb/s"),
             (Unit::BytesPerSecond, "0.5"),
             (Unit::BytesPerSecond, "0.5B/s"),
             (Unit::BytesPerSecond, "10ms"),

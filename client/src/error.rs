@@ -42,9 +42,9 @@ pub enum ClientError {
     /// attempt is also reported this way, because the earlier attempt may have been applied. See [unknown
     /// outcomes](crate#unknown-outcomes).
     #[error(
-        "the outcome of {operation} is unknown after {:.1} s ({last_error}): it may have been applied or may \
+        "the outcome of {operation} is unknown after {} ({last_error}): it may have been applied or may \
          still be; check before repeating it",
-        after.as_secs_f64()
+        format_elapsed(*after)
     )]
     Unknown {
         /// A description of the request.
@@ -57,9 +57,9 @@ pub enum ClientError {
     /// The call timed out and definitely changed nothing. Either nodes responded but could not serve the
     /// request, or the call was waiting for one of the client's concurrency limits.
     #[error(
-        "{operation} timed out after {:.1} s and had no effect ({last_error}): retry, or increase the \
+        "{operation} timed out after {} and had no effect ({last_error}): retry, or increase the \
          timeout",
-        after.as_secs_f64()
+        format_elapsed(*after)
     )]
     Timeout {
         /// A description of the request.
@@ -71,8 +71,8 @@ pub enum ClientError {
     },
     /// No node responded before the timeout. Nothing was changed.
     #[error(
-        "no node responded within {:.1} s ({}): check the endpoints and that the cluster is running",
-        after.as_secs_f64(), EndpointErrorList(tried)
+        "no node responded within {} ({}): check the endpoints and that the cluster is running",
+        format_elapsed(*after), EndpointErrorList(tried)
     )]
     Unreachable {
         /// The time spent on all attempts.
@@ -99,6 +99,14 @@ pub enum ClientError {
     /// The [`Environment`](crate::Environment) that the client runs in was shut down. Nothing was changed.
     #[error("the client was stopped")]
     Stopped,
+}
+
+/// Formats an elapsed time for an error message: `40 ms` below one second, and otherwise `2.5 s`.
+fn format_elapsed(elapsed: Duration) -> String {
+    match elapsed.as_secs() {
+        0 => format!("{} ms", elapsed.as_millis()),
+        _ => format!("{:.1} s", elapsed.as_secs_f64()),
+    }
 }
 
 /// The variant and code of a [`ClientError`], in a form that can be compared with `==`.

@@ -114,7 +114,8 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         let steps: std::collections::BTreeSet<&str> =
             moves.iter().map(|shard_move| shard_move.step.as_str()).collect();
         let steps: Vec<&str> = steps.into_iter().collect();
-        text += &format!("; {} shards moving ({})", moves.len(), steps.join("; "));
+        let shards = if moves.len() == 1 { "shard" } else { "shards" };
+        text += &format!("; {} {shards} moving ({})", moves.len(), steps.join("; "));
     }
     if let Some(problem) = assess(view).problems.first() {
         text += &format!(" ({problem})");

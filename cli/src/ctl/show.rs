@@ -112,7 +112,7 @@ pub fn change_text(change: &ReplicaChange) -> String {
 /// Formats every group in the registry as a table.
 pub fn groups_text(registry: &Registry) -> String {
     let mut rows =
-        table(["group", "state", ">since config", ">settled", "nodes", "members", "replica change"]);
+        table(["group", "state", ">since config", ">settled", "nodes", "member ids", "replica change"]);
     for group in &registry.groups {
         let name = if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() };
         let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();

@@ -160,10 +160,8 @@ fn format_progress(progress: &RestoreProgress) -> String {
 fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
     if !last.failure.is_empty() {
         let retry_hint = if last.retryable { "; a retry may succeed" } else { "" };
-        return Err(exit::failure(format!(
-            "{} ({}, in {}{retry_hint})",
-            last.failure, last.failure_code, last.phase
-        )));
+        let phase = if last.phase.is_empty() { String::new() } else { format!(", in {}", last.phase) };
+        return Err(exit::failure(format!("{} ({}{phase}{retry_hint})", last.failure, last.failure_code)));
     }
     if global.json {
         return output::json(&json!({

@@ -41,7 +41,7 @@ pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
         "migration {} (attempt {}): {}, {} %",
         view.id, view.attempt, view.state, view.progress
     ));
-    push_line(format!("  target {}, read-only until {}", view.target, view.freeze_until));
+    push_line(format!("  target {}, freeze-until: {}", view.target, view.freeze_until));
     if let Some(error) = &view.error {
         let retry_hint = if error.retryable { "; `flotilla migration retry` may succeed" } else { "" };
         push_line(format!("  error {} in {}: {}{retry_hint}", error.code, error.phase, error.message));

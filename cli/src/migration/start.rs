@@ -95,9 +95,9 @@ fn defaults() -> JobOptions {
 }
 
 /// Checks `options` against the controller's bounds, so that the error can name the flag and use units.
+/// The values are checked as given, because the controller would replace a 0 with the default.
 fn check_bounds(options: &JobOptions) -> Result<()> {
-    for ((field, value, min, max), (_, default, ..)) in
-        options.with_defaults().bounds().into_iter().zip(defaults().bounds())
+    for ((field, value, min, max), (_, default, ..)) in options.bounds().into_iter().zip(defaults().bounds())
     {
         if !(min..=max).contains(&value) {
             let (flag, unit) = (field.replace('_', "-"), Unit::of(field));
@@ -214,5 +214,24 @@ pub async fn report_started(
             "migration {} started; follow it with `flotilla migration watch`",
             response.id
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_is_out_of_range() {
+        assert!(check_bounds(&defaults()).is_ok());
+        let cases = [
+            ("--part-bytes 0", JobOptions { part_bytes: 0, ..defaults() }),
+            ("--parallel-parts 0", JobOptions { parallel_parts: 0, ..defaults() }),
+            ("--file-bytes 0", JobOptions { file_bytes: 0, ..defaults() }),
+            ("--drain-timeout-ms 0", JobOptions { drain_timeout_ms: 0, ..defaults() }),
+        ];
+        for (flag, options) in cases {
+            assert!(check_bounds(&options).is_err_and(|error| error.to_string().contains(flag)), "{flag}");
+        }
     }
 }

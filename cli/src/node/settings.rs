@@ -150,11 +150,14 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
     Ok(options)
 }
 
-/// Converts `error` to a usage error. For a node setting, it adds the flag with its default as an example.
+/// Converts `error` to a usage error. For a node setting, it adds the setting's sources and default.
 fn invalid_option(error: &OptionsError) -> anyhow::Error {
     let flag = error.field.replace('_', "-");
-    let example = format_default(error.field).map(|default| format!(" (the default is --{flag} {default})"));
-    exit::usage_error(format!("{error}{}", example.unwrap_or_default()))
+    let variable = format!("FLOTILLA_{}", error.field.to_uppercase());
+    let hint = format_default(error.field).map(|default| {
+        format!(" (set by --{flag}, {variable} or the --settings file; the default is --{flag} {default})")
+    });
+    exit::usage_error(format!("{error}{}", hint.unwrap_or_default()))
 }
 
 fn read(path: &Path) -> Result<SettingsFile> {

@@ -95,7 +95,7 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
             .replicas(group.gid)
             .find(|(replica_node, status)| *replica_node == node && status.member == replica.member);
         match reported {
-            None => health.problems.push(format!("{name} has no replica on node {node} yet")),
+            None => health.problems.push(format!("node {node} has not opened its replica of {name} yet")),
             Some((_, status)) if status.role == "stopped" || !status.last_error.is_empty() => {
                 let reason =
                     if status.last_error.is_empty() { "no reason given" } else { &status.last_error };
@@ -247,7 +247,7 @@ mod tests {
     fn reports_unreachable_node_and_missing_replica() {
         let mut down = view(vec![1], vec![leader(1, vec![shard(0, ShardPhase::Serving)])]);
         let problems = assess(&down).problems.join("\n");
-        assert!(problems.contains("group 2 has no replica on node 1 yet"), "{problems}");
+        assert!(problems.contains("node 1 has not opened its replica of group 2 yet"), "{problems}");
         down.nodes[0].status = Err("connection refused".into());
         let problems = assess(&down).problems.join("\n");
         assert!(problems.contains("node 1 (a:1) is unreachable: connection refused"), "{problems}");

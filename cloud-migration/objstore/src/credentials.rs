@@ -177,7 +177,8 @@ impl Credentials {
         }
         match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].iter().find(|name| self.get(name).is_none()) {
             Some(name) => Err(credentials_error(format!(
-                "{name} is not set; set it in the environment of this process or in a credentials file"
+                "{name} is not set; set it on every node (or, for `migration verify` and `gc`, where the \
+                 command runs), or pass --credentials-file"
             ))),
             None => Ok(()),
         }

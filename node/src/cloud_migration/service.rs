@@ -229,8 +229,12 @@ impl MigrationService for MigrationHandler {
         if !skip_preflight && active.is_none() {
             let report = self.run_preflight(target.clone(), options.clone()).await?;
             if let Some(check) = report.checks.into_iter().find(|check| !check.ok) {
-                let code = if check.name == "options" { ChangeCode::Invalid } else { ChangeCode::Refused };
-                let message = format!("{}: {}", check.name, check.message);
+                // The message of the options check already starts with the name of the invalid field.
+                let (code, message) = if check.name == "options" {
+                    (ChangeCode::Invalid, check.message)
+                } else {
+                    (ChangeCode::Refused, format!("{}: {}", check.name, check.message))
+                };
                 return Ok(Response::new(ChangeResponse {
                     code: code.into(),
                     message,

@@ -266,9 +266,11 @@ pub fn check_drain(
         let all_down = candidates.iter().all(|candidate| liveness.is_down(*candidate));
         candidates.first().filter(|_| all_down).map(|candidate| (group.gid, *candidate))
     })?;
+    let note = if gid == 0 { " (the controller)" } else { "" };
     let message = format!(
-        "node: no live node can take the replica of group {gid} on node {node}: {}; bring that node back or \
-         start a new one and retry, or remove the replica first: flotilla ctl remove-replica {gid} {node}",
+        "node: no live node can take the replica of group {gid}{note} on node {node}: {}; bring that node \
+         back or start a new one and retry, or remove the replica first, which reduces fault tolerance: \
+         flotilla ctl remove-replica {gid} {node}",
         describe_down_node(liveness, candidate)
     );
     Some(refused(&machine, message))

@@ -43,7 +43,7 @@ struct Proposal<M: StateMachine> {
     /// The sideloaded SST, or empty. A proposal with an SST has exactly one command and gets its own entry.
     sst: Bytes,
     bytes: usize,
-    /// Whether all of the commands [may linger](flotilla_types::Hints::may_linger).
+    /// Whether all of the commands [may linger](flotilla_types::PerformanceHints::may_linger).
     may_linger: bool,
     queued_at: Instant,
     reply: oneshot::Sender<ProposeResult<M>>,

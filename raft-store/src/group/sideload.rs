@@ -9,7 +9,7 @@ use crate::error::{ProposeError, error_chain};
 
 impl<M: StateMachine> Group<M> {
     /// Like [`Group::propose`], for a command that may carry many key-value pairs. If the state machine
-    /// [splits them off](flotilla_types::Hints::split_sideloaded), they are replicated as an SST.
+    /// [splits them off](flotilla_types::PerformanceHints::split_sideloaded), they are replicated as an SST.
     ///
     /// # Errors
     /// The same as [`Group::propose`].

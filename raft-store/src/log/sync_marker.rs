@@ -6,8 +6,9 @@
 //! the batch's fsync and before its callbacks.
 //!
 //! * The marker is never ahead of the log, so `recovered < marked` always means corruption.
-//! * The marker may lag after a power cut, because fsyncing it would double the fsyncs. [`super::wal`]
-//!   detects corruption in those last batches. After a crash of the process alone, the marker is exact.
+//! * The marker may lag after a power cut, because fsyncing it would double the fsyncs.
+//!   [`super::wal_corruption`] detects corruption in those last batches. After a crash of the process alone,
+//!   the marker is exact.
 //!
 //! Two slots of one sector each are written in turn, so a torn write leaves the other intact. Opening the
 //! file repairs a torn slot, because the next write may go to the other one.

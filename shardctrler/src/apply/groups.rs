@@ -69,7 +69,7 @@ pub(crate) fn check_live(state: &ShardCtrler, gid: u64) -> Result<(), Refusal> {
         Some(GroupState::TornDown) => {
             Err(Refusal::not_found(format!("gid: group {gid} has left the cluster")))
         }
-        None => Err(Refusal::not_found(format!("gid: there is no group {gid}; join it first"))),
+        None => Err(Refusal::not_found(format!("gid: there is no group {gid}; see flotilla ctl groups"))),
     }
 }
 

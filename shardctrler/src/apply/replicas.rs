@@ -297,9 +297,11 @@ fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
     for group in state.registry.groups.iter().filter(hosts) {
         if state.registry.candidate_nodes(group).next().is_none() {
             let gid = group.gid;
+            let note = if gid == 0 { " (the controller)" } else { "" };
             return Err(Refusal::refused(format!(
-                "node: no other node can take the replica of group {gid} on node {node}; start another node \
-                 and retry, or remove the replica first: flotilla ctl remove-replica {gid} {node}"
+                "node: no other node can take the replica of group {gid}{note} on node {node}; start another \
+                 node and retry, or remove the replica first, which reduces fault tolerance: flotilla ctl \
+                 remove-replica {gid} {node}"
             )));
         }
     }

@@ -92,8 +92,12 @@ fn matching_restore(
 ) -> Result<RestoreRecord, Refusal> {
     let matches_any = request.restore == 0;
     let found = latest.filter(|latest| latest.id == request.restore || (matches_any && latest.is_open()));
-    let found = found
-        .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "this restore is not open; start it again"))?;
+    let missing = if matches_any && request.step == i32::from(RestoreStep::Abandon) {
+        "there is no open restore to abandon"
+    } else {
+        "this restore is not open; start it again"
+    };
+    let found = found.ok_or_else(|| Refusal::new(RefusalKind::NotFound, missing))?;
     if matches_any || request.config == found.config {
         return Ok(found);
     }

@@ -165,7 +165,8 @@ impl MigrationStore {
         if differ == 0 && presented.len() == expected.len() {
             return Ok(());
         }
-        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN on the client";
+        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN on every node (or, for \
+                      `migration verify` and `gc`, where the command runs), or pass --credentials-file";
         Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", detail))
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::Manifest;
-use flotilla_objstore::{Location, RequestOptions};
+use flotilla_objstore::{Location, ObjstoreError, RequestOptions};
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;
@@ -65,7 +65,10 @@ async fn run(
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("check").await;
     let target = target::open_location(&restorer.env, &location(&request), RequestOptions::default())?;
-    let manifest = target.get_manifest().await?;
+    let manifest = target.get_manifest().await.map_err(|error| match error {
+        ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url.clone()),
+        other => other.into(),
+    })?;
     reporter.set_totals(&manifest);
     target.check_lengths(&manifest).await?;
     reporter.enter_phase("open").await;

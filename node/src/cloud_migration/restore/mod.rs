@@ -70,6 +70,9 @@ pub enum RestoreError {
     /// The dump cannot be read, or does not match its manifest.
     #[error(transparent)]
     Dump(#[from] ObjstoreError),
+    /// There is no manifest at this URL.
+    #[error("there is no complete backup at {0}: MANIFEST.json not found; check the URL")]
+    NoManifest(String),
     /// A group or the controller refused a step: the cluster is not empty, or has changed since the restore
     /// was opened.
     #[error("{0}")]
@@ -101,6 +104,7 @@ impl RestoreError {
     pub fn code(&self) -> &'static str {
         match self {
             Self::Dump(error) => error.code(),
+            Self::NoManifest(_) => "object_missing",
             Self::Refused(_) => "restore_refused",
             Self::GroupUnreachable(_) => "group_unreachable",
             Self::ChecksumMismatch { .. } => "restore_differs",
@@ -113,7 +117,7 @@ impl RestoreError {
         match self {
             Self::Dump(error) => error.is_retryable(),
             Self::GroupUnreachable(_) => true,
-            Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
+            Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
             Self::LeftOpen(error) => error.is_retryable(),
         }
     }
@@ -123,7 +127,7 @@ impl RestoreError {
         match self {
             Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
             Self::Dump(error) => error.is_corruption(),
-            Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
+            Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
             Self::GroupUnreachable(_) | Self::LeftOpen(_) => false,
         }
     }

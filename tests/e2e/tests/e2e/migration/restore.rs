@@ -248,5 +248,9 @@ async fn restore_into_non_empty_cluster_is_refused() {
     let mut after = fixture.export().await;
     after.remove("mine");
     assert_eq!(after, before);
-    fixture.cluster.flotilla(&["migration", "restore", "--abandon"]).await.expect(1, &["not open"]);
+    fixture
+        .cluster
+        .flotilla(&["migration", "restore", "--abandon"])
+        .await
+        .expect(1, &["no open restore to abandon (restore_refused)"]);
 }

@@ -83,7 +83,7 @@ async fn changes_that_would_lose_quorum_are_refused() {
     // Only node 4 could take over the controller replica on node 1.
     let no_capacity_text = [
         "no live node can take",
-        "group 0 on node 1",
+        "group 0 (the controller) on node 1",
         "node 4 has sent no heartbeat",
         "bring that node back or start a new one",
     ];
