@@ -121,7 +121,7 @@ impl Target {
     ///
     /// Such an upload is left behind when its creator crashes before recording the upload id, or when the
     /// response to `CreateMultipartUpload` is lost. Uploads with parts are kept; see
-    /// [`Orphans::skipped`](crate::Orphans::spared) for the reason.
+    /// [`Orphans::skipped`](crate::Orphans::skipped) for the reason.
     ///
     /// # Errors
     /// Fails as [`Self::list_uploads`], [`Self::list_parts`] and [`Self::abort_upload`] do.
