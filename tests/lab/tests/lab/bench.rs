@@ -33,7 +33,7 @@ fn usage_errors_name_flag_and_valid_range() {
         (&["--distribution", "normal"], &["uniform or zipfian"]),
         (&["--rate", "-5"], &["--rate"]),
         (&["--reads", "200", "--op", "mixed"], &["--reads 200", "from 0 to 100"]),
-        (&["--duration", "soon"], &["10s, 500ms or 2m"]),
+        (&["--duration", "soon"], &["from 1ms to 7d", "such as 10s or 1h30m"]),
         (&["move", "--moves", "0"], &["--moves", "from 1 to 10000"]),
     ];
     for (arguments, expected) in invalid {
