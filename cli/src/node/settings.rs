@@ -74,7 +74,7 @@ pub struct SettingFlags {
     /// Size of the RocksDB block cache, which all replicas on this node share; at least 1MiB
     #[arg(long, env = "FLOTILLA_BLOCK_CACHE_BYTES", value_name = "SIZE")]
     block_cache_bytes: Option<Size>,
-    /// Maximum number of operations in flight on one client connection, from 1 to 65536
+    /// Maximum number of operations in flight on one client stream, from 1 to 65536
     #[arg(long, env = "FLOTILLA_STREAM_IN_FLIGHT_MAX", value_name = "N")]
     stream_in_flight_max: Option<u64>,
     /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes
