@@ -58,9 +58,9 @@ async fn trickle_preface(address: &str) {
     for _ in 0..CONNECTIONS {
         slow.push(RawConnection::connect(address).await);
     }
-    for piece in PREFACE.chunks(2) {
+    for chunk in PREFACE.chunks(2) {
         for connection in &mut slow {
-            connection.write(piece).await;
+            connection.write(chunk).await;
         }
         sleep(Duration::from_secs(1)).await;
     }
