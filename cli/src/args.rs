@@ -14,10 +14,10 @@ use crate::duration;
 use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
-use crate::migration::MigrationArgs;
+use crate::init::InitArgs;
 use crate::migration::restore::RestoreArgs;
-use crate::migration::start::StartArgs;
 use crate::migration::store::StoreArgs;
+use crate::migration::{BackupArgs, MigrationArgs};
 use crate::node::NodeArgs;
 use crate::up::UpArgs;
 
@@ -27,6 +27,7 @@ Exit codes:
   1  failure, such as a missing key, a failed comparison or a request that the cluster rejected
   2  invalid command line, setting or input
   3  cluster unreachable or timeout; the error message says if a write may have been applied
+  4  the output of `scan --stale` or `export --stale` is incomplete; the error message names the shards
 
 Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit \
 that the flag's name states. If the name states none, a duration is in seconds.
@@ -84,6 +85,8 @@ pub enum Command {
     Down(DownArgs),
     /// Run one node in the foreground
     Node(Box<NodeArgs>),
+    /// Create a cluster from running nodes, once
+    Init(InitArgs),
     /// Print the value of a key, followed by a newline
     Get(GetArgs),
     /// Set a key to a value
@@ -105,14 +108,16 @@ pub enum Command {
     Export(ExportArgs),
     /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),
-    /// Back up the cluster to object storage (same as `migration start`)
-    Backup(Box<StartArgs>),
+    /// Back up the cluster to object storage or a shared directory (same as `migration start`)
+    Backup(Box<BackupArgs>),
     /// Restore a backup into an empty cluster (same as `migration restore`)
     Restore(RestoreArgs),
     /// Manage cloud migrations, the jobs that back up the cluster to object storage
     Migration(Box<MigrationArgs>),
     /// Serve presigned URLs for a bucket, so that clusters do not need its credentials
     MigrationStore(Box<StoreArgs>),
+    /// Recover groups that have lost their quorum for good. This can lose acknowledged writes
+    Recover(crate::recover::RecoverArgs),
     /// Show the health of nodes, groups and shards, and the progress of shard moves
     Status,
     /// Check that the replicas of each group are identical and that each shard has exactly one owner

@@ -28,10 +28,10 @@ const CONTROLLER_REPLICAS_LARGE: u32 = 5;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CreationStage {
-    /// Nodes with an empty data directory may bootstrap the controller.
+    /// `up` may initialise the cluster.
     New,
-    /// The controller has elected a leader. From now on an empty data directory means a lost disk, so the
-    /// node must not bootstrap again.
+    /// The controller has elected a leader. From now on an empty data directory means a lost disk, so `up`
+    /// must not initialise the cluster again.
     Bootstrapped,
     /// The initial groups have joined and served all shards. `up` no longer creates missing groups.
     Complete,
@@ -121,7 +121,8 @@ impl ClusterDir {
     pub fn lock(path: &Path) -> Result<DirLock> {
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let file = path.join("lock");
-        let lock = File::create(&file).with_context(|| format!("cannot create {}", file.display()))?;
+        let lock = File::options().create(true).append(true).open(&file);
+        let lock = lock.with_context(|| format!("cannot create {}", file.display()))?;
         match lock.try_lock() {
             Ok(()) => Ok(DirLock(lock)),
             Err(TryLockError::WouldBlock) => Err(exit::failure(format!(
@@ -176,9 +177,12 @@ pub fn ensure_empty(path: &Path) -> Result<()> {
         entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
     };
     for entry in entries {
-        let name = entry.with_context(|| format!("cannot read {}", path.display()))?.file_name();
-        // An interrupted `up` can leave these files behind.
-        if name != "lock" && name != "cluster.toml.tmp" {
+        let entry = entry.with_context(|| format!("cannot read {}", path.display()))?;
+        let name = entry.file_name();
+        // An interrupted `up` leaves an empty lock file, and perhaps a hidden temporary file. A file system
+        // may have `lost+found` and hidden entries of its own.
+        let is_lock = name == "lock" && entry.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
+        if !is_lock && name != "lost+found" && !name.as_encoded_bytes().starts_with(b".") {
             return Err(exit::failure(format!(
                 "{} is not empty (it contains {}) and has no cluster.toml; choose another --dir, or empty \
                  this directory",
@@ -209,10 +213,11 @@ fn corrupt_file_error(error: &toml::de::Error) -> anyhow::Error {
 /// Replaces the file at `path` atomically and durably: writes and fsyncs a temporary file, renames it, and
 /// fsyncs the directory.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".tmp");
-    let temp_path = PathBuf::from(temp_path);
-    let mut file = File::create(&temp_path)?;
+    let name = path.file_name().unwrap_or_default().display();
+    let temp_path = path.with_file_name(format!(".{name}.flotilla-tmp"));
+    // Unlink a leftover instead of truncating it, which would follow a symbolic link.
+    let _ = fs::remove_file(&temp_path);
+    let mut file = File::create_new(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temp_path, path)?;
@@ -233,6 +238,14 @@ mod tests {
         assert!(newer.contains("newer flotilla"), "{newer}");
         assert!(parse("nonsense").unwrap_err().to_string().contains("invalid cluster file"));
         assert!(parse("format = 1").is_err());
+    }
+
+    #[test]
+    fn fresh_mount_counts_as_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        drop(ClusterDir::lock(dir.path()).unwrap());
+        ensure_empty(dir.path()).unwrap();
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use flotilla_client::{CasResult, Expected, ScanOptions, ScanRange, VersionedValue, WriteResult};
+use flotilla_client::{
+    CasResult, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
+};
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use serde_json::{Map, Value, json};
 
@@ -81,6 +83,10 @@ pub struct ScanArgs {
     /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
+    /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
+    /// Exits with 4 if a shard has no reachable replica
+    #[arg(long)]
+    stale: bool,
 }
 
 /// Runs `flotilla get`.
@@ -159,40 +165,74 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
         _ => ScanRange::All,
     };
     let limit = args.limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let options = ScanOptions { keys_only: args.keys_only, limit, ..ScanOptions::default() };
+    let options =
+        ScanOptions { keys_only: args.keys_only, limit, stale: args.stale, ..ScanOptions::default() };
     let mut scan = connect::for_many_operations(global, 1).await?.scan(range, options);
-    let mut rows = Vec::new();
-    while let Some(page) = scan.next_page().await? {
-        if global.json {
-            rows.extend(page.iter().map(|(key, found)| row_json(key, found, args.keys_only)));
-        } else {
-            output::raw(&[&format_page(&page, args.keys_only)])?;
+    // The JSON is one object, written page by page. After an error it lacks its end, and so does not parse.
+    const JSON_START: &str = "{\"rows\":[";
+    let mut is_first = true;
+    while let Some(page) = scan.next_page_with_expiry().await? {
+        let mut text = Vec::new();
+        for row in &page {
+            if global.json {
+                text.extend(if std::mem::take(&mut is_first) { JSON_START } else { "," }.bytes());
+                serde_json::to_writer(&mut text, &row_json(row, args.keys_only))?;
+            } else {
+                format_row(&mut text, row, args.keys_only);
+            }
         }
+        output::raw(&[&text])?;
     }
-    if global.json { output::json(&json!({ "rows": rows })) } else { Ok(()) }
+    if global.json {
+        let start = if is_first { JSON_START } else { "" };
+        let missing = args.stale.then(|| format!(",\"missing_shards\":{}", json!(missing_shards(&scan))));
+        output::line(format_args!("{start}]{}}}", missing.unwrap_or_default()))?;
+    }
+    ensure_complete(&scan)
 }
 
-fn row_json(key: &Bytes, found: &VersionedValue, keys_only: bool) -> Value {
+/// Returns the numbers of the shards that a stale scan could not read to their end.
+pub fn missing_shards(scan: &Scan) -> Vec<u32> {
+    scan.missing_shards().iter().map(|shard| shard.get()).collect()
+}
+
+/// Formats [`missing_shards`] as in `1, 4-7`. Returns `None` if there are none.
+pub fn format_missing_shards(scan: &Scan) -> Option<String> {
+    let format_run = |run: &[u32]| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    };
+    let runs: Vec<_> = missing_shards(scan).chunk_by(|a, b| a + 1 == *b).map(format_run).collect();
+    (!runs.is_empty()).then(|| runs.join(", "))
+}
+
+/// Fails with exit code 4 if the scan has missing shards.
+pub fn ensure_complete(scan: &Scan) -> Result<()> {
+    let Some(shards) = format_missing_shards(scan) else { return Ok(()) };
+    Err(exit::incomplete(format!(
+        "the output is incomplete, because no reachable node could serve a complete copy of these shards: \
+         {shards}; start a node that holds them, or take their keys from a backup"
+    )))
+}
+
+fn row_json(ScannedKey { key, found, expires_at_ms }: &ScannedKey, keys_only: bool) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     if !keys_only {
         put_bytes(&mut object, "value", &found.value);
     }
     object.insert("version".into(), found.version.into());
+    object.extend(expires_at_ms.map(|at| ("expires_at_ms".to_owned(), at.into())));
     object.into()
 }
 
-fn format_page(page: &[(Bytes, VersionedValue)], keys_only: bool) -> Vec<u8> {
-    let mut text = Vec::new();
-    for (key, found) in page {
-        escape::escape_to(&mut text, key);
-        if !keys_only {
-            text.push(b'\t');
-            escape::escape_to(&mut text, &found.value);
-        }
-        text.push(b'\n');
+fn format_row(text: &mut Vec<u8>, row: &ScannedKey, keys_only: bool) {
+    escape::escape_to(text, &row.key);
+    if !keys_only {
+        text.push(b'\t');
+        escape::escape_to(text, &row.found.value);
     }
-    text
+    text.push(b'\n');
 }
 
 fn versioned_json(key: &Bytes, found: Option<&VersionedValue>) -> Value {

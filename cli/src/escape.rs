@@ -4,10 +4,13 @@
 //! | bytes | escaped as |
 //! |---|---|
 //! | backslash, tab, newline, carriage return | `\\`, `\t`, `\n`, `\r` |
-//! | other bytes below 0x20, 0x7f, and invalid UTF-8 | `\xNN` |
+//! | other bytes below 0x20, 0x7f, invalid UTF-8, and a leading byte order mark | `\xNN` |
 //! | everything else | unchanged |
 
 use std::fmt;
+
+/// The byte order mark of UTF-8. `import` drops it from the start of a line, unless it is escaped.
+pub(crate) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// An invalid escape sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,7 +48,9 @@ pub fn escape(bytes: &[u8]) -> Vec<u8> {
 
 /// Appends the escaped form of `bytes` to `text`.
 pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
-    for chunk in bytes.utf8_chunks() {
+    let rest = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    bytes[..bytes.len() - rest.len()].iter().for_each(|byte| push_hex(text, *byte));
+    for chunk in rest.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {
             escape_byte(text, byte);
         }

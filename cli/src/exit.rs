@@ -16,6 +16,8 @@ pub(crate) enum ExitStatus {
     Usage = 2,
     /// The cluster did not respond before the timeout.
     Unreachable = 3,
+    /// A stale scan or export has written its output, but some shards are missing from it.
+    Incomplete = 4,
 }
 
 /// An error with an explicit exit code.
@@ -60,6 +62,11 @@ pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Unreachable, message: message.into() }.into()
 }
 
+/// Returns an error with exit code 4: the output was written, but some shards are missing from it.
+pub(crate) fn incomplete(message: impl Into<String>) -> anyhow::Error {
+    ExitError { code: ExitStatus::Incomplete, message: message.into() }.into()
+}
+
 /// Prints `error` to stderr and returns its exit code. A broken pipe on stdout, as with `| head`, counts as
 /// success.
 pub(crate) fn report(error: &anyhow::Error) -> u8 {
@@ -73,18 +80,18 @@ pub(crate) fn report(error: &anyhow::Error) -> u8 {
     exit_status(error) as u8
 }
 
-/// Exits without running C++ static destructors.
+/// Exits without running C++ static destructors, after a bounded wait for a node's queued output.
 ///
 /// The handler of an aborted connection may still hold a database open. If RocksDB's background threads
 /// outlived the statics that they use, the process would die of SIGABRT. No data is lost, because
 /// acknowledged writes are already on disk.
 pub(crate) fn exit_immediately(code: u8) -> ! {
-    // The flush fails only if stdout is unusable, and then the output cannot be delivered anyway.
-    let _ = std::io::Write::flush(&mut std::io::stdout());
+    crate::node::log::flush();
     signal_hook::low_level::exit(code.into())
 }
 
-fn exit_status(error: &anyhow::Error) -> ExitStatus {
+/// Returns the exit code for `error`.
+pub(crate) fn exit_status(error: &anyhow::Error) -> ExitStatus {
     let from_exit_error = |cause: &&(dyn Error + 'static)| cause.downcast_ref().map(|f: &ExitError| f.code);
     let from_client_error = |cause: &&(dyn Error + 'static)| cause.downcast_ref().map(client_exit_status);
     error

@@ -1,73 +1,147 @@
-//! `flotilla export`: writes all keys and values in key order, in the format that `import` reads.
+//! `flotilla export`: writes all keys in key order, in the format that `import` reads ([`crate::lines`]).
 
-use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::fs::{File, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use flotilla_client::{Client, ScanOptions, ScanRange};
+use flotilla_client::{Scan, ScanOptions, ScanRange, ScannedKey};
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::GlobalArgs;
-use crate::output::{self, StdoutError};
+use crate::lines::{self, HEADER, TRAILER, TRAILER_INCOMPLETE};
 use crate::progress::Progress;
-use crate::{connect, duration, escape, exit, probe, status, table};
+use crate::stop::ShutdownSignals;
+use crate::{connect, data, duration, exit, output, probe, status, table};
 
 /// Arguments of `flotilla export`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Each line is a key, a tab and a value, escaped as described in `flotilla import --help`. \
-        FILE is replaced atomically when the export is complete. An export is not a point-in-time snapshot: \
-        concurrent writes may or may not be included. For a consistent copy, use `flotilla backup`."
+    after_help = "An export holds the value and the expiry time of every key, but not its version; see \
+        `flotilla import --help` for the format. FILE appears only when the export has ended, and `import` \
+        refuses an export that was cut short. An export is not a point-in-time snapshot: concurrent writes \
+        may or may not be included. For a consistent copy with versions, use `flotilla backup`."
 )]
 pub struct ExportArgs {
     /// Output file; `-` writes to stdout
     file: PathBuf,
+    /// Replace FILE if it exists. An export that lacks shards never replaces a file
+    #[arg(long)]
+    overwrite: bool,
+    /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
+    /// Exits with 4 if a shard has no reachable replica
+    #[arg(long)]
+    stale: bool,
 }
 
-/// The destination of an export. A file is written under a temporary name and renamed when complete.
-enum ExportSink {
-    Stdout(BufWriter<std::io::Stdout>),
-    File { writer: BufWriter<File>, temp_path: PathBuf, path: PathBuf },
+/// The number of exported keys, and the total size of the keys and their values.
+struct Totals {
+    keys: u64,
+    bytes: u64,
 }
 
 /// Runs `flotilla export`.
 pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
     let client = connect::for_many_operations(global, 1).await?;
     let started = Instant::now();
-    let mut sink = ExportSink::create(&args.file)?;
-    let copied = copy(global, &client, &mut sink).await;
-    let (keys, bytes) = match copied {
-        Ok(copied) => copied,
-        Err(error) => {
-            sink.discard();
-            return Err(error);
-        }
+    let mut scan = client.scan(ScanRange::All, ScanOptions { stale: args.stale, ..ScanOptions::default() });
+    let expected = if args.stale { None } else { expected_keys(global).await };
+    let is_stdout = args.file == Path::new("-");
+    let totals = if is_stdout {
+        // Unlike for other commands, a closed pipe is a failure: the reader does not have the whole export.
+        copy(&mut scan, expected, &mut io::stdout(), "standard output").await?
+    } else {
+        copy_to_file(&mut scan, expected, &args).await?
     };
-    let to_file = sink.finish()?;
-    print_summary(global, to_file, keys, bytes, started.elapsed())
+    let summary = summary(global, &totals, &scan, started.elapsed());
+    if is_stdout {
+        output::stderr_line(summary);
+        return data::ensure_complete(&scan);
+    }
+    // A closed stdout counts as success, which must not hide that shards are missing.
+    let printed = output::line(summary);
+    data::ensure_complete(&scan).and(printed)
 }
 
-async fn copy(global: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Result<(u64, u64)> {
-    let progress = Progress::count(expected_keys(global).await);
-    let (mut keys, mut bytes, mut text) = (0, 0, Vec::new());
-    let mut scan = client.scan(ScanRange::All, ScanOptions::default());
-    while let Some(page) = scan.next_page().await? {
-        text.clear();
-        for (key, found) in &page {
-            escape::escape_to(&mut text, key);
-            text.push(b'\t');
-            escape::escape_to(&mut text, &found.value);
-            text.push(b'\n');
-            bytes += (key.len() + found.value.len()) as u64;
+/// Writes the export under a new temporary name, and renames it once it is durable. An error or a signal
+/// deletes the temporary file.
+async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs) -> Result<Totals> {
+    let (path, name) = (&args.file, args.file.display().to_string());
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let permissions = check_destination(path, args.overwrite)?;
+    let mut signals = ShutdownSignals::listen()?.with_hangup()?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("flotilla-export-").suffix(".partial").permissions(permissions);
+    let mut file = builder.tempfile_in(dir).with_context(|| format!("cannot create {name}"))?;
+    let totals = tokio::select! {
+        copied = copy(scan, expected, file.as_file_mut(), &name) => copied?,
+        signal = signals.next() => {
+            return Err(exit::failure(format!("the export was stopped by {signal}; {name} was not written")));
         }
-        sink.write(&text)?;
-        keys += page.len() as u64;
-        progress.set_label(table::format_bytes(bytes));
+    };
+    file.as_file().sync_all().with_context(|| format!("cannot write to {name}"))?;
+    if let Err(error) = publish(file, path, args.overwrite && scan.missing_shards().is_empty()) {
+        data::ensure_complete(scan).context(error.to_string())?;
+        return Err(error);
+    }
+    let synced = File::open(dir).and_then(|dir| dir.sync_all()).or_else(ignore_unsupported);
+    synced.with_context(|| format!("cannot fsync the directory of {name}"))?;
+    Ok(totals)
+}
+
+fn ignore_unsupported(error: io::Error) -> io::Result<()> {
+    let kinds = [ErrorKind::InvalidInput, ErrorKind::Unsupported, ErrorKind::PermissionDenied];
+    if kinds.contains(&error.kind()) { Ok(()) } else { Err(error) }
+}
+
+/// Checks that the export may be written to `path`, and returns the permissions for it, before the umask.
+fn check_destination(path: &Path, overwrite: bool) -> Result<Permissions> {
+    let problem = match path.symlink_metadata() {
+        Err(_) => return Ok(Permissions::from_mode(0o666)),
+        Ok(found) if !found.is_file() => "is not a regular file; specify a file, or - for stdout",
+        Ok(found) if overwrite => return Ok(found.permissions()),
+        Ok(_) => "already exists; choose another name, or pass --overwrite to replace it",
+    };
+    Err(exit::usage_error(format!("{} {problem}", path.display())))
+}
+
+/// Gives the finished export its name. If that fails, the export keeps its temporary name.
+fn publish(file: NamedTempFile, path: &Path, overwrite: bool) -> Result<()> {
+    let published = if overwrite { file.persist(path) } else { file.persist_noclobber(path) };
+    let Err(failed) = published else { return Ok(()) };
+    let (_, kept) = failed.file.keep()?;
+    let (path, kept) = (path.display(), kept.display());
+    Err(exit::failure(format!("{path} was left unchanged ({}), and the export is in {kept}", failed.error)))
+}
+
+async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name: &str) -> Result<Totals> {
+    let progress = Progress::count(expected);
+    let mut write = |text: &[u8]| {
+        let written = out.write_all(text).and_then(|()| out.flush());
+        written.with_context(|| format!("the export failed: cannot write to {name}"))
+    };
+    let (mut totals, mut text) = (Totals { keys: 0, bytes: 0 }, Vec::new());
+    write(format!("{HEADER}\n").as_bytes())?;
+    while let Some(page) = scan.next_page_with_expiry().await? {
+        text.clear();
+        for ScannedKey { key, found, expires_at_ms } in &page {
+            lines::format_line(&mut text, key, &found.value, *expires_at_ms);
+            totals.bytes += (key.len() + found.value.len()) as u64;
+        }
+        write(&text)?;
+        totals.keys += page.len() as u64;
+        progress.set_label(table::format_bytes(totals.bytes));
         progress.advance(page.len() as u64);
     }
-    Ok((keys, bytes))
+    let trailer = match data::format_missing_shards(scan) {
+        Some(shards) => format!("{TRAILER_INCOMPLETE}{shards}\n"),
+        None => format!("{TRAILER}\n"),
+    };
+    write(trailer.as_bytes())?;
+    Ok(totals)
 }
 
 /// Returns the number of keys that the group leaders report. It only sizes the progress bar, so errors are
@@ -78,79 +152,11 @@ async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
     Some(status::key_count(&view)).filter(|keys| *keys > 0)
 }
 
-fn print_summary(global: &GlobalArgs, to_file: bool, keys: u64, bytes: u64, elapsed: Duration) -> Result<()> {
-    let seconds = elapsed.as_secs_f64();
-    let text = match global.json {
-        true => json!({ "exported": keys, "bytes": bytes, "seconds": seconds }).to_string(),
-        false => {
-            format!("exported {keys} keys, {} in {}", table::format_bytes(bytes), duration::format(elapsed))
-        }
-    };
-    // If the data went to stdout, the summary must go to stderr.
-    if to_file {
-        return output::line(text);
+fn summary(global: &GlobalArgs, Totals { keys, bytes }: &Totals, scan: &Scan, elapsed: Duration) -> String {
+    if global.json {
+        let (seconds, missing) = (elapsed.as_secs_f64(), data::missing_shards(scan));
+        return json!({ "exported": keys, "bytes": bytes, "seconds": seconds, "missing_shards": missing })
+            .to_string();
     }
-    output::stderr_line(text);
-    Ok(())
-}
-
-impl ExportSink {
-    fn create(path: &Path) -> Result<Self> {
-        if path == Path::new("-") {
-            return Ok(Self::Stdout(BufWriter::new(std::io::stdout())));
-        }
-        if path.exists() && !path.is_file() {
-            return Err(exit::usage_error(format!(
-                "{} is not a regular file; specify a file, or - for stdout",
-                path.display()
-            )));
-        }
-        let mut temp_path = path.as_os_str().to_owned();
-        temp_path.push(".tmp");
-        let temp_path = PathBuf::from(temp_path);
-        let file =
-            File::create(&temp_path).with_context(|| format!("cannot create {}", temp_path.display()))?;
-        Ok(Self::File { writer: BufWriter::new(file), temp_path, path: path.to_owned() })
-    }
-
-    fn write(&mut self, text: &[u8]) -> Result<()> {
-        match self {
-            Self::Stdout(writer) => Ok(writer.write_all(text).map_err(StdoutError::from)?),
-            Self::File { writer, temp_path, .. } => {
-                writer.write_all(text).with_context(|| format!("cannot write {}", temp_path.display()))
-            }
-        }
-    }
-
-    /// Flushes the output and, for a file, renames it into place. Returns whether the destination is a file.
-    fn finish(self) -> Result<bool> {
-        match self {
-            Self::Stdout(mut writer) => {
-                writer.flush().map_err(StdoutError::from)?;
-                Ok(false)
-            }
-            Self::File { writer, temp_path, path } => {
-                let done = sync_and_rename(writer, &temp_path, &path);
-                if done.is_err() {
-                    let _ = std::fs::remove_file(&temp_path);
-                }
-                done.map(|()| true)
-            }
-        }
-    }
-
-    /// Removes the temporary file of a failed export.
-    fn discard(self) {
-        if let Self::File { temp_path, .. } = self {
-            let _ = std::fs::remove_file(temp_path);
-        }
-    }
-}
-
-fn sync_and_rename(writer: BufWriter<File>, temp_path: &Path, path: &Path) -> Result<()> {
-    let file = writer.into_inner().map_err(std::io::IntoInnerError::into_error);
-    let synced = file.and_then(|file| file.sync_all());
-    synced.with_context(|| format!("cannot write {}", temp_path.display()))?;
-    std::fs::rename(temp_path, path)
-        .with_context(|| format!("cannot rename {} to {}", temp_path.display(), path.display()))
+    format!("exported {keys} keys, {} in {}", table::format_bytes(*bytes), duration::format(elapsed))
 }

@@ -1,12 +1,16 @@
 //! `flotilla import`: writes each line of a file as a put, with many puts in flight.
 //!
-//! Lines with the same key are written in file order, and other lines in any order. The import stops at the
-//! first malformed line or failed put. It then waits for the puts in flight and reports how many lines were
-//! imported.
+//! A regular file is read twice, first to check it, so that a malformed file changes nothing. Lines with the
+//! same key are written in file order, and other lines in any order. The import stops at the first failed
+//! put, or at the first malformed line of a pipe. It then waits for the puts in flight and reports what was
+//! written.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -15,7 +19,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::GlobalArgs;
-use crate::lines::{Line, LineReader};
+use crate::lines::{Format, Line, LineReader};
 use crate::progress::Progress;
 use crate::{connect, duration, exit, output, table};
 
@@ -25,13 +29,21 @@ const IN_FLIGHT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Arguments of `flotilla import`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Each line is a key, a tab and a value. In keys and values, \\\\, \\t, \\n, \\r and \\xNN \
-        encode a backslash, a tab, a newline, a carriage return and the byte NN. Each put is retried until \
-        --timeout. It is safe to import the same file again."
+    after_help = "Each line is a key, a tab and a value, in UTF-8. A byte order mark, CRLF and empty lines \
+        are accepted. An optional third column, expires_at_ms=UNIX_TIME_IN_MS, sets the key's expiry time; \
+        keys that have already expired by this machine's clock are skipped. Keys get new versions.\n\n\
+        In an export and with --format escaped, \\\\, \\t, \\n, \\r and \\xNN encode a backslash, a tab, a \
+        newline, a carriage return and the byte NN.\n\n\
+        A file is checked completely before the first write. A pipe cannot be, so the lines before a \
+        malformed one are written. Each put is retried until --timeout. It is safe to import the same file \
+        again."
 )]
 pub struct ImportArgs {
     /// Input file; `-` reads from stdin
     file: PathBuf,
+    /// How to read a file that `flotilla export` did not write
+    #[arg(long, value_enum, default_value_t = Format::Auto)]
+    format: Format,
     /// Maximum number of concurrent puts
     #[arg(long, value_name = "N", default_value_t = 256)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
@@ -58,13 +70,15 @@ struct Importer {
     /// The number of acknowledged lines. `imported_bytes` is the size of their keys and values.
     imported: u64,
     imported_bytes: u64,
+    /// The number of lines that were skipped because their keys had expired.
+    expired: u64,
     /// The line number and error of the failed put with the lowest line number.
     first_failure: Option<(u64, ClientError)>,
 }
 
 /// Runs `flotilla import`.
 pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
-    let (mut lines, size) = LineReader::open(&args.file).await?;
+    let (mut lines, size) = open_checked(&args.file, args.format).await?;
     let in_flight_max = usize::from(args.in_flight);
     let client = connect::for_many_operations(global, in_flight_max).await?;
     let started = Instant::now();
@@ -77,12 +91,46 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
         bytes_in_flight: 0,
         imported: 0,
         imported_bytes: 0,
+        expired: 0,
         first_failure: None,
     };
     let read_result = import.send_lines(&mut lines).await;
     import.drain().await?;
     import.check_result(&lines, read_result)?;
+    if let Some(shards) = lines.missing_shards() {
+        let name = lines.name();
+        output::stderr_line(format_args!(
+            "warning: {name} is an incomplete export; missing shards: {shards}"
+        ));
+    }
     import.print_summary(global, started.elapsed())
+}
+
+/// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines and also returns its size.
+async fn open_checked(path: &Path, format: Format) -> Result<(LineReader, Option<u64>)> {
+    let (name, file) = match path == Path::new("-") {
+        true => ("standard input".to_owned(), std::io::stdin().as_fd().try_clone_to_owned().map(File::from)),
+        false => (path.display().to_string(), File::open(path)),
+    };
+    let mut file = file.with_context(|| format!("cannot open {name}"))?;
+    let cannot_read = || format!("cannot read {name}");
+    let reader = |file| LineReader::new(tokio::fs::File::from_std(file), &name, format);
+    let metadata = file.metadata().with_context(cannot_read)?;
+    if !metadata.is_file() {
+        return Ok((reader(file), None));
+    }
+    let start = file.stream_position().with_context(cannot_read)?;
+    let mut lines = reader(file.try_clone().with_context(cannot_read)?);
+    let progress = Progress::bytes(Some(metadata.len()));
+    progress.set_label("checking");
+    while let Some(line) = lines.next().await? {
+        let number = lines.number();
+        let refuse =
+            |error| exit::usage_error(format!("{name}, line {number}: {error} (nothing was imported)"));
+        progress.advance(line.map_err(refuse)?.length);
+    }
+    file.seek(SeekFrom::Start(start)).with_context(cannot_read)?;
+    Ok((reader(file), Some(metadata.len())))
 }
 
 impl Importer {
@@ -113,13 +161,23 @@ impl Importer {
     }
 
     fn send(&mut self, line: Line) {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let ttl = line.expires_at_ms.map(|at| Duration::from_millis(at).saturating_sub(now));
+        if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
+            self.expired += 1;
+            self.progress.advance(line.length);
+            return;
+        }
         self.keys_in_flight.insert(line.key.clone());
         let bytes = payload_bytes(&line);
         self.bytes_in_flight += bytes;
         let client = self.client.clone();
         self.puts.spawn(async move {
-            let Line { number, length, key, value } = line;
-            let result = client.put(key.clone(), value).await.map(drop);
+            let Line { number, length, key, value, .. } = line;
+            let result = match ttl {
+                Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await.map(drop),
+                None => client.put(key.clone(), value).await.map(drop),
+            };
             PutOutcome { line: number, length, key, bytes, result }
         });
     }
@@ -154,24 +212,31 @@ impl Importer {
     fn check_result(&mut self, lines: &LineReader, read_result: Result<()>) -> Result<()> {
         let (name, imported) = (lines.name(), self.imported);
         if let Some((line, error)) = self.first_failure.take() {
-            let message =
-                format!("{name}, line {line}: the put was not acknowledged ({imported} lines were imported)");
+            let message = format!(
+                "{name}, line {line}: the put was not acknowledged ({imported} lines were imported, \
+                 including all earlier ones; run the import again to finish it)"
+            );
             return Err(error).context(message);
         }
         let line = lines.number();
         read_result.with_context(|| {
-            format!("{name}, line {line}: import stopped at this line ({imported} lines were imported)")
+            format!(
+                "{name}, line {line}: import stopped here ({imported} lines were imported, and no later one)"
+            )
         })
     }
 
     fn print_summary(&self, global: &GlobalArgs, elapsed: Duration) -> Result<()> {
-        let (lines, bytes) = (self.imported, self.imported_bytes);
+        let (lines, bytes, expired) = (self.imported, self.imported_bytes, self.expired);
         if global.json {
             let seconds = elapsed.as_secs_f64();
-            return output::json(&json!({ "imported": lines, "bytes": bytes, "seconds": seconds }));
+            let summary =
+                json!({ "imported": lines, "expired": expired, "bytes": bytes, "seconds": seconds });
+            return output::json(&summary);
         }
+        let skipped = if expired > 0 { format!("; skipped {expired} expired keys") } else { String::new() };
         output::line(format_args!(
-            "imported {lines} lines, {} in {}",
+            "imported {lines} lines, {} in {}{skipped}",
             table::format_bytes(bytes),
             duration::format(elapsed)
         ))

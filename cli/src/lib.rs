@@ -31,18 +31,22 @@ mod data;
 mod down;
 pub mod duration;
 pub mod endpoints;
+mod env_vars;
 pub mod escape;
 pub mod exit;
 mod export;
 mod import;
+mod init;
 pub mod lines;
 mod migration;
 mod node;
 pub mod output;
+mod panic;
 mod ports;
 pub mod probe;
 mod process;
 mod progress;
+mod recover;
 mod status;
 mod stop;
 pub mod table;
@@ -71,13 +75,19 @@ pub use status::assess as cluster_health;
 pub use stop::{ShutdownSignals, stop as stop_nodes};
 pub use up::start_missing as start_missing_nodes;
 
-/// The desired soft limit on open files. RocksDB keeps every SST open and a connection uses up to three
-/// descriptors, so the common default of 1024 is too low.
+/// The highest soft limit on open files that the process sets. A node never needs more, and some programs
+/// that inherit a higher limit are slow to start.
 const OPEN_FILES_MAX: u64 = 1 << 20;
 
 /// Runs the `flotilla` command with the arguments of this process.
 pub fn main() -> ExitCode {
-    let args = Args::parse();
+    panic::exit_on_panic();
+    let args = Args::try_parse();
+    // A node writes the warnings to its log instead.
+    if args.as_ref().map_or_else(clap::Error::use_stderr, |args| !matches!(args.command, Command::Node(_))) {
+        env_vars::warnings().iter().for_each(|text| output::stderr_line(format_args!("warning: {text}")));
+    }
+    let args = args.unwrap_or_else(|error| error.exit());
     let workers = match &args.command {
         Command::Node(node) => Some(node.workers()),
         _ => None,
@@ -87,6 +97,7 @@ pub fn main() -> ExitCode {
     if is_node {
         exit::exit_immediately(code);
     }
+    node::log::flush();
     ExitCode::from(code)
 }
 
@@ -124,6 +135,7 @@ async fn dispatch(Args { global, command }: Args) -> Result<()> {
         Command::Up(args) => Box::pin(up::run(&global, args)).await,
         Command::Down(args) => down::run(&global, &args).await,
         Command::Node(args) => Box::pin(node::run(*args)).await,
+        Command::Init(args) => Box::pin(init::run(&global, args)).await,
         Command::Get(args) => Box::pin(data::get(&global, args)).await,
         Command::Put(args) => Box::pin(data::put(&global, args)).await,
         Command::Append(args) => Box::pin(data::append(&global, args)).await,
@@ -133,10 +145,11 @@ async fn dispatch(Args { global, command }: Args) -> Result<()> {
         Command::Import(args) => Box::pin(import::run(&global, args)).await,
         Command::Export(args) => Box::pin(export::run(&global, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,
-        Command::Backup(args) => Box::pin(migration::run(&global, MigrationCommand::Start(args))).await,
+        Command::Backup(args) => Box::pin(migration::backup(&global, *args)).await,
         Command::Restore(args) => Box::pin(migration::run(&global, MigrationCommand::Restore(args))).await,
         Command::Migration(args) => Box::pin(migration::run(&global, args.command)).await,
         Command::MigrationStore(args) => Box::pin(migration::store::run(&global, *args)).await,
+        Command::Recover(args) => Box::pin(recover::run(&global, args.command)).await,
         Command::Status => Box::pin(status::run(&global)).await,
         Command::Check(args) => Box::pin(check::run(&global, args)).await,
         Command::Bench(_) => Err(exit::lab_command_error("bench")),

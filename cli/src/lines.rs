@@ -1,18 +1,51 @@
-//! Reads the input of `flotilla import`: lines of a key, a tab and a value, escaped as in [`super::escape`].
+//! The file format of `flotilla import` and `flotilla export`.
+//!
+//! ```text
+//! # flotilla export, format 1
+//! KEY <tab> VALUE
+//! KEY <tab> VALUE <tab> expires_at_ms=1798606942000
+//! # end of flotilla export
+//! ```
+//!
+//! Keys and values are escaped as in [`super::escape`]. The first and last line have no tab, so no key can be
+//! mistaken for them, and they show whether an export was cut short.
+//!
+//! A file from another tool has neither line, and does not say what its backslashes and quotes mean. The
+//! reader never guesses: it refuses a line that can be read in two ways, unless the user names the
+//! [`Format`].
 
 use std::fmt;
-use std::path::Path;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
-use crate::escape::{self, EscapeError};
+use crate::escape::{self, BYTE_ORDER_MARK, EscapeError};
 
-/// The length of the longest valid line: a fully escaped key and value of maximum size, a tab and a newline.
-const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX as u64 + VALUE_BYTES_MAX as u64) + 2;
+/// The first line of an export.
+pub const HEADER: &str = "# flotilla export, format 1";
+/// The last line of an export.
+pub const TRAILER: &str = "# end of flotilla export";
+/// The start of the last line of an export that lacks shards. Their numbers follow.
+pub const TRAILER_INCOMPLETE: &str = "# end of INCOMPLETE flotilla export; missing shards: ";
+/// The start of the third column. The Unix time in milliseconds follows.
+const EXPIRY_LABEL: &str = "expires_at_ms=";
+
+/// The length of the longest valid line: a fully escaped key and value of maximum size, and the rest.
+const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX as u64 + VALUE_BYTES_MAX as u64) + 64;
 const BUFFER_BYTES: usize = 256 * 1024;
+
+/// How to read lines that `flotilla export` did not write.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    /// Refuse backslashes, quoted fields and a header row, because their meaning depends on the tool
+    Auto,
+    /// A backslash starts an escape sequence, as in the output of `flotilla scan`; quotes are data
+    Escaped,
+    /// Backslashes and quotes are data
+    Literal,
+}
 
 /// A parsed line.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,71 +58,133 @@ pub struct Line {
     pub key: Bytes,
     /// The unescaped value.
     pub value: Bytes,
+    /// When the key expires, in milliseconds since the Unix epoch.
+    pub expires_at_ms: Option<u64>,
 }
 
-/// The reason why a line is malformed.
+/// Appends the line for one key to `text`.
+pub fn format_line(text: &mut Vec<u8>, key: &[u8], value: &[u8], expires_at_ms: Option<u64>) {
+    escape::escape_to(text, key);
+    text.push(b'\t');
+    escape::escape_to(text, value);
+    if let Some(at) = expires_at_ms {
+        text.extend(format!("\t{EXPIRY_LABEL}{at}").bytes());
+    }
+    text.push(b'\n');
+}
+
+/// The reason why a line is refused.
 #[derive(PartialEq, Eq, Debug)]
 pub enum LineError {
     /// The line has no tab.
     NoTab,
-    /// The line has more than one tab.
-    MultipleTabs,
+    /// The line has no tab, but a comma or a semicolon.
+    Csv,
+    /// The line has no tab, and starts like JSON.
+    Json,
+    /// The line has a third column that is not an expiry time.
+    ExtraColumn,
     /// The line starts with the tab.
     EmptyKey,
+    /// The file starts with the byte order mark of UTF-16.
+    Utf16,
+    /// The line has a NUL byte or is not UTF-8.
+    NotText,
+    /// The line has a carriage return before its end.
+    CarriageReturn,
+    /// The line has a backslash, and the format is [`Format::Auto`].
+    Backslash,
+    /// A field is enclosed in double quotes, and the format is [`Format::Auto`].
+    Quoted,
+    /// The first line names the columns, and the format is [`Format::Auto`].
+    HeaderRow,
     /// The named field, `"key"` or `"value"`, has an invalid escape sequence.
     Escape(&'static str, EscapeError),
     /// The named field is too long. The numbers are its length and the limit, in bytes.
     TooLong(&'static str, usize, usize),
     /// The line is too long to hold a valid key and value.
     LineTooLong,
+    /// An export ends without its last line.
+    Truncated,
 }
 
 impl fmt::Display for LineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoTab => f.write_str("there is no tab between key and value"),
-            Self::MultipleTabs => {
-                f.write_str("there is more than one tab; write \\t for a tab inside a key or value")
+        f.write_str(match self {
+            Self::NoTab => "there is no tab between key and value; add one, or delete the line",
+            Self::Csv => {
+                "there is no tab between key and value, and the line looks like CSV; save the file as \
+                 tab-separated values"
             }
-            Self::EmptyKey => f.write_str("the key is empty; a key must have at least one byte"),
-            Self::Escape(part, error) => write!(f, "the {part} has an invalid escape sequence: {error}"),
+            Self::Json => {
+                "there is no tab between key and value, and the line looks like JSON; convert it, for \
+                 example with `jq -r '[.key, .value] | @tsv'`, and pass --format escaped"
+            }
+            Self::ExtraColumn => {
+                "there is more than one tab, and a third column can only be expires_at_ms=UNIX_TIME_IN_MS; \
+                 select two columns with `cut -f 1,2`, or write \\t for a tab and pass --format escaped"
+            }
+            Self::EmptyKey => "the key is empty; a key must have at least one byte",
+            Self::Utf16 => "the file is UTF-16; convert it with `iconv -f UTF-16 -t UTF-8`",
+            Self::NotText => {
+                "the line has a NUL byte or is not UTF-8; decompress the file, convert it with `iconv -t \
+                 UTF-8 -f ENCODING`, or write such bytes as \\xNN and pass --format escaped"
+            }
+            Self::CarriageReturn => {
+                "there is a carriage return inside the line; if it ends lines, convert the file with `tr \
+                 '\\r' '\\n'`, and otherwise write \\r and pass --format escaped"
+            }
+            Self::Backslash => {
+                "the line has a backslash; pass --format escaped if it starts an escape sequence such as \
+                 \\n, or --format literal if it is data"
+            }
+            Self::Quoted => {
+                "a field is enclosed in double quotes; save the file without quoting, or pass --format \
+                 literal or --format escaped if the quotes are data"
+            }
+            Self::HeaderRow => {
+                "the line looks like a header row; delete it, or pass --format literal or --format escaped \
+                 if it is data"
+            }
+            Self::Truncated => {
+                return write!(
+                    f,
+                    "the export was cut short, because the line `{TRAILER}` is missing; export again, or \
+                     delete any partial last line and add that line to import what there is"
+                );
+            }
+            Self::Escape(part, error) => {
+                return write!(f, "the {part} has an invalid escape sequence: {error}");
+            }
             Self::TooLong(part, length, limit) => {
-                write!(f, "the {part} has {length} bytes, the limit is {limit}")
+                return write!(f, "the {part} has {length} bytes, the limit is {limit}");
             }
             Self::LineTooLong => {
-                write!(f, "the line exceeds {LINE_BYTES_MAX} bytes, the maximum for an escaped key and value")
+                return write!(
+                    f,
+                    "the line exceeds {LINE_BYTES_MAX} bytes, the maximum for an escaped key and value"
+                );
             }
-        }
+        })
     }
 }
 
-/// Reads lines one by one.
+/// Reads lines one by one. It skips empty lines, and drops a UTF-8 byte order mark and the CR of CRLF.
 pub struct LineReader {
     reader: Box<dyn AsyncBufRead + Unpin + Send>,
     number: u64,
     name: String,
+    format: Format,
+    /// Whether the reader is between the first and the last line of an export.
+    is_in_export: bool,
+    missing_shards: Option<String>,
 }
 
 impl LineReader {
-    /// Opens the file at `path`, or stdin if `path` is `-`. Also returns the size of a regular file.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be opened or its metadata cannot be read.
-    pub async fn open(path: &Path) -> Result<(Self, Option<u64>)> {
-        if path == Path::new("-") {
-            return Ok((Self::new(tokio::io::stdin(), "standard input"), None));
-        }
-        let file = tokio::fs::File::open(path).await;
-        let file = file.with_context(|| format!("cannot open {}", path.display()))?;
-        let metadata = file.metadata().await.with_context(|| format!("cannot read {}", path.display()))?;
-        let size = metadata.is_file().then_some(metadata.len());
-        Ok((Self::new(file, &path.display().to_string()), size))
-    }
-
     /// Creates a reader for `source`. `name` identifies the source in error messages.
-    pub fn new(source: impl AsyncRead + Unpin + Send + 'static, name: &str) -> Self {
+    pub fn new(source: impl AsyncRead + Unpin + Send + 'static, name: &str, format: Format) -> Self {
         let reader = Box::new(BufReader::with_capacity(BUFFER_BYTES, source));
-        Self { reader, number: 0, name: name.to_owned() }
+        Self { reader, number: 0, name: name.to_owned(), format, is_in_export: false, missing_shards: None }
     }
 
     /// Returns the name of the source, for error messages.
@@ -102,73 +197,112 @@ impl LineReader {
         self.number
     }
 
-    /// Returns the next line, or `None` at the end of the input.
+    /// Returns the shards that an export read so far says it lacks.
+    pub fn missing_shards(&self) -> Option<&str> {
+        self.missing_shards.as_deref()
+    }
+
+    /// Returns the next line that holds a key, or `None` at the end of the input.
     ///
     /// # Errors
-    /// The outer error is an I/O error. The inner [`LineError`] means that the line is malformed.
+    /// The outer error is an I/O error. The inner [`LineError`] means that the line is refused.
     pub async fn next(&mut self) -> Result<Option<Result<Line, LineError>>> {
-        let mut bytes = Vec::new();
-        let mut bounded = (&mut self.reader).take(LINE_BYTES_MAX + 1);
-        let read = bounded.read_until(b'\n', &mut bytes).await;
-        let length = read.with_context(|| format!("cannot read {}", self.name))? as u64;
-        if length == 0 {
+        loop {
+            let mut bytes = Vec::new();
+            let mut bounded = (&mut self.reader).take(LINE_BYTES_MAX + 1);
+            let read = bounded.read_until(b'\n', &mut bytes).await;
+            if read.with_context(|| format!("cannot read {}", self.name))? == 0 {
+                return Ok(std::mem::take(&mut self.is_in_export).then_some(Err(LineError::Truncated)));
+            }
+            self.number += 1;
+            if let Some(line) = self.parse(&bytes).transpose() {
+                return Ok(Some(line));
+            }
+        }
+    }
+
+    /// Parses a line with its line ending. Returns `None` if it holds no key.
+    fn parse(&mut self, bytes: &[u8]) -> Result<Option<Line>, LineError> {
+        let length = bytes.len() as u64;
+        if self.number == 1 && matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+            return Err(LineError::Utf16);
+        }
+        // Concatenated files have a byte order mark in later lines too.
+        let text = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+        let text = text.strip_suffix(b"\n").unwrap_or(text);
+        let text = text.strip_suffix(b"\r").unwrap_or(text);
+        if length > LINE_BYTES_MAX {
+            return Err(if looks_like_json(text) { LineError::Json } else { LineError::LineTooLong });
+        }
+        if text.is_empty() || self.parse_marker(text)? {
             return Ok(None);
         }
-        self.number += 1;
-        if length > LINE_BYTES_MAX {
-            return Ok(Some(Err(LineError::LineTooLong)));
+        if self.is_in_export && !bytes.ends_with(b"\n") {
+            return Err(LineError::Truncated);
         }
-        let text = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
-        let parsed = parse(text);
-        Ok(Some(parsed.map(|(key, value)| Line { number: self.number, length, key, value })))
+        let format = if self.is_in_export { Format::Escaped } else { self.format };
+        if format == Format::Auto && self.number == 1 && text.eq_ignore_ascii_case(b"key\tvalue") {
+            return Err(LineError::HeaderRow);
+        }
+        let (key, value, expires_at_ms) = split(text)?;
+        let key = parse_field("key", key, KEY_BYTES_MAX, format)?;
+        let value = parse_field("value", value, VALUE_BYTES_MAX, format)?;
+        Ok(Some(Line { number: self.number, length, key, value, expires_at_ms }))
+    }
+
+    /// Handles the first or last line of an export, and returns whether `text` is one.
+    fn parse_marker(&mut self, text: &[u8]) -> Result<bool, LineError> {
+        if text == HEADER.as_bytes() {
+            let was_in_export = std::mem::replace(&mut self.is_in_export, true);
+            return if was_in_export { Err(LineError::Truncated) } else { Ok(true) };
+        }
+        match text.strip_prefix(TRAILER_INCOMPLETE.as_bytes()).filter(|shards| !shards.contains(&b'\t')) {
+            Some(shards) => self.missing_shards = Some(shards.escape_ascii().to_string()),
+            None if text == TRAILER.as_bytes() => {}
+            None => return Ok(false),
+        }
+        self.is_in_export = false;
+        Ok(true)
     }
 }
 
-fn parse(text: &[u8]) -> Result<(Bytes, Bytes), LineError> {
-    let tab = text.iter().position(|&byte| byte == b'\t').ok_or(LineError::NoTab)?;
-    let (key, value) = (&text[..tab], &text[tab + 1..]);
-    if value.contains(&b'\t') {
-        return Err(LineError::MultipleTabs);
-    }
-    if key.is_empty() {
-        return Err(LineError::EmptyKey);
-    }
-    Ok((parse_field("key", key, KEY_BYTES_MAX)?, parse_field("value", value, VALUE_BYTES_MAX)?))
+fn looks_like_json(text: &[u8]) -> bool {
+    matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) && !text.contains(&b'\t')
 }
 
-fn parse_field(name: &'static str, text: &[u8], limit: usize) -> Result<Bytes, LineError> {
-    let bytes = escape::unescape(text).map_err(|error| LineError::Escape(name, error))?;
+/// Splits a line into the key, the value and the expiry time.
+fn split(text: &[u8]) -> Result<(&str, &str, Option<u64>), LineError> {
+    let line =
+        std::str::from_utf8(text).ok().filter(|line| !line.contains('\0')).ok_or(LineError::NotText)?;
+    if line.contains('\r') {
+        return Err(LineError::CarriageReturn);
+    }
+    match line.split_once('\t') {
+        None if looks_like_json(text) => Err(LineError::Json),
+        None if line.contains([',', ';']) && !line.starts_with('#') => Err(LineError::Csv),
+        None => Err(LineError::NoTab),
+        Some(("", _)) => Err(LineError::EmptyKey),
+        Some((key, rest)) => {
+            let Some((value, third)) = rest.split_once('\t') else { return Ok((key, rest, None)) };
+            let at = third.strip_prefix(EXPIRY_LABEL).and_then(|at| at.parse().ok());
+            Ok((key, value, Some(at.ok_or(LineError::ExtraColumn)?)))
+        }
+    }
+}
+
+fn parse_field(name: &'static str, text: &str, limit: usize, format: Format) -> Result<Bytes, LineError> {
+    let bytes = match format {
+        Format::Escaped => {
+            escape::unescape(text.as_bytes()).map_err(|error| LineError::Escape(name, error))?
+        }
+        Format::Auto if text.contains('\\') => return Err(LineError::Backslash),
+        Format::Auto if text.len() > 1 && text.starts_with('"') && text.ends_with('"') => {
+            return Err(LineError::Quoted);
+        }
+        Format::Auto | Format::Literal => text.as_bytes().to_vec(),
+    };
     if bytes.len() > limit {
         return Err(LineError::TooLong(name, bytes.len(), limit));
     }
     Ok(bytes.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_key_tab_value_and_rejects_malformed() {
-        assert_eq!(parse(b"a\tb"), Ok(("a".into(), "b".into())));
-        assert_eq!(parse(b"a\\tb\t"), Ok(("a\tb".into(), "".into())));
-        assert_eq!(parse(b"ab"), Err(LineError::NoTab));
-        assert_eq!(parse(b""), Err(LineError::NoTab));
-        assert_eq!(parse(b"a\tb\tc"), Err(LineError::MultipleTabs));
-        assert_eq!(parse(b"\tb"), Err(LineError::EmptyKey));
-        assert_eq!(parse(b"a\t\\"), Err(LineError::Escape("value", EscapeError::TrailingBackslash)));
-        let long = [&[b'k'; KEY_BYTES_MAX + 1][..], b"\tv"].concat();
-        assert_eq!(parse(&long), Err(LineError::TooLong("key", KEY_BYTES_MAX + 1, KEY_BYTES_MAX)));
-    }
-
-    #[tokio::test]
-    async fn last_line_needs_no_newline() {
-        let mut lines = LineReader::new(&b"a\tb\nc\td"[..], "test");
-        let mut found = Vec::new();
-        while let Some(line) = lines.next().await.unwrap() {
-            let line = line.unwrap();
-            found.push((line.number, line.length, line.key));
-        }
-        assert_eq!(found, [(1, 4, "a".into()), (2, 3, "c".into())]);
-    }
 }

@@ -65,7 +65,11 @@ pub fn json(value: &Value) -> Result<()> {
 
 /// Writes a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub fn stderr_line(text: impl fmt::Display) {
-    let _ = io::stderr().lock().write_all(format!("{text}\n").as_bytes());
+    let line = format!("{text}\n");
+    match crate::node::log::stderr_queue() {
+        Some(queue) => queue.push(line.as_bytes()),
+        None => drop(io::stderr().lock().write_all(line.as_bytes())),
+    }
 }
 
 /// Inserts `bytes` into `object`: under `name` if they are UTF-8, and otherwise hex-encoded under

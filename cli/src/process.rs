@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// The process of a node.
 #[derive(Clone, Debug)]
@@ -49,7 +49,16 @@ impl NodeProcess {
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(()) };
-        match kill_process(pid, signal) {
+        // The node may have exited since it was found. A pidfd keeps referring to the process that is checked
+        // here, even if its pid is reused before the signal is sent. Old kernels have no pidfds.
+        let pidfd = pidfd_open(pid, PidfdFlags::empty());
+        if !self.is_alive() {
+            return Ok(());
+        }
+        match pidfd.and_then(|pidfd| pidfd_send_signal(pidfd, signal)).or_else(|error| match error {
+            rustix::io::Errno::SRCH => Ok(()),
+            _ => kill_process(pid, signal),
+        }) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -95,11 +104,12 @@ pub fn has_no_pid_file(node_dir: &Path) -> bool {
     !pid_file(node_dir).exists()
 }
 
-/// Returns whether process `pid` is a `node` command whose arguments include the data directory `data`.
+/// Returns whether process `pid` is a `node` command with the data directory `data`.
 fn is_node_process(pid: i32, data: &Path) -> bool {
     let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
-    let mut arguments = line.split(|byte| *byte == 0).skip(1);
-    arguments.next() == Some(b"node") && arguments.any(|argument| argument == data.as_os_str().as_bytes())
+    let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).skip(1).collect();
+    let dir_flag: [&[u8]; 2] = [b"--dir", data.as_os_str().as_bytes()];
+    arguments.first() == Some(&&b"node"[..]) && arguments.windows(2).any(|pair| pair == dir_flag)
 }
 
 #[cfg(test)]
@@ -111,5 +121,14 @@ mod tests {
         let me = NodeProcess::new(std::process::id(), PathBuf::from("/nowhere/node-1/data"));
         assert!(!me.is_alive());
         assert!(!NodeProcess::new(0, PathBuf::new()).is_alive());
+    }
+
+    #[test]
+    fn process_that_reused_a_pid_is_not_signalled() {
+        use std::process::{Command, Stdio};
+        let mut foreign = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        NodeProcess::new(foreign.id(), PathBuf::from("/nowhere/node-1/data")).kill().unwrap();
+        // `wait` closes the input, so `cat` exits successfully unless it was killed.
+        assert!(foreign.wait().unwrap().success());
     }
 }

@@ -61,6 +61,21 @@ impl ShutdownSignals {
     }
 }
 
+/// Keeps the signals that concern only a node's output from terminating it: SIGHUP, which a closed terminal
+/// or a log rotation sends, and SIGXFSZ, which reports that a file has reached its size limit.
+pub(crate) fn ignore_harmless_signals() -> Result<()> {
+    let listen = |kind| signal(kind).context("cannot listen for signals");
+    // The handler stays installed when its listener is dropped. The write that caused the signal then fails.
+    drop(listen(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
+    let mut hangup = listen(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            tracing::info!("ignoring SIGHUP: node settings are read only at startup; SIGTERM stops the node");
+        }
+    });
+    Ok(())
+}
+
 /// Sends SIGTERM to the `running` nodes, and SIGKILL to those that do not exit in time. Returns the ids of
 /// the killed nodes.
 ///

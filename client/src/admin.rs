@@ -6,8 +6,8 @@ use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Code, Configure,
     ConfigureRequest, Drain, DrainRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, Join,
     JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany, MoveManyRequest, MoveRequest,
-    NewGroup, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, Registry, Response, ShardConfig,
-    TransferLeaderRequest, Unlock, UnlockRequest,
+    NewGroup, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, Registry, RemoveNode,
+    RemoveNodeRequest, Response, ShardConfig, TransferLeaderRequest, Unlock, UnlockRequest,
 };
 use flotilla_types::{GroupId, ShardId};
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(200);
 ///   refused because the first one succeeded.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    client: Client,
+    pub(crate) client: Client,
 }
 
 /// The result of an admin operation that the controller has committed.
@@ -253,6 +253,16 @@ impl Admin {
         self.op(AdminOp::Drain(Drain { node, undo })).await.map(AdminResult::from)
     }
 
+    /// Removes a dead or drained node from the registry, and fences its disk: if the node is running or
+    /// starts again, it exits and keeps its data. The node id may be used again with an empty data directory.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the node never registered, is running and not drained, or still hosts a
+    /// replica. See also the [common errors](Admin#common-errors). The call is safe to repeat.
+    pub async fn remove_node(&self, node: u64) -> Result<AdminResult, ClientError> {
+        self.op(AdminOp::RemoveNode(RemoveNode { node })).await.map(AdminResult::from)
+    }
+
     /// Returns the scheduler's view of the cluster: the liveness of each node and the state of replica repair
     /// and balancing.
     ///
@@ -428,6 +438,7 @@ enum AdminOp {
     ChangeReplicas(ChangeReplicas),
     TransferLeader(TransferLeaderRequest),
     Drain(Drain),
+    RemoveNode(RemoveNode),
 }
 
 /// The `PlanRebalance` RPC.
@@ -517,6 +528,7 @@ impl RetryableRequest for AdminCall {
             AdminOp::TransferLeader(change) => {
                 format!("the leader transfer of group {} to node {}", change.gid, change.node)
             }
+            AdminOp::RemoveNode(remove) => format!("the removal of node {}", remove.node),
             AdminOp::Drain(drain) => format!("the drain of node {}", drain.node),
         }
     }
@@ -592,6 +604,9 @@ impl AdminCall {
                 send!(change_replicas, ChangeReplicasRequest { request_id, change: Some(change) })
             }
             AdminOp::TransferLeader(transfer) => send!(transfer_leader, transfer),
+            AdminOp::RemoveNode(remove) => {
+                send!(remove_node, RemoveNodeRequest { request_id, remove: Some(remove) })
+            }
             AdminOp::Drain(drain) => send!(drain, DrainRequest { request_id, drain: Some(drain) }),
         }
     }

@@ -18,6 +18,7 @@ use crate::clock::SessionClock;
 use crate::concurrency_limits::{GroupLimits, Limits};
 use crate::context::ClientContext;
 use crate::controller;
+use crate::discovery::{Discovery, discover};
 use crate::error::{ClientError, ErrorKind};
 use crate::kv_request::CommandCall;
 use crate::lanes::{Lane, Lanes};
@@ -71,6 +72,8 @@ impl Client {
     /// * [`ClientError::Unreachable`] if no node responds within 10 seconds.
     /// * [`ClientError::Timeout`] if nodes respond but the cluster is not bootstrapped within that time.
     /// * [`ClientError::NotFlotilla`] if every endpoint is some other service.
+    /// * [`ClientError::WrongCluster`] if the endpoints belong to different clusters.
+    /// * [`ClientError::Incompatible`] if the nodes have another protocol version.
     ///
     /// # Examples
     /// ```no_run
@@ -109,16 +112,23 @@ impl Client {
     /// # }
     /// ```
     pub async fn connect_with(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
-        let endpoints = options.validate()?;
+        let (endpoints, deadline) = (options.validate()?, deadline_after(options.timeout));
+        let Discovery { endpoints, cluster, leader } = match endpoints.len() {
+            1 => Discovery { endpoints, cluster: options.cluster, leader: None },
+            _ => Box::pin(discover(&endpoints, options.cluster, options.timeout, env)).await?,
+        };
         let inner = ClientInner {
-            context: ClientContext::new(env, endpoints, options.cluster),
+            context: ClientContext::new(env, endpoints, cluster),
             id: env.random.next_u64(),
             lanes: Lanes::default(),
             limits: Limits::new(options.lanes, options.max_in_flight),
             clock: SessionClock::new(&*env.clock),
         };
         let client = Self { inner: Arc::new(inner), timeout: options.timeout };
-        controller::refresh_topology(client.context(), true, client.deadline()).await?;
+        if let Some(leader) = leader {
+            client.context().topology.set_leader(0, &leader.into());
+        }
+        controller::refresh_topology(client.context(), true, deadline).await?;
         client.context().env.spawner.spawn(watch::watch_topology(client.inner.context.clone()));
         Ok(client)
     }
@@ -201,7 +211,9 @@ impl Client {
     /// After any other error nothing was written:
     ///
     /// * [`ClientError::Invalid`] if the key is empty, or the key or the value is too large.
-    /// * [`ClientError::Refused`] with [`Code::ReadOnly`] while the cluster is frozen for a backup.
+    /// * [`ClientError::Refused`] with [`Code::DiskFull`] while a disk of the key's group is nearly full.
+    /// * [`ClientError::Refused`] with [`Code::ReadOnly`] if a backup's freeze outlasts the timeout, or at
+    ///   once if the backup keeps the cluster frozen through its upload. Otherwise the put waits.
     /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the shard is unavailable for the whole
     ///   timeout.
     ///
@@ -530,7 +542,13 @@ impl Client {
     }
 
     fn command(&self, kind: Kind, consistency: Consistency) -> CommandCall<'_> {
-        CommandCall { op: Op { kind: Some(kind) }, id: None, consistency, clock: &self.inner.clock }
+        CommandCall {
+            op: Op { kind: Some(kind) },
+            id: None,
+            consistency,
+            clock: &self.inner.clock,
+            shard_time_ms: 0.into(),
+        }
     }
 
     /// Sends a read, with retries. The future is boxed, like that of `send_write`, because it is large and
@@ -571,7 +589,13 @@ impl Client {
             let options = CallOptions { is_write: true, ..self.call_options(shard, deadline) };
             let mut reissues = 0;
             loop {
-                command.id = Some(self.write_id(&lane));
+                // A reissued write takes the time of the shard that refused it. After a clock excursion the
+                // shards' times differ, and a reply from another shard may have set the session clock since.
+                let issued_at_ms = match *command.shard_time_ms.get_mut() {
+                    0 => self.inner.clock.now_ms(),
+                    shard_time_ms => shard_time_ms,
+                };
+                command.id = Some(self.write_id(&lane, issued_at_ms));
                 let corrections = self.inner.clock.corrections();
                 let result = call_with_retry(self.context(), &command, options).await;
                 let corrected = self.inner.clock.corrections() != corrections;
@@ -588,8 +612,7 @@ impl Client {
         })
     }
 
-    fn write_id(&self, lane: &Lane<'_>) -> kv::WriteId {
-        let issued_at_ms = self.inner.clock.now_ms();
+    fn write_id(&self, lane: &Lane<'_>, issued_at_ms: u64) -> kv::WriteId {
         kv::WriteId { client: self.inner.id, lane: lane.id, seq: lane.seq, issued_at_ms }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
-use flotilla_proto::identity::with_identity;
+use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, with_identity};
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -21,12 +21,13 @@ pub(crate) type CtrlClient = ShardCtrlerServiceClient<GrpcService>;
 pub(crate) struct Connections {
     network: Arc<dyn Network>,
     cluster: OnceLock<ClusterId>,
+    bootstrap: OnceLock<u64>,
 }
 
 impl Connections {
     pub fn new(env: &Environment, cluster: Option<ClusterId>) -> Self {
         let cluster = cluster.map(OnceLock::from).unwrap_or_default();
-        Self { network: env.network.clone(), cluster }
+        Self { network: env.network.clone(), cluster, bootstrap: OnceLock::new() }
     }
 
     /// Returns the cluster id, or `None` if it is not known yet.
@@ -37,6 +38,11 @@ impl Connections {
     /// Sets the cluster id if it is not known yet. Returns `false` if it is already set to a different id.
     pub fn bind_cluster(&self, cluster: ClusterId) -> bool {
         *self.cluster.get_or_init(|| cluster) == cluster
+    }
+
+    /// Sets the bootstrap id if it is not known yet. Returns `false` if it is already set to a different id.
+    pub fn bind_bootstrap(&self, bootstrap: u64) -> bool {
+        *self.bootstrap.get_or_init(|| bootstrap) == bootstrap
     }
 
     /// Returns a client for the key-value service at `address`.
@@ -53,14 +59,19 @@ impl Connections {
 
     /// Wraps `message` in a request that carries the cluster id and a gRPC timeout.
     pub fn request<T>(&self, message: T, timeout: Duration) -> tonic::Request<T> {
-        let mut request = with_identity(message, self.cluster.get().copied());
+        let mut request = self.streaming_request(message);
         request.set_timeout(timeout);
         request
     }
 
     /// Wraps `message` in a request that carries the cluster id and has no timeout.
     pub fn streaming_request<T>(&self, message: T) -> tonic::Request<T> {
-        with_identity(message, self.cluster.get().copied())
+        let mut request = with_identity(message, self.cluster.get().copied());
+        if let Some(id) = self.bootstrap.get() {
+            let value = format_bootstrap_id(*id).parse().expect("hexadecimal digits are ASCII");
+            request.metadata_mut().insert(BOOTSTRAP_METADATA, value);
+        }
+        request
     }
 
     fn service(&self, address: &str) -> Result<GrpcService, EndpointError> {

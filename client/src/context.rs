@@ -47,18 +47,19 @@ impl ClientContext {
     /// cluster.
     pub fn update_topology(&self, response: &QueryResponse) -> Result<(), String> {
         if let Some(registry) = &response.registry {
-            self.check_cluster(&registry.cluster)?;
+            self.check_cluster(registry)?;
         }
         self.topology.update(response.config.clone(), response.registry.clone());
         Ok(())
     }
 
-    /// Checks that a registry's `cluster` id is this client's. If the id is not known yet, the first call
-    /// sets it.
-    pub fn check_cluster(&self, cluster: &str) -> Result<(), String> {
-        let id: ClusterId = cluster.parse().map_err(|error| format!("{error}"))?;
+    /// Checks that a registry's cluster id and bootstrap id are this client's. The first call sets those that
+    /// are not known yet.
+    pub fn check_cluster(&self, registry: &flotilla_proto::ctrl_v1::Registry) -> Result<(), String> {
+        let id: ClusterId = registry.cluster.parse().map_err(|error| format!("{error}"))?;
         if self.connections.bind_cluster(id) {
-            return Ok(());
+            let other = || format!("found cluster {id}, but one that another flotilla init created");
+            return self.connections.bind_bootstrap(registry.bootstrap).then_some(()).ok_or_else(other);
         }
         let ours = self.connections.cluster().unwrap_or_default();
         Err(format!("found cluster {id}, expected {ours}"))

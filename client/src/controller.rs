@@ -73,11 +73,10 @@ impl QueryCall {
         }
         let bootstrapped = response.registry.as_ref().is_some_and(|registry| !registry.cluster.is_empty());
         if self.request.registry && !bootstrapped {
-            let reason = "the cluster is not bootstrapped yet: its controller has not started".to_owned();
+            let reason = "the cluster is not initialised yet; if it is new, run flotilla init".to_owned();
             return RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason };
         }
-        let cluster_check =
-            response.registry.as_ref().map_or(Ok(()), |it| context.check_cluster(&it.cluster));
+        let cluster_check = response.registry.as_ref().map_or(Ok(()), |it| context.check_cluster(it));
         match cluster_check {
             Ok(()) => RetryDecision::Done(response),
             Err(detail) => RetryDecision::Failed(EndpointError::unsent(

@@ -21,6 +21,8 @@ pub(crate) enum RetryDecision<T> {
     WrongGroup { hint: Hint, config: u64, reason: String },
     /// The request cannot be served yet. If `try_other_replica` is set, the cached leader is cleared.
     RetryLater { after: Duration, try_other_replica: bool, reason: String },
+    /// The group is in a freeze that is meant to be short, and did not apply this attempt.
+    Frozen { after: Duration, gid: u64, message: String },
     /// The node replied, but the reply does not say whether the request was applied, for example after a
     /// server-side timeout.
     Unknown { reason: String },
@@ -50,6 +52,7 @@ impl<T> RetryDecision<T> {
             Self::RetryLater { after, try_other_replica, reason } => {
                 RetryDecision::RetryLater { after, try_other_replica, reason }
             }
+            Self::Frozen { after, gid, message } => RetryDecision::Frozen { after, gid, message },
             Self::Unknown { reason } => RetryDecision::Unknown { reason },
             Self::Failed(failure) => RetryDecision::Failed(failure),
         }
@@ -74,6 +77,11 @@ pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
             after: Duration::from_millis(reply.retry_after_ms),
             try_other_replica: reply.code() == Code::NotReady,
             reason,
+        },
+        Code::ReadOnly if reply.retry_after_ms > 0 => RetryDecision::Frozen {
+            after: Duration::from_millis(reply.retry_after_ms),
+            gid: reply.gid,
+            message: reason,
         },
         Code::Timeout => RetryDecision::Unknown { reason },
         Code::Unspecified => RetryDecision::unknown_code(reply.code),

@@ -4,7 +4,9 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
+use flotilla_env::connections::is_misdirected;
 use flotilla_env::net::is_connection_refused;
+use flotilla_proto::identity::is_protocol_refusal;
 use tonic::Status;
 
 /// The category of an [`EndpointError`].
@@ -18,6 +20,8 @@ pub enum EndpointErrorKind {
     TimedOut,
     /// The endpoint is a node of a different cluster.
     WrongCluster,
+    /// The endpoint is a node with another protocol version.
+    Incompatible,
     /// The endpoint is not a Flotilla node.
     NotFlotilla,
     /// The node is overloaded and rejected the request.
@@ -87,6 +91,10 @@ impl EndpointError {
         match status.code() {
             tonic::Code::FailedPrecondition if status.message().contains("wrong cluster") => {
                 Self::unsent(endpoint, EndpointErrorKind::WrongCluster, status.message())
+            }
+            _ if is_misdirected(status) => Self::unsent(endpoint, EndpointErrorKind::Unreachable, detail),
+            tonic::Code::FailedPrecondition if is_protocol_refusal(status.message()) => {
+                Self::unsent(endpoint, EndpointErrorKind::Incompatible, status.message())
             }
             tonic::Code::Unimplemented => Self::unsent(endpoint, EndpointErrorKind::NotFlotilla, detail),
             // A status without a source comes from the node, not from the transport, so the node rejected the

@@ -71,14 +71,17 @@ pub enum ClientError {
     },
     /// No node responded before the timeout. Nothing was changed.
     #[error(
-        "no node responded within {} ({}): check the endpoints and that the cluster is running",
-        format_elapsed(*after), EndpointErrorList(tried)
+        "no node responded within {} ({}): {}",
+        format_elapsed(*after), EndpointErrorList(tried), unreachable_advice(answering_endpoint.as_deref())
     )]
     Unreachable {
         /// The time spent on all attempts.
         after: Duration,
         /// The last failure of each endpoint that was tried.
         tried: Vec<EndpointError>,
+        /// One of the client's endpoints that did respond, if only the addresses that the nodes advertise are
+        /// unreachable. That is typical of NAT and port forwarding.
+        answering_endpoint: Option<String>,
     },
     /// The endpoint is a node of a different cluster. Nothing was changed.
     #[error("{endpoint} belongs to another cluster ({detail}): check the endpoints and the cluster id")]
@@ -86,6 +89,14 @@ pub enum ClientError {
         /// The endpoint's address.
         endpoint: String,
         /// A message that names the cluster ids.
+        detail: String,
+    },
+    /// The endpoint is a node with another protocol version than this client. Nothing was changed.
+    #[error("{endpoint} runs an incompatible version of Flotilla: {detail}")]
+    Incompatible {
+        /// The endpoint's address.
+        endpoint: String,
+        /// The node's message, which names both versions and the side to upgrade.
         detail: String,
     },
     /// The endpoint is not a Flotilla node. Nothing was changed.
@@ -99,6 +110,18 @@ pub enum ClientError {
     /// The [`Environment`](crate::Environment) that the client runs in was shut down. Nothing was changed.
     #[error("the client was stopped")]
     Stopped,
+}
+
+/// Returns the next step for [`ClientError::Unreachable`].
+pub(crate) fn unreachable_advice(answering_endpoint: Option<&str>) -> String {
+    let Some(endpoint) = answering_endpoint else {
+        return "check the endpoints and that the cluster is running".to_owned();
+    };
+    format!(
+        "the endpoint {endpoint} answered, but the addresses that the nodes advertise did not. A client \
+         connects to each node at its advertised address, so if those nodes are running, set their \
+         --advertise to addresses that this client can reach, or run the client in their network"
+    )
 }
 
 /// Formats an elapsed time for an error message: `40 ms` below one second, and otherwise `2.5 s`.
@@ -126,6 +149,8 @@ pub enum ErrorKind {
     Unreachable,
     /// [`ClientError::WrongCluster`].
     WrongCluster,
+    /// [`ClientError::Incompatible`].
+    Incompatible,
     /// [`ClientError::NotFlotilla`].
     NotFlotilla,
     /// [`ClientError::Stopped`].
@@ -143,6 +168,7 @@ impl ClientError {
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Unreachable { .. } => ErrorKind::Unreachable,
             Self::WrongCluster { .. } => ErrorKind::WrongCluster,
+            Self::Incompatible { .. } => ErrorKind::Incompatible,
             Self::NotFlotilla { .. } => ErrorKind::NotFlotilla,
             Self::Stopped => ErrorKind::Stopped,
         }
@@ -151,12 +177,12 @@ impl ClientError {
     /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
     /// useful.
     ///
-    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`]
-    /// refusal.
+    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`] or
+    /// [`Code::DiskFull`] refusal.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Timeout { .. } | Self::Unreachable { .. } => true,
-            Self::Refused { code, .. } => *code == Code::ReadOnly,
+            Self::Refused { code, .. } => matches!(code, Code::ReadOnly | Code::DiskFull),
             _ => false,
         }
     }

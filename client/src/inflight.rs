@@ -20,6 +20,19 @@ const MESSAGE_COMMANDS_MAX: usize = 256;
 /// one keeps the message below the gRPC size limit.
 const MESSAGE_FULL_BYTES: usize = 1024 * 1024;
 
+/// The least that each operation of an atomic batch counts towards `MESSAGE_FULL_BYTES`. It keeps a message
+/// of many tiny operations below the node's limit on the number of fields in a request.
+const BATCH_OP_BYTES_MIN: usize = 128;
+
+/// Returns how much `command` counts towards `MESSAGE_FULL_BYTES`.
+fn message_bytes(command: &CommandRequest) -> usize {
+    let ops = match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
+        Some(flotilla_proto::kv_v1::op::Kind::Batch(batch)) => batch.ops.len(),
+        _ => 0,
+    };
+    command.encoded_len().max(ops * BATCH_OP_BYTES_MIN)
+}
+
 /// An operation queued for the stream worker.
 pub(crate) struct QueuedCommand {
     pub command: CommandRequest,
@@ -88,7 +101,7 @@ impl InFlight {
         let tag = self.next_tag;
         self.next_tag += 1;
         self.pending.insert(tag, PendingCommand { gid: command.gid, enqueued_at, deadline, reply });
-        self.batch_bytes += command.encoded_len();
+        self.batch_bytes += message_bytes(&command);
         self.batch.push(TaggedCommand { tag, command: Some(command) });
     }
 
@@ -154,6 +167,6 @@ impl InFlight {
     fn prune_batch(&mut self) {
         self.batch.retain(|tagged| self.pending.contains_key(&tagged.tag));
         self.batch_bytes =
-            self.batch.iter().filter_map(|tagged| tagged.command.as_ref()).map(Message::encoded_len).sum();
+            self.batch.iter().filter_map(|tagged| tagged.command.as_ref()).map(message_bytes).sum();
     }
 }

@@ -1,5 +1,7 @@
 //! The [`RetryableRequest`] for a single key-value operation or batch.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
 
@@ -17,6 +19,8 @@ pub(crate) struct CommandCall<'a> {
     pub id: Option<WriteId>,
     pub consistency: Consistency,
     pub clock: &'a SessionClock,
+    /// The shard's time in the latest reply, or 0 if that had none.
+    pub shard_time_ms: AtomicU64,
 }
 
 impl RetryableRequest for CommandCall<'_> {
@@ -65,6 +69,7 @@ impl CommandCall<'_> {
         if self.id.is_none() {
             return;
         }
+        self.shard_time_ms.store(reply.time_ms, Ordering::Relaxed);
         match reply.code() {
             Code::SessionExpired => self.clock.set(reply.time_ms),
             Code::Ok | Code::NoKey | Code::CompareFailed | Code::Invalid => self.clock.observe(reply.time_ms),

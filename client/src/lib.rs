@@ -111,6 +111,7 @@
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `watch` keeps the first two
 //!   current. `failover` finds the successor of an unresponsive leader.
+//! * `discovery` checks the endpoints when the client connects.
 //! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
@@ -124,7 +125,9 @@ mod concurrency_limits;
 mod connections;
 mod context;
 mod controller;
+mod copies;
 mod decision;
+mod discovery;
 mod endpoint_error;
 mod error;
 mod failover;
@@ -133,6 +136,7 @@ mod kv_request;
 mod lanes;
 mod lock;
 mod options;
+mod reset_clock;
 mod retry;
 mod retry_loop;
 mod scan;
@@ -146,6 +150,7 @@ mod watch;
 pub use admin::{Admin, AdminResult, ConfigQueryResult, LockGrant};
 pub use batch::{Batch, BatchResult, OpResult};
 pub use client::Client;
+pub use discovery::{Discovery, discover, ensure_same_cluster};
 pub use endpoint_error::{EndpointError, EndpointErrorKind};
 pub use error::{ClientError, ErrorKind};
 pub use flotilla_env::Environment;
@@ -158,7 +163,8 @@ pub use flotilla_proto::kv_v1::{Code, Op};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
-pub use scan::{Scan, ScanOptions, ScanRange};
+pub use reset_clock::ClockReset;
+pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;
 pub use values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};

@@ -1,10 +1,12 @@
 //! Ordered scans across all shards.
 //!
 //! Keys are distributed over shards by hash, so a scan is a k-way merge. It buffers the next rows of every
-//! shard and repeatedly emits the smallest key. Each fetch from a shard is a separate linearizable read.
+//! shard and repeatedly emits the smallest key. Each fetch from a shard is a separate linearizable read,
+//! unless the scan is stale ([`crate::copies`]).
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Consistency, ScanRequest, ScanResponse};
 use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
@@ -14,12 +16,13 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::context::ClientContext;
+use crate::copies::{self, ShardCopy};
 use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
-use crate::retry_loop::{RetryableRequest, call_with_retry};
+use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 
@@ -29,6 +32,22 @@ const CONCURRENT_READS_MAX: usize = 32;
 const SHARD_ROWS_MIN: usize = 16;
 /// The size at which a page is cut off. A page must fit in memory and arrive within one timeout.
 const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
+
+/// How often a stale scan looks for a shard's best copy and fails to read it before it gives the shard up.
+const STALE_ATTEMPTS_MAX: u32 = 4;
+/// The delay between those attempts.
+const STALE_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// A key returned by [`Scan::next_page_with_expiry`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ScannedKey {
+    /// The key.
+    pub key: Bytes,
+    /// The key's value and version.
+    pub found: VersionedValue,
+    /// When the key expires, in milliseconds since the Unix epoch, or `None` if it has no TTL.
+    pub expires_at_ms: Option<u64>,
+}
 
 /// The keys to scan. A prefix or bound may be up to 4 KiB.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,11 +75,15 @@ pub struct ScanOptions {
     pub keys_only: bool,
     /// The maximum number of rows in the whole scan. The default, `None`, means no limit.
     pub limit: Option<usize>,
+    /// Whether to read each shard from its newest reachable replica, which needs no quorum in any group or in
+    /// the controller. The rows may be arbitrarily old. A shard without a reachable replica is skipped after
+    /// the client's timeout, so check [`Scan::missing_shards`] at the end. Default: false.
+    pub stale: bool,
 }
 
 impl Default for ScanOptions {
     fn default() -> Self {
-        Self { page: 1000, keys_only: false, limit: None }
+        Self { page: 1000, keys_only: false, limit: None, stale: false }
     }
 }
 
@@ -84,15 +107,18 @@ pub struct Scan {
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
     /// The partially built next page. It is stored here so that no rows are lost if `next_page` fails or is
     /// cancelled.
-    page: Vec<(Bytes, VersionedValue)>,
+    page: Vec<ScannedKey>,
     page_bytes: usize,
+    missing_shards: Vec<ShardId>,
 }
 
 /// The rows fetched from one shard and not yet merged.
 #[derive(Debug)]
 struct ShardBuffer {
     shard: ShardId,
-    rows: VecDeque<(Bytes, VersionedValue)>,
+    rows: VecDeque<ScannedKey>,
+    /// The replica that a stale scan reads from, until a read fails.
+    copy: Option<ShardCopy>,
     /// The cursor for the next fetch. It is empty before the first fetch.
     cursor: Bytes,
     exhausted: bool,
@@ -104,6 +130,7 @@ impl Scan {
         let buffer = |shard| ShardBuffer {
             shard: ShardId(shard),
             rows: VecDeque::new(),
+            copy: None,
             cursor: Bytes::new(),
             exhausted: false,
         };
@@ -116,6 +143,7 @@ impl Scan {
             heads: BinaryHeap::new(),
             page: Vec::new(),
             page_bytes: 0,
+            missing_shards: Vec::new(),
         }
     }
 
@@ -127,8 +155,24 @@ impl Scan {
     /// # Errors
     /// * [`ClientError::Invalid`] if the page size is out of range, or a bound is longer than 4 KiB.
     /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if any shard that must be read is
-    ///   unavailable for the whole timeout.
+    ///   unavailable for the whole timeout. A stale scan skips such a shard instead, and the timeout applies
+    ///   to each of its steps.
     pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, VersionedValue)>>, ClientError> {
+        let page = self.next_page_with_expiry().await?;
+        Ok(page.map(|page| page.into_iter().map(|row| (row.key, row.found)).collect()))
+    }
+
+    /// Returns the shards, in ascending order, that a stale scan has given up so far. Some or all of their
+    /// keys are missing from the scan. A linearizable scan never skips a shard.
+    pub fn missing_shards(&self) -> &[ShardId] {
+        &self.missing_shards
+    }
+
+    /// Like [`Scan::next_page`], but also returns when each key expires.
+    ///
+    /// # Errors
+    /// The same as [`Scan::next_page`].
+    pub async fn next_page_with_expiry(&mut self) -> Result<Option<Vec<ScannedKey>>, ClientError> {
         self.validate()?;
         let deadline = self.client.deadline();
         while self.page_has_capacity() {
@@ -173,7 +217,7 @@ impl Scan {
             self.page_bytes += buffer.rows.front().map_or(0, row_bytes);
             self.page.extend(buffer.rows.pop_front());
             match buffer.rows.front() {
-                Some((key, _)) => self.heads.push(Reverse((key.clone(), index))),
+                Some(row) => self.heads.push(Reverse((row.key.clone(), index))),
                 None if buffer.exhausted => {}
                 // This shard's next key may be the smallest, so refill before merging further.
                 None => return true,
@@ -192,6 +236,10 @@ impl Scan {
             !buffer.exhausted && buffer.rows.len() <= rows / 4 && is_short()
         };
         let due: Vec<usize> = (0..self.buffers.len()).filter(|index| is_low(&self.buffers[*index])).collect();
+        if self.options.stale {
+            Box::pin(self.refill_stale(due, rows)).await;
+            return Ok(());
+        }
         let this = &*self;
         let pages = due.into_iter().map(|index| async move {
             let page = this.fetch_page(&this.buffers[index], rows, deadline).await?;
@@ -206,10 +254,82 @@ impl Scan {
         Ok(())
     }
 
-    fn store_page(&mut self, index: usize, rows: Vec<(Bytes, VersionedValue)>, cursor: Bytes) {
+    /// Refills the buffers with the indexes `due` from the best copies of their shards, or gives the shards
+    /// up.
+    async fn refill_stale(&mut self, mut due: Vec<usize>, rows: usize) {
+        for attempt in 1..=STALE_ATTEMPTS_MAX {
+            self.locate_copies(&due).await;
+            let this = &*self;
+            let pages = due.into_iter().filter(|index| !this.buffers[*index].exhausted);
+            let pages: Vec<_> = pages
+                .map(|index| async move { (index, this.fetch_stale_page(&this.buffers[index], rows).await) })
+                .collect();
+            let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).collect().await;
+            due = Vec::new();
+            for (index, page) in pages {
+                match page {
+                    Some((rows, cursor)) => self.store_page(index, rows, cursor),
+                    None if attempt == STALE_ATTEMPTS_MAX => self.give_up(index),
+                    None => {
+                        self.buffers[index].copy = None;
+                        due.push(index);
+                    }
+                }
+            }
+            if due.is_empty() {
+                return;
+            }
+            tokio::time::sleep(STALE_RETRY_DELAY).await;
+        }
+    }
+
+    /// Chooses a copy for each of the buffers `due` that has none, or gives its shard up.
+    async fn locate_copies(&mut self, due: &[usize]) {
+        let due: Vec<usize> =
+            due.iter().copied().filter(|index| self.buffers[*index].copy.is_none()).collect();
+        if due.is_empty() {
+            return;
+        }
+        let shards: Vec<ShardId> = due.iter().map(|index| self.buffers[*index].shard).collect();
+        let mut found = copies::locate(self.client.context(), &shards, self.client.deadline()).await;
+        for (index, shard) in due.into_iter().zip(shards) {
+            match found.remove(&shard) {
+                Some(copy) => self.buffers[index].copy = Some(copy),
+                None => self.give_up(index),
+            }
+        }
+    }
+
+    fn give_up(&mut self, index: usize) {
         let buffer = &mut self.buffers[index];
-        if let (true, Some((key, _))) = (buffer.rows.is_empty(), rows.first()) {
-            self.heads.push(Reverse((key.clone(), index)));
+        buffer.exhausted = true;
+        let at = self.missing_shards.partition_point(|shard| *shard < buffer.shard);
+        self.missing_shards.insert(at, buffer.shard);
+    }
+
+    /// Like [`Self::fetch_page`], but makes one attempt at the buffer's copy. Returns `None` if that fails.
+    async fn fetch_stale_page(&self, buffer: &ShardBuffer, rows: usize) -> Option<(Vec<ScannedKey>, Bytes)> {
+        let (ShardCopy { gid, address, .. }, context) = (buffer.copy.clone()?, self.client.context());
+        let consistency = Consistency::Stale.into();
+        let mut request =
+            ScanRequest { gid, consistency, include_sealed: true, ..self.request(buffer, rows) };
+        let mut kv = context.connections.kv(&address).ok()?;
+        loop {
+            let deadline = self.client.deadline();
+            let target = AttemptTarget { gid, address: address.clone(), deadline, maybe_duplicate: false };
+            let call = kv.scan(context.connections.request(request.clone(), target.remaining()));
+            let response = rpc(&target, call).await.ok().filter(|response| response.refusal.is_none())?;
+            if !response.rows.is_empty() || response.cursor.is_empty() {
+                return Some((to_versioned_rows(gid, response.config, response.rows), response.cursor));
+            }
+            request.cursor = response.cursor;
+        }
+    }
+
+    fn store_page(&mut self, index: usize, rows: Vec<ScannedKey>, cursor: Bytes) {
+        let buffer = &mut self.buffers[index];
+        if let (true, Some(row)) = (buffer.rows.is_empty(), rows.first()) {
+            self.heads.push(Reverse((row.key.clone(), index)));
         }
         buffer.rows.extend(rows);
         buffer.exhausted = cursor.is_empty();
@@ -222,7 +342,7 @@ impl Scan {
         buffer: &ShardBuffer,
         rows: usize,
         deadline: Instant,
-    ) -> Result<(Vec<(Bytes, VersionedValue)>, Bytes), ClientError> {
+    ) -> Result<(Vec<ScannedKey>, Bytes), ClientError> {
         let limits = self.client.group_limits(buffer.shard);
         let _permit = self.client.acquire_call_permit(&limits, deadline).await?;
         let mut page = ScanPageCall { request: self.request(buffer, rows), shard: buffer.shard };
@@ -253,6 +373,7 @@ impl Scan {
             cursor: buffer.cursor.clone(),
             consistency: Consistency::Linearizable.into(),
             timeout_ms: 0,
+            include_sealed: false,
         }
     }
 }
@@ -264,17 +385,15 @@ impl ShardBuffer {
     }
 }
 
-fn row_bytes((key, found): &(Bytes, VersionedValue)) -> usize {
-    key.len() + found.value.len()
+fn row_bytes(row: &ScannedKey) -> usize {
+    row.key.len() + row.found.value.len()
 }
 
-fn to_versioned_rows(
-    gid: u64,
-    config: u64,
-    rows: Vec<flotilla_proto::kv_v1::ScanRow>,
-) -> Vec<(Bytes, VersionedValue)> {
-    let versioned = |row: flotilla_proto::kv_v1::ScanRow| {
-        (row.key, VersionedValue { value: row.value, version: row.version, config, gid })
+fn to_versioned_rows(gid: u64, config: u64, rows: Vec<flotilla_proto::kv_v1::ScanRow>) -> Vec<ScannedKey> {
+    let versioned = |row: flotilla_proto::kv_v1::ScanRow| ScannedKey {
+        key: row.key,
+        found: VersionedValue { value: row.value, version: row.version, config, gid },
+        expires_at_ms: (row.expires_at_ms != 0).then_some(row.expires_at_ms),
     };
     rows.into_iter().map(versioned).collect()
 }

@@ -17,9 +17,9 @@ use crate::retry::AttemptTarget;
 use crate::retry_loop::rpc;
 
 /// The maximum number of nodes that are queried concurrently.
-const CONCURRENT_NODES_MAX: usize = 64;
+pub(crate) const CONCURRENT_NODES_MAX: usize = 64;
 /// The timeout of a status request, unless the client's timeout is shorter.
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The status of the cluster, returned by [`Client::status`].
 #[derive(Clone, Debug)]
@@ -93,7 +93,7 @@ pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
     ClusterStatus { cluster: client.cluster(), config: view.config, registry: view.registry, nodes }
 }
 
-async fn fetch_node_status(
+pub(crate) async fn fetch_node_status(
     context: &ClientContext,
     target: &AttemptTarget,
 ) -> Result<GetStatusResponse, EndpointError> {

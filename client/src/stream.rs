@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use flotilla_env::connections::NODE_METADATA;
 use flotilla_proto::kv_v1::{CommandRequest, CommandStreamRequest, CommandStreamResponse, Reply};
 use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, StreamExt};
@@ -109,6 +110,17 @@ impl StreamWorker {
         }
     }
 
+    /// Returns the request that opens a stream. It names the expected node, so that any other node refuses
+    /// the stream, even one that does not know whose address this is.
+    fn request<T>(&self, body: T) -> tonic::Request<T> {
+        let mut request = self.context.connections.streaming_request(body);
+        let registry = self.context.topology.view().registry;
+        if let Some(record) = registry.nodes.iter().find(|record| *record.address == *self.address) {
+            request.metadata_mut().insert(NODE_METADATA, record.node.into());
+        }
+        request
+    }
+
     /// Runs one stream until it fails. Returns the failure and whether any message was passed to HTTP/2.
     async fn run_stream(&mut self, in_flight: &mut InFlight) -> (Status, bool) {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
@@ -116,7 +128,7 @@ impl StreamWorker {
         let sent_flag = sent.clone();
         let body = ReceiverStream::new(body).inspect(move |_| sent_flag.store(true, Ordering::Relaxed));
         let mut client = self.client.clone();
-        let mut opening = pin!(client.command_stream(self.context.connections.streaming_request(body)));
+        let mut opening = pin!(client.command_stream(self.request(body)));
         let mut replies: Option<Streaming<CommandStreamResponse>> = None;
         let mut check = tokio::time::interval(SILENCE_CHECK_INTERVAL);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -65,6 +65,8 @@ struct RoutingCache {
     /// because it is moving.
     owner_overrides: BTreeMap<u32, u64>,
     controllers: Vec<Arc<str>>,
+    /// An endpoint that has answered a call to the controller and has not failed since.
+    answering_endpoint: Option<Arc<str>>,
     old_configs: BTreeMap<u64, Arc<ShardConfig>>,
 }
 
@@ -145,6 +147,21 @@ impl TopologyCache {
         if leaders.get(&gid) == Some(address) {
             leaders.remove(&gid);
         }
+    }
+
+    /// Records whether `address` has answered or failed, if it is one of the endpoints.
+    pub fn record_answer(&self, address: &Arc<str>, answered: bool) {
+        let answering = &mut self.cache.lock().answering_endpoint;
+        if answered && self.endpoints.contains(address) {
+            *answering = Some(address.clone());
+        } else if answering.as_ref() == Some(address) {
+            *answering = None;
+        }
+    }
+
+    /// Returns an endpoint whose latest call was answered.
+    pub fn answering_endpoint(&self) -> Option<Arc<str>> {
+        self.cache.lock().answering_endpoint.clone()
     }
 
     /// Caches the controller addresses from a leader hint.

@@ -16,6 +16,15 @@ pub enum NodeError {
     /// The data directory or a replica in it cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The process's limit on open files is too low.
+    #[error(transparent)]
+    OpenFiles(#[from] crate::limits::OpenFilesError),
+    /// A task that must run for as long as the node does has ended.
+    #[error("{task} has ended, and the node cannot work without it: restart the node")]
+    TaskEnded {
+        /// The task's name, such as "the replica manager".
+        task: &'static str,
+    },
     /// A listener cannot be bound, or has failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -25,21 +34,31 @@ pub enum NodeError {
         /// The controller's reason.
         message: String,
     },
-    /// The node was asked to bootstrap a cluster that already exists. The registry has another disk id for
-    /// the node, or does not list it as an initial member of the controller group, for example because its
-    /// replica was removed.
+    /// The data directory must not be used: its node was removed or replaced, or it is a copy.
+    #[error("{reason}")]
+    Fenced {
+        /// The cause and the next step.
+        reason: String,
+    },
+    /// The controller nodes belong to another bootstrap of the same cluster id.
     #[error(
-        "cluster {cluster} already exists (reported by {address}), and node {node} was registered with \
-         another disk or is no longer an initial member of the controller group: start it without \
-         --bootstrap to join the existing cluster"
+        "the controller nodes at {peers} have this cluster's id but were created by another flotilla init, \
+         and two bootstraps never mix; this node's data is left in place; to keep that data, stop those \
+         nodes and see flotilla recover; to join them instead, start this node with an empty data directory"
     )]
-    AlreadyBootstrapped {
-        /// The cluster id.
-        cluster: String,
-        /// The address of the controller node that reported the existing cluster.
-        address: String,
-        /// This node's id.
-        node: u64,
+    OtherBootstrap {
+        /// The addresses of those nodes.
+        peers: String,
+    },
+    /// The file with the bootstrap id is damaged, or is missing although the node has replicas.
+    #[error(
+        "{} is missing or corrupt, so the node cannot tell which cluster its replicas belong to; once the \
+         other nodes are healthy, start this node with an empty data directory",
+        path.display()
+    )]
+    BootstrapFileCorrupt {
+        /// The file.
+        path: PathBuf,
     },
     /// A file in the data directory cannot be read or written.
     #[error("cannot {operation} {}", path.display())]

@@ -28,9 +28,12 @@
 //! | `kv` | clients' reads and writes |
 //! | `controller` | the controller's service and client, the topology cache, bootstrap and registration |
 //! | `replica` | opens and removes replicas, changes Raft membership, runs the reconciler |
+//! | `disk` | watches the free space, reclaims the space of deleted data, scrubs |
 //! | `shard_move` | moves shards between groups |
 //! | `scheduler` | on the controller's leader: repairs groups and balances replicas, leaders and shards |
+//! | `clock` | reports clock excursions and resets the shards' time |
 //! | `cloud_migration` | dumps the cluster to an object store, and restores it |
+//! | [`recovery`] | recovers from a lost quorum |
 //!
 //! [`Node`] creates all of them and gives each service or task the handles that it needs. There is no shared
 //! context object.
@@ -39,12 +42,16 @@
 //! randomness, tasks and the network come from the [`Environment`](flotilla_env::Environment). Every queue
 //! and every wait is bounded.
 
+mod clock;
 mod cloud_migration;
 mod controller;
+mod disk;
 mod error;
 mod kv;
+mod limits;
 mod node;
 mod options;
+pub mod recovery;
 mod replica;
 mod scheduler;
 mod server;
@@ -54,10 +61,14 @@ mod tests;
 
 pub use controller::topology::{TopologySnapshot, decode as decode_topology, encode as encode_topology};
 pub use error::{NodeError, error_chain};
+pub use limits::{
+    MEMORY_LIMIT_BYTES_MIN, MemoryLimit, OpenFilesError, by_name as budgets, detect_memory_limit,
+};
 pub use node::Node;
 pub use options::{NodeOptions, NodeSettings, OptionsError};
 pub use replica::Replicas;
 pub use server::health::READY_LAG_MAX;
+pub use server::http::DROPPED_LOG_LINES;
 
 /// The backoff between attempts of a node's background work.
 const BACKOFF: flotilla_env::Backoff =

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
+use flotilla_env::quota::NodeQuota;
 use flotilla_env::{Environment, Spawner};
+use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
 use flotilla_types::GroupId;
@@ -21,7 +23,9 @@ use tonic::service::Routes;
 use tracing::info;
 
 use self::wiring::Wiring;
+use crate::controller::bootstrap::BootstrapHandler;
 use crate::error::NodeError;
+use crate::limits::{self, Budgets};
 use crate::options::NodeOptions;
 use crate::replica::Replicas;
 use crate::scheduler::heartbeat::HeartbeatSender;
@@ -42,6 +46,7 @@ pub struct Node {
     replicas: Replicas,
     status: NodeStatus,
     heartbeat: HeartbeatSender,
+    bootstrap: BootstrapHandler,
     local_addr: SocketAddr,
     stop_serving: CancellationToken,
     server_task: JoinHandle<()>,
@@ -64,13 +69,15 @@ impl Node {
     /// # Errors
     /// Returns [`NodeError::Options`] for an invalid option, [`NodeError::Network`] if a port cannot be
     /// bound, [`NodeError::Store`] or [`NodeError::File`] if the data directory cannot be used, and
-    /// [`NodeError::AlreadyBootstrapped`] if a node that was wiped, or removed from the controller group,
-    /// tries to bootstrap the cluster again.
+    /// [`NodeError::Fenced`] if it belongs to a removed or replaced node or is a copy of a running node's.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
+        let budgets = Budgets::new(&options.settings);
         let rocks = RocksOptions {
-            cache_bytes: options.settings.block_cache_bytes,
+            cache_bytes: budgets.block_cache_bytes,
+            write_buffer_bytes: budgets.write_buffer_bytes,
+            log_buffer_bytes: budgets.log_buffer_bytes,
+            open_files: limits::database_open_files(options.settings.open_files_limit),
             unsafe_no_fsync: options.settings.unsafe_no_fsync,
-            ..RocksOptions::default()
         };
         Self::start_on(options, env, Arc::new(RocksDisk::new(&rocks)), LogWriterMode::Thread)
     }
@@ -95,16 +102,23 @@ impl Node {
         writer_mode: LogWriterMode,
     ) -> Result<Self, NodeError> {
         options.validate()?;
-        let listener = env.network.listen(options.listen).await?;
+        let replicas = Store::count_replica_dirs(&*disk, &options.dir);
+        limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
+        let mut listener = env.network.listen(options.listen).await?;
+        listener.set_quota(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
         let local_addr = listener.address();
         let (dir, cluster, node) = (options.dir.clone(), options.cluster, options.node);
-        let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node }, &env)?;
+        let space_limits = Some(flotilla_raft_store::SpaceLimits {
+            reserve_bytes: options.settings.disk_reserve_bytes,
+            free_bytes_min: options.settings.disk_free_bytes_min,
+        });
+        let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
         let spawner = env.spawner.clone();
         let wiring = Wiring::new(options, env, store.clone(), local_addr)?;
         let (fatal_sender, fatal) = watch::channel(None);
         let stop_serving = spawner.token().child_token();
-        // Serve first: nodes that bootstrap together query each other, so a bound port must answer.
-        let routes = wiring.services().into_routes(cluster);
+        // Serve first: the check for a copied data directory may call this node itself.
+        let routes = wiring.services().into_routes();
         let server_task = serve(listener, routes, stop_serving.clone(), fatal_sender.clone());
         let node = Self {
             _tasks: spawner.token().clone().drop_guard(),
@@ -113,6 +127,7 @@ impl Node {
             replicas: wiring.replicas.clone(),
             status: wiring.status.clone(),
             heartbeat: wiring.heartbeat(),
+            bootstrap: wiring.bootstrap(),
             local_addr,
             stop_serving,
             server_task,
@@ -122,7 +137,7 @@ impl Node {
             #[cfg(test)]
             restorer: wiring.restorer(),
         };
-        match wiring.start(fatal_sender).await {
+        match wiring.start(local_addr, fatal_sender).await {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The process must not exit with RocksDB open, or its threads would use freed state.
@@ -132,13 +147,22 @@ impl Node {
         }
     }
 
+    /// Creates the cluster with `shards` shards, as `flotilla init` does.
+    ///
+    /// # Errors
+    /// Fails with the codes that `bootstrap.proto` lists for `Init`.
+    pub fn init(&self, shards: u32) -> BoxFuture<'static, Result<InitResponse, tonic::Status>> {
+        let bootstrap = self.bootstrap.clone();
+        Box::pin(async move { bootstrap.create(shards).await })
+    }
+
     /// Returns the address of the gRPC listener, with the port that was actually bound.
     pub fn address(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Resolves when the node cannot continue: the controller rejected it, its listener or its Raft log
-    /// failed, or all of its replicas stopped.
+    /// Resolves when the node cannot continue: the controller rejected it, its Raft log, a listener or
+    /// another essential task failed, or all of its replicas stopped.
     ///
     /// # Errors
     /// Returns [`NodeError::Fatal`] with the cause.
@@ -152,6 +176,12 @@ impl Node {
             }
         };
         error.map_or(Ok(()), |error| Err(NodeError::Fatal(error)))
+    }
+
+    /// Returns a function that identifies the write to the Raft log that is in progress, if any. While it
+    /// returns the same number, the disk has made no progress.
+    pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
+        self.store.log_write_in_flight()
     }
 
     /// Returns the replicas that the node hosts.
@@ -216,8 +246,11 @@ fn serve(
     fatal: FatalErrorSender,
 ) -> JoinHandle<()> {
     Process::current().spawn(async move {
-        if let Err(error) = listener.serve(routes, stop).await {
-            fatal.send_replace(Some(Arc::new(error.into())));
-        }
+        let error = match listener.serve(routes, stop.clone()).await {
+            Ok(()) if stop.is_cancelled() => return,
+            Ok(()) => NodeError::TaskEnded { task: "the gRPC server" },
+            Err(error) => error.into(),
+        };
+        fatal.send_replace(Some(Arc::new(error)));
     })
 }

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use flotilla_raft_store::GroupLimits;
 use flotilla_shardctrler::api::ClusterSettings;
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
+use flotilla_shardctrler::is_wildcard_address;
 use flotilla_shardkv::KvLimits;
-use flotilla_types::limits::{MESSAGE_BYTES_MAX, SHARDS_MAX};
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -26,13 +27,8 @@ pub struct NodeOptions {
     pub advertise: Option<String>,
     /// The HTTP listen address, for health, readiness, metrics and the REST API; `None` disables HTTP.
     pub http: Option<SocketAddr>,
-    /// The initial members of the controller and their addresses.
+    /// The nodes through which this node finds the controller, and on which `flotilla init` creates it.
     pub controllers: Vec<(NodeId, String)>,
-    /// Whether to create the cluster if it does not exist yet. The node must be in `controllers`. The option
-    /// has no effect when a member of the controller group restarts with its data intact.
-    pub bootstrap: bool,
-    /// The number of shards of the new cluster. Used only with `bootstrap`.
-    pub shards: u32,
     /// The failure domain, such as a rack; may be empty.
     pub zone: String,
     /// The tuning parameters.
@@ -46,12 +42,14 @@ pub(crate) struct NodeIdentity {
     pub node: NodeId,
     /// Changes when the data directory is wiped.
     pub disk: DiskId,
+    /// Changes with every start, and so tells this process from one on a copy of the data directory.
+    pub process: u64,
     /// The advertised address.
     pub address: String,
 }
 
-/// The tuning parameters of one node. Each, except `kv_limits`, has a flag, an environment variable and a
-/// settings-file key.
+/// The tuning parameters of one node. Each, except `kv_limits` and `open_files_limit`, has a flag, an
+/// environment variable and a settings-file key.
 ///
 /// The fields that [`NodeSettings::cluster_fallbacks`] returns are overridden by the cluster setting of the
 /// same name, if that is set.
@@ -95,10 +93,33 @@ pub struct NodeSettings {
     /// The time for which replica counts must be unbalanced before a replica is moved; 0 disables replica
     /// balancing. Used only while this node leads the controller.
     pub balance_replicas_after_ms: u64,
-    /// The size of the RocksDB block cache, which all replicas on the node share.
+    /// The memory that the node sizes its caches and queues for. With 0, `flotilla node` uses the limit of
+    /// its container or the memory of its host.
+    pub memory_limit_bytes: usize,
+    /// The process's limit on open files, or `None` if it has none.
+    #[serde(skip)]
+    pub open_files_limit: Option<u64>,
+    /// The size of the RocksDB block cache, which all replicas on the node share; 0 derives it from
+    /// `memory_limit_bytes`.
     pub block_cache_bytes: usize,
+    /// The disk space that is held back for restarts and compactions on a full disk. 0 is an eighth of the
+    /// file system, up to 128 MiB.
+    pub disk_reserve_bytes: u64,
+    /// The free disk space below which writes that add data are refused, until 1.5 times as much is free. 0
+    /// is a quarter of the file system, up to 1 GiB.
+    pub disk_free_bytes_min: u64,
+    /// The pause between two passes of the scrub; 0 disables the scrub.
+    pub scrub_interval_ms: u64,
+    /// The rate limit for the scrub; 0 is unlimited.
+    pub scrub_bytes_per_second: u64,
     /// The maximum number of client commands in flight on one `CommandStream`.
     pub stream_in_flight_max: usize,
+    /// The directories in which a `file://` target may lie. There are none by default, because any client can
+    /// name a target.
+    pub backup_dirs: Vec<PathBuf>,
+    /// The time after which an unfinished write to the Raft log ends the process: at least 1000, or 0 for
+    /// never. The program that runs the node enforces it, with [`crate::Node::log_write_in_flight`].
+    pub disk_stall_ms: u64,
     /// Whether to acknowledge writes without fsync, so that a power failure can lose them. For tests only.
     pub unsafe_no_fsync: bool,
     /// The limits of the shardkv state machine. They have no flag or settings-file key, because replicas with
@@ -125,8 +146,16 @@ impl Default for NodeSettings {
             replica_changes_max: 2,
             balance_leaders_after_ms: 10_000,
             balance_replicas_after_ms: 300_000,
-            block_cache_bytes: 256 * 1024 * 1024,
+            memory_limit_bytes: 0,
+            open_files_limit: None,
+            block_cache_bytes: 0,
+            disk_reserve_bytes: 0,
+            disk_free_bytes_min: 0,
+            scrub_interval_ms: 24 * 3_600_000,
+            scrub_bytes_per_second: 16 * 1024 * 1024,
             stream_in_flight_max: 4096,
+            backup_dirs: Vec::new(),
+            disk_stall_ms: 60_000,
             unsafe_no_fsync: false,
             kv_limits: KvLimits::default(),
         }
@@ -181,6 +210,8 @@ impl NodeSettings {
             (5..=10_000).contains(&s.heartbeat_ms),
             "must be from 5ms to 10s",
         )?;
+        let dirs_ok = s.backup_dirs.iter().all(|dir| dir.is_absolute());
+        check("backup_dirs", format!("{:?}", s.backup_dirs), dirs_ok, "must be absolute paths")?;
         check("linger_ms", s.linger_ms, s.linger_ms <= 100, "must be from 0 to 100ms")?;
         let min_ok = s.election_min_ms >= 2 * s.heartbeat_ms && s.election_min_ms <= 60_000;
         check(
@@ -208,9 +239,16 @@ impl NodeSettings {
         let lost_ok = s.node_lost_after_ms == 0 || s.node_lost_after_ms >= NODE_LOST_AFTER_MS_MIN;
         let problem = "must be at least 8s, or 0 to never replace nodes";
         check("node_lost_after_ms", s.node_lost_after_ms, lost_ok, problem)?;
+        let stall_ok = s.disk_stall_ms == 0 || s.disk_stall_ms >= 1000;
+        check("disk_stall_ms", s.disk_stall_ms, stall_ok, "must be at least 1s, or 0 to never exit")?;
         check("moves_max", s.moves_max, (1..=1024).contains(&s.moves_max), "must be from 1 to 1024")?;
-        let cache_ok = s.block_cache_bytes >= 1024 * 1024;
-        check("block_cache_bytes", s.block_cache_bytes, cache_ok, "must be at least 1MiB")?;
+        let (memory, cache) = (s.memory_limit_bytes, s.block_cache_bytes);
+        let memory_ok = memory == 0 || memory >= crate::limits::MEMORY_LIMIT_BYTES_MIN;
+        check("memory_limit_bytes", memory, memory_ok, "must be at least 256MiB, or 0 to detect it")?;
+        let cache_ok = cache == 0 || cache >= 1024 * 1024;
+        check("block_cache_bytes", cache, cache_ok, "must be at least 1MiB, or 0 to derive it")?;
+        let problem = format!("must be less than the memory limit, which is {memory} bytes");
+        check("block_cache_bytes", cache, memory == 0 || cache < memory, &problem)?;
         let stream_ok = (1..=65_536).contains(&s.stream_in_flight_max);
         check("stream_in_flight_max", s.stream_in_flight_max, stream_ok, "must be from 1 to 65536")
     }
@@ -231,16 +269,16 @@ impl NodeOptions {
         ids.dedup();
         let unique = ids.len() == self.controllers.len();
         check("controllers", format!("{:?}", self.controllers), unique, "must not list a node twice")?;
-        if self.bootstrap {
-            let shards_ok = (1..=SHARDS_MAX).contains(&self.shards);
-            check("shards", self.shards, shards_ok, "must be from 1 to 16384")?;
-            let listed = ids.contains(&self.node);
-            check(
-                "bootstrap",
-                self.node,
-                listed,
-                "only a node listed in controllers can create the cluster",
-            )?;
+        let (field, advertised) = match &self.advertise {
+            Some(address) => ("advertise", address.clone()),
+            None => ("listen", self.listen.to_string()),
+        };
+        let problem = "other nodes and clients cannot connect to a wildcard address; set --advertise to the \
+                       HOST:PORT at which they reach this node";
+        check(field, &advertised, !is_wildcard_address(&advertised), problem)?;
+        for (_, address) in &self.controllers {
+            let problem = "is a wildcard address; list each node in --controllers at its advertised address";
+            check("controllers", address, !is_wildcard_address(address), problem)?;
         }
         self.settings.validate()
     }

@@ -1,16 +1,24 @@
-//! A protobuf codec for tonic that reserves the buffer before it encodes a message.
+//! A protobuf codec for tonic that reserves the buffer before it encodes a message, and limits the number of
+//! fields in a request.
 //!
 //! tonic's own encoder grows the buffer on demand. A small field after megabytes of rows, such as a checksum,
 //! then doubles the buffer and copies all the rows.
+//!
+//! An empty element of a repeated field takes two bytes on the wire and a whole struct in memory, so a
+//! request within the size limit could decode to gigabytes before any handler counts its elements.
 
 use std::marker::PhantomData;
 
+use bytes::{Buf, Bytes};
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{Codec, EncodeBuf, Encoder};
-use tonic_prost::ProstDecoder;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`].
+/// The maximum number of fields in a request, at any depth. The largest that a node sends is a load report
+/// with four fields for each of 16,384 shards.
+const REQUEST_FIELDS_MAX: usize = 128 * 1024;
+
+/// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`] and [`Decoder`].
 pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for ReservingCodec<T, U> {
@@ -23,14 +31,61 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for ReservingCo
     type Encode = T;
     type Decode = U;
     type Encoder = Self;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = Self;
 
     fn encoder(&mut self) -> Self {
         Self::default()
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::default()
+    fn decoder(&mut self) -> Self {
+        Self::default()
+    }
+}
+
+impl<T, U: Message + Default> Decoder for ReservingCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        // Clients and servers share the codec, and only the name of a message tells its direction.
+        let is_response = std::any::type_name::<U>().ends_with("Response");
+        // A field takes two steps: its tag, and its value or length.
+        let steps = if is_response { usize::MAX } else { 2 * REQUEST_FIELDS_MAX + 1 };
+        let mut limited = StepLimit { buffer, steps };
+        match U::decode(&mut limited) {
+            _ if limited.steps == 0 => Err(Status::invalid_argument(format!(
+                "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
+            ))),
+            Ok(message) => Ok(Some(message)),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
+    }
+}
+
+/// A buffer that can be advanced only `steps` times. After that it shows an invalid varint in place of its
+/// contents, which makes prost stop at the next tag. prost has no such limit of its own.
+struct StepLimit<B> {
+    buffer: B,
+    steps: usize,
+}
+
+impl<B: Buf> Buf for StepLimit<B> {
+    fn remaining(&self) -> usize {
+        self.buffer.remaining()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        const INVALID: &[u8] = &[0xff; 4096];
+        if self.steps == 0 { &INVALID[..self.remaining().min(INVALID.len())] } else { self.buffer.chunk() }
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.steps = self.steps.saturating_sub(1);
+        self.buffer.advance(count);
+    }
+
+    fn copy_to_bytes(&mut self, len: usize) -> Bytes {
+        self.buffer.copy_to_bytes(len)
     }
 }
 

@@ -1,14 +1,35 @@
-//! The gRPC metadata that names a request's cluster and protocol version. Both are optional, and a node
-//! rejects a mismatch with `FAILED_PRECONDITION`.
+//! The gRPC metadata that names a request's cluster, bootstrap and protocol version. All are optional, and a
+//! node rejects a mismatch with `FAILED_PRECONDITION`.
 
 use std::cmp::Ordering;
 
 use flotilla_types::ClusterId;
-use tonic::Request;
 use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 
 /// The metadata key of the cluster id, whose value is 32 lowercase hex digits.
 pub const CLUSTER_METADATA: &str = "flotilla-cluster-id";
+
+/// The metadata key of the bootstrap id, whose value is the result of [`format_bootstrap_id`].
+pub const BOOTSTRAP_METADATA: &str = "flotilla-bootstrap-id";
+
+/// The start of the message with which a node rejects a request from another bootstrap.
+const OTHER_BOOTSTRAP: &str = "wrong cluster: the same cluster id, but created by another flotilla init";
+
+/// Formats a bootstrap id as 16 lowercase hex digits.
+pub fn format_bootstrap_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Returns the status with which a node of bootstrap `own` rejects a request from another one.
+pub fn other_bootstrap_status(own: u64) -> Status {
+    Status::failed_precondition(format!("{OTHER_BOOTSTRAP} (bootstrap {own:016x})"))
+}
+
+/// Returns whether `status` came from [`other_bootstrap_status`].
+pub fn is_other_bootstrap(status: &Status) -> bool {
+    status.message().starts_with(OTHER_BOOTSTRAP)
+}
 
 /// The metadata key of the protocol version. A request without it, such as one from grpcurl, is assumed to
 /// use the current version.
@@ -16,7 +37,7 @@ pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
 /// The protocol version of this build. It grows only when two builds would misread each other's messages; a
 /// new field that an older build may skip needs no new version.
-pub const PROTOCOL: u32 = 2;
+pub const PROTOCOL: u32 = 3;
 
 /// Checks the protocol version of a request.
 ///
@@ -34,6 +55,11 @@ pub fn check_protocol(found: u32) -> Result<(), String> {
              the request"
         )),
     }
+}
+
+/// Returns whether `message` comes from [`check_protocol`], of this build or another.
+pub fn is_protocol_refusal(message: &str) -> bool {
+    message.starts_with("protocol ") && message.contains(" than this node's, ")
 }
 
 /// Wraps `message` in a request with this build's protocol version and the id of `cluster`. With `None`, any

@@ -10,6 +10,8 @@
 //! | [`ctrl_v1`] | configs, the registry, administration and locks | clients, nodes |
 //! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
 //! | [`restore_v1`] | restoring a dump | clients, nodes |
+//! | [`bootstrap_v1`] | creating a cluster and identifying nodes | `flotilla init`, nodes |
+//! | [`recovery_v1`] | recovering from a lost quorum | operators, nodes |
 //! | [`freeze_v1`] | making a group read-only | nodes |
 //! | [`raft_v1`] | Raft | nodes |
 //!
@@ -36,6 +38,12 @@ pub mod kv_v1 {
     pub use flotilla_shardkv_api::*;
 }
 
+/// `BootstrapService`: creates a cluster and identifies nodes.
+pub mod bootstrap_v1 {
+    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    tonic::include_proto!("flotilla.bootstrap.v1");
+}
+
 /// `FreezeService`: makes groups read-only for a cloud migration.
 pub mod freeze_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
@@ -48,18 +56,27 @@ pub mod restore_v1 {
     tonic::include_proto!("flotilla.restore.v1");
 }
 
+/// `RecoveryService`: recovers from a lost quorum.
+pub mod recovery_v1 {
+    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    tonic::include_proto!("flotilla.recovery.v1");
+}
+
 /// `ShardCtrlerService`: the controller's API.
 pub mod ctrl_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.ctrl.v1");
     pub use flotilla_shardctrler_api::command::{
         CancelMove, ChangeReplicas, Configure, Drain, FinishReplicaChange, Join, Leave, Lock, Move, MoveMany,
-        NewGroup, Register, Report, Unlock,
+        NewGroup, Register, RemoveNode, Report, Unlock,
+    };
+    pub use flotilla_shardctrler_api::recovery::{
+        RecoveredGroup, Recovery, RecoveryAction, RecoveryPhase, RefillSource, ShardLosses,
     };
     pub use flotilla_shardctrler_api::settings;
     pub use flotilla_shardctrler_api::{
-        ChangeCause, ClusterSettings, Code, GroupRecord, GroupState, NodeRecord, Registry, Replica,
-        ReplicaChange, Response,
+        ChangeCause, ClusterSettings, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk,
+        Replica, ReplicaChange, Response,
     };
     pub use flotilla_types::ShardConfig;
 }
@@ -69,9 +86,9 @@ pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
     pub use flotilla_cloud_migration_api::{
-        Compensation, CompensationKind, DumpFile, FileMeta, FileStage, FreezeAck, FreezeUntil, Job, JobEvent,
-        JobFailure, JobFreeze, JobGroup, JobOptions, JobOwner, JobState, JobTarget, JobTotals,
-        MultipartUpload, UploadedPart,
+        BackupRecord, BackupSchedule, Backups, Compensation, CompensationKind, DumpFile, FileMeta, FileStage,
+        FreezeAck, FreezeUntil, Job, JobEvent, JobFailure, JobFreeze, JobGroup, JobOptions, JobOwner,
+        JobState, JobTarget, JobTotals, MultipartUpload, UploadedPart,
     };
 
     /// A response that may redirect the caller to the controller's leader.
@@ -90,6 +107,7 @@ pub mod migration_v1 {
         )*};
     }
     redirect!(ChangeResponse, FilesResponse, GetResponse, ListResponse, PartsResponse, PreflightResponse);
+    redirect!(GetBackupsResponse);
 }
 
 /// The encoded `FileDescriptorSet` of all `.proto` files, with their comments, for gRPC reflection.

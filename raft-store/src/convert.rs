@@ -199,7 +199,7 @@ pub(crate) fn append_reply_to_pb(result: &StreamAppendResult<C>, clock_ms: u64) 
             pb::append_reply::Result::HigherVote(vote_to_pb(higher))
         }
     };
-    pb::AppendReply { result: Some(result), clock_ms }
+    pb::AppendReply { result: Some(result), clock_ms, ..pb::AppendReply::default() }
 }
 
 pub(crate) fn append_reply_from_pb(reply: pb::AppendReply) -> Result<StreamAppendResult<C>, MalformedError> {

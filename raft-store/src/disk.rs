@@ -13,6 +13,7 @@ use crate::files::{FileSystem, OsFileSystem};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
 use crate::log::sideload::SideloadDir;
+use crate::open_files::OpenFiles;
 use crate::state::engine::DataEngine;
 use crate::state::rocks::RocksDataEngine;
 use crate::state::shared_resources::SharedResources;
@@ -37,6 +38,14 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// Fails if the checkpoint is missing, incomplete or corrupt.
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError>;
+
+    /// Like [`Disk::open_data_read_only`], but reads do not use blocks that other databases have cached.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is missing, incomplete or corrupt.
+    fn open_data_uncached(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
+        self.open_data_read_only(dir)
+    }
 
     /// Optionally writes an SST to disk before its entry is appended, so that the shared log writer only has
     /// to rename the file. Returns the same content; the caller must append the returned `Bytes`, which own
@@ -65,19 +74,30 @@ pub struct RocksOptions {
     pub cache_bytes: usize,
     /// Total memtable budget of all data databases.
     pub write_buffer_bytes: usize,
+    /// Total memtable budget of the log database.
+    pub log_buffer_bytes: usize,
+    /// The number of files that all databases together may keep open. Each database gets at least 20.
+    pub open_files: u32,
     /// Skips the fsync of the Raft log, so a power failure can lose acknowledged writes. For tests only.
     pub unsafe_no_fsync: bool,
 }
 
 impl Default for RocksOptions {
     fn default() -> Self {
-        Self { cache_bytes: 256 << 20, write_buffer_bytes: 256 << 20, unsafe_no_fsync: false }
+        Self {
+            cache_bytes: 256 << 20,
+            write_buffer_bytes: 256 << 20,
+            log_buffer_bytes: 192 << 20,
+            open_files: u32::MAX,
+            unsafe_no_fsync: false,
+        }
     }
 }
 
 /// The production [`Disk`]: RocksDB databases on the OS file system.
 pub struct RocksDisk {
     shared: SharedResources,
+    log_buffer_bytes: usize,
     fsync: bool,
     sideload_dir: SideloadDir,
 }
@@ -86,14 +106,21 @@ impl RocksDisk {
     /// Creates a backend whose data databases share one block cache and one memtable budget.
     pub fn new(options: &RocksOptions) -> Self {
         crate::rocks::configure_flush_threads();
-        let shared = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
-        Self { shared, fsync: !options.unsafe_no_fsync, sideload_dir: SideloadDir::default() }
+        let mut shared = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
+        shared.open_files = OpenFiles::new(options.open_files);
+        Self {
+            shared,
+            log_buffer_bytes: options.log_buffer_bytes,
+            fsync: !options.unsafe_no_fsync,
+            sideload_dir: SideloadDir::default(),
+        }
     }
 }
 
 impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.sideload_dir)?))
+        let open_files = self.shared.open_files.take();
+        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.sideload_dir, self.log_buffer_bytes, open_files)?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
@@ -102,6 +129,10 @@ impl Disk for RocksDisk {
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
         Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.shared)?))
+    }
+
+    fn open_data_uncached(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
+        Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.shared.with_own_block_cache())?))
     }
 
     fn stage_sst(&self, sst: Bytes) -> Bytes {

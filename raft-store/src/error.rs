@@ -12,7 +12,7 @@ use crate::ids::{Peer, ReplicaId};
 const REPLACE_REPLICA_ADVICE: &str = "remove the affected replica and add a new one";
 /// The remedy for corruption of the files that all replicas of a node share.
 const WIPE_NODE_ADVICE: &str = "once the other nodes are healthy, start this node with an empty data \
-                                directory and without --bootstrap; its replicas rejoin as new members";
+                                directory; its replicas rejoin as new members";
 
 /// A failure to open or use a node's data directory or one of its replicas.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +34,17 @@ pub enum StoreError {
     Locked {
         /// The data directory.
         dir: PathBuf,
+    },
+    /// The directory is not a data directory and holds other files, which a node might overwrite.
+    #[error(
+        "directory {dir} is not empty (it contains {entry}) and is not a Flotilla data directory; nothing in \
+         it was changed: choose a new or empty directory, such as {dir}/flotilla"
+    )]
+    NotEmpty {
+        /// The directory.
+        dir: PathBuf,
+        /// The name of one of its entries.
+        entry: String,
     },
     /// The data directory belongs to another cluster or node.
     #[error(
@@ -95,6 +106,18 @@ pub enum StoreError {
         "replica {0} was removed from this disk and cannot be recreated: add a member with a new id instead"
     )]
     Destroyed(ReplicaId),
+    /// The disk has no room for the files that a compaction writes before it deletes the old ones.
+    #[error(
+        "the compaction of replica {replica} needs {} MiB of free disk space for a moment: delete more keys \
+         or free some space",
+        needed_bytes.div_ceil(1 << 20)
+    )]
+    NoSpace {
+        /// The replica that was not compacted.
+        replica: ReplicaId,
+        /// The estimated size of the new files.
+        needed_bytes: u64,
+    },
     /// openraft rejected the configured Raft timings.
     #[error("invalid Raft settings: {0}")]
     InvalidSettings(String),
@@ -246,7 +269,7 @@ pub enum ReadError {
         /// Suggested delay before a retry.
         retry_after_ms: u64,
     },
-    /// The storage failed, or the query panicked.
+    /// The storage failed.
     #[error("the read failed: {0}")]
     Failed(String),
     /// The replica has stopped.

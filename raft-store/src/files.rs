@@ -6,9 +6,10 @@
 //! may keep any subset of the changes.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 /// The access and creation mode for [`FileSystem::open`].
@@ -46,6 +47,14 @@ pub trait File: Send + Sync {
     /// Fails on an I/O error, or if the file is read-only.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 
+    /// Extends the file to `bytes`, and takes the disk space for all of it now.
+    ///
+    /// # Errors
+    /// Fails if the space is not available, or if the file system cannot preallocate.
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.set_len(bytes)
+    }
+
     /// Returns the file's size in bytes.
     ///
     /// # Errors
@@ -68,6 +77,15 @@ pub struct DirEntry {
     pub is_dir: bool,
     /// The file's size. Not meaningful for a directory.
     pub bytes: u64,
+}
+
+/// The size and the free space of a file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileSystemSpace {
+    /// The size of the file system.
+    pub total_bytes: u64,
+    /// The space that an unprivileged process may still use.
+    pub free_bytes: u64,
 }
 
 /// An exclusive file lock, released when it is dropped or the process exits.
@@ -161,6 +179,24 @@ pub trait FileSystem: Send + Sync + 'static {
     /// # Errors
     /// Fails if the file cannot be opened or the file system does not support locks.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
+
+    /// Measures the file system that holds `dir`.
+    ///
+    /// # Errors
+    /// Fails if `dir` does not exist, or if the file system cannot be measured.
+    fn space(&self, _dir: &Path) -> io::Result<FileSystemSpace> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns the total size of all files under `dir`. Unreadable directories count as empty. Where the file
+    /// system can tell, a file with several hard links counts once.
+    fn tree_bytes(&self, dir: &Path) -> u64 {
+        let size = |entry: DirEntry| match entry.is_dir {
+            true => self.tree_bytes(&dir.join(&entry.name)),
+            false => entry.bytes,
+        };
+        self.list(dir).unwrap_or_default().into_iter().map(size).sum()
+    }
 }
 
 /// Makes the creation, renaming or removal of `path` durable.
@@ -174,8 +210,8 @@ fn is_sync_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported)
 }
 
-/// Creates a directory and its missing ancestors, and fsyncs their parents so that they survive a power
-/// failure.
+/// Creates a directory and its missing ancestors, accessible only to their owner, and fsyncs their parents so
+/// that they survive a power failure.
 ///
 /// A parent that cannot be fsynced (no read permission, or no support in its file system) is skipped: the
 /// directory in it was most likely created beforehand, by an administrator.
@@ -185,7 +221,7 @@ pub(crate) fn create_dir_durably(files: &dyn FileSystem, path: &Path) -> io::Res
         .skip(1)
         .take_while(|ancestor| !files.is_dir(ancestor) && ancestor.parent().is_some());
     let missing: Vec<&Path> = missing.filter(|ancestor| !ancestor.as_os_str().is_empty()).collect();
-    files.create_dir_all(path)?;
+    files.create_private_dir(path)?;
     for created in missing.into_iter().rev().chain([path]) {
         match sync_parent_dir(files, created) {
             Err(error) if !is_sync_unsupported(&error) => return Err(error),
@@ -206,13 +242,14 @@ pub(crate) fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -
     sync_parent_dir(files, path)
 }
 
-/// Returns the total size of all files under `dir`. Unreadable directories count as empty.
-pub(crate) fn dir_size_bytes(files: &dyn FileSystem, dir: &Path) -> u64 {
-    let size = |entry: DirEntry| match entry.is_dir {
-        true => dir_size_bytes(files, &dir.join(&entry.name)),
-        false => entry.bytes,
+/// Returns the total size of the files under `dir` whose inodes are not in `seen` yet, and adds them.
+fn unseen_bytes(dir: &Path, seen: &mut BTreeSet<u64>) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => unseen_bytes(&entry.path(), seen),
+        Ok(meta) if seen.insert(meta.ino()) => meta.len(),
+        _ => 0,
     };
-    files.list(dir).unwrap_or_default().into_iter().map(size).sum()
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
 }
 
 /// The OS file system.
@@ -306,6 +343,16 @@ impl FileSystem for OsFileSystem {
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
     }
+
+    fn space(&self, dir: &Path) -> io::Result<FileSystemSpace> {
+        let stat = rustix::fs::statvfs(dir)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        Ok(FileSystemSpace { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
+    }
+
+    fn tree_bytes(&self, dir: &Path) -> u64 {
+        unseen_bytes(dir, &mut BTreeSet::new())
+    }
 }
 
 struct OsFile(fs::File);
@@ -321,6 +368,10 @@ impl File for OsFile {
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         self.0.set_len(bytes)
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
     }
 
     fn size(&self) -> io::Result<u64> {

@@ -46,6 +46,7 @@
 //! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]).
 
 mod blocking;
+mod clock_jump;
 mod convert;
 mod disk;
 mod error;
@@ -57,9 +58,13 @@ mod group;
 mod ids;
 mod invariants;
 mod log;
+mod new_dir;
+mod open_files;
 mod raft_types;
 mod rocks;
 mod runtime;
+mod scrub;
+mod space;
 mod state;
 #[cfg(test)]
 mod storage_tests;
@@ -71,7 +76,8 @@ mod transport;
 pub use blocking::blocking;
 pub use disk::{Disk, RocksDisk, RocksOptions};
 pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError};
-pub use files::{DirEntry, File, FileLock, FileSystem, OpenMode, OsFileSystem};
+pub use files::{DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem};
+pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};
 pub use group::status::{RaftState, Role};
@@ -79,6 +85,8 @@ pub use group::{Group, ReplicaStatus};
 pub use ids::{ParseReplicaIdError, Peer, ReplicaId};
 pub use log::engine::{LogEngine, ScanVisitor};
 pub use log::writer::LogWriterMode;
+pub use scrub::Scrubber;
+pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport};
 pub use state::engine::{DataEngine, EngineHints};
 pub use state::export_checkpoint::ExportCheckpoint;
 pub use store::{DiskIdentity, Store, StoreOptions};

@@ -103,6 +103,15 @@ pub(crate) fn configure_flush_threads() {
 
 const FLUSH_THREADS: i32 = 3;
 
+/// Returns the options of a manual compaction that also rewrites the last level. Without that, an SST that
+/// overlaps no other would only be moved there, with its tombstones.
+pub(crate) fn full_compaction_options() -> rocksdb::CompactOptions {
+    let mut options = rocksdb::CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
+    options
+}
+
 /// Returns the total size of the database's SSTs and memtables.
 pub(crate) fn size_bytes(db: &DB) -> u64 {
     let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);

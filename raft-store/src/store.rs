@@ -5,11 +5,12 @@
 //!   DIR/identity         format version, cluster id, node id and disk id; written once
 //!   DIR/log/             the log database; sideloaded SSTs are in log/tables/
 //!   DIR/mark             the sync marker: the last log batch known to be fsynced
+//!   DIR/reserve          disk space that is held back for when the file system is full
 //!   DIR/data/g1-i1-m3/   one replica's data database and snapshots
 //! ```
 //!
-//! A new directory is created in the order `log`, `mark`, `identity`, `data`. If `identity` is missing, the
-//! creation was interrupted and starts over, unless `data` exists, which means corruption.
+//! Only an empty directory becomes a data directory (see `new_dir`). It is filled in the order `log`, `mark`,
+//! `identity`, `data`. A creation that was interrupted before `identity` starts over.
 //!
 //! Opening compares the recovered log with the sync marker. This distinguishes a torn write at the tail,
 //! which was never acknowledged, from the loss of fsynced data, which makes the node unsafe to start.
@@ -27,11 +28,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::blocking::blocking;
+use crate::clock_jump::JumpDetector;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
-use crate::files::{
-    FileLock, FileSystem, OsFileSystem, create_dir_durably, dir_size_bytes, sync_parent_dir, write_durably,
-};
+use crate::files::{FileLock, FileSystem, OsFileSystem, create_dir_durably, sync_parent_dir, write_durably};
 use crate::group::heartbeat;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
@@ -39,13 +39,15 @@ use crate::log::keys::LogKey;
 use crate::log::record::{BatchSequence, FormatVersion, ReplicaTombstone, decode_record, encode_record};
 use crate::log::sync_marker::SyncMarker;
 use crate::log::writer::{LogWriter, LogWriterMode};
+use crate::new_dir;
+use crate::space::{DiskSpace, SpaceLimits};
 use crate::state::dir::ReplicaDir;
 use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
 use crate::transport::peer_client::NodeAddresses;
 use flotilla_env::RateLimiter;
 
-/// The only data format that this build reads and writes. Formats 1 to 3 were never released.
-const FORMAT_VERSION: u32 = 4;
+/// The only data format that this build reads and writes. Formats 1 to 4 were never released.
+const FORMAT_VERSION: u32 = 5;
 const IDENTITY_FILE: &str = "identity";
 /// Holds one subdirectory per replica.
 const DATA_DIR: &str = "data";
@@ -66,13 +68,15 @@ pub struct StoreOptions {
     pub disk: Arc<dyn Disk>,
     /// Whether the log writer runs as a thread (production) or as a task (simulation).
     pub writer_mode: LogWriterMode,
+    /// The reserve and the watermarks. Defaults to `None`, which neither measures nor reserves space.
+    pub space_limits: Option<SpaceLimits>,
 }
 
 impl StoreOptions {
     /// Returns the production options: RocksDB in `dir`, with a log writer thread.
     pub fn new(dir: impl Into<PathBuf>, cluster: ClusterId, node: NodeId) -> Self {
         let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        Self { dir: dir.into(), cluster, node, disk, writer_mode: LogWriterMode::Thread }
+        Self { dir: dir.into(), cluster, node, disk, writer_mode: LogWriterMode::Thread, space_limits: None }
     }
 }
 
@@ -109,6 +113,7 @@ pub struct Store {
     dir: PathBuf,
     identity: DiskIdentity,
     pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) space: Arc<DiskSpace>,
     // Field order is drop order: the writer stops before the log closes, and the lock is released last.
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) log: Arc<dyn LogEngine>,
@@ -117,6 +122,8 @@ pub struct Store {
     pub(crate) heartbeat_senders: Arc<HeartbeatSenders>,
     /// The origin of the node-wide heartbeat ticks.
     pub(crate) heartbeat_origin: Instant,
+    clock: Arc<dyn Clock>,
+    clock_jumps: JumpDetector,
     open_replicas: Mutex<BTreeSet<ReplicaId>>,
     _lock: FileLock,
 }
@@ -140,6 +147,7 @@ impl Store {
     /// Opens and locks the data directory, initializing it if it is missing or empty.
     ///
     /// # Errors
+    /// - [`StoreError::NotEmpty`] if it is not a data directory and holds other files.
     /// - [`StoreError::Locked`] if another process uses the directory.
     /// - [`StoreError::IdentityMismatch`] if it belongs to another cluster or node.
     /// - [`StoreError::UnsupportedFormat`] if it has another format version.
@@ -153,28 +161,38 @@ impl Store {
         };
         let files = options.disk.files();
         create_dir_durably(files, &dir).map_err(failed("create data directory"))?;
+        // Check before locking, so that not even the lock file is left in a foreign directory.
+        if read_identity(files, &dir)?.is_none() {
+            new_dir::check_unused(files, &dir)?;
+        }
         let lock = lock_dir(files, &dir)?;
         let identity = match read_identity(files, &dir)? {
             Some(identity) => check_identity(&dir, identity, &options)?,
             None => create_identity(&dir, &options, DiskId(env.random.next_u64()))?,
         };
+        new_dir::finish(files, &dir);
+        let space = Arc::new(DiskSpace::open(options.disk.clone(), &dir, options.space_limits));
         let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
         let writer =
             LogWriter::start(log.clone(), Some(marker), sequence, options.writer_mode, &options.disk, env)
                 .map_err(failed("start the log writer for"))?;
         let data = dir.join(DATA_DIR);
-        files.create_dir_all(&data).map_err(failed("create the replicas' directory in"))?;
+        files.create_private_dir(&data).map_err(failed("create the replicas' directory in"))?;
         sync_parent_dir(files, &data).map_err(failed("sync"))?;
+        space.refresh();
         Ok(Arc::new(Self {
             dir,
             identity,
             disk: options.disk,
+            space,
             writer: Arc::new(writer),
             log,
             snapshot_limiter: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
             addresses: Arc::default(),
             heartbeat_senders: Arc::default(),
             heartbeat_origin: heartbeat_origin(&*env.clock),
+            clock: env.clock.clone(),
+            clock_jumps: JumpDetector::new(env.clock.now_ms()),
             open_replicas: Mutex::default(),
             _lock: lock,
         }))
@@ -183,6 +201,12 @@ impl Store {
     /// Limits the total rate at which this node's replicas send snapshots. 0 means unlimited.
     pub fn set_snapshot_rate_limit(&self, bytes_per_second: u64) {
         self.snapshot_limiter.set_rate(bytes_per_second);
+    }
+
+    /// Limits the memory of the Raft log: the size of the write queue at which leaders refuse proposals, and
+    /// the size of each replica's entry cache.
+    pub fn set_log_memory_limits(&self, queue_bytes: usize, entry_cache_bytes: usize) {
+        self.writer.set_memory_limits(queue_bytes, entry_cache_bytes);
     }
 
     /// Records the current addresses of other nodes. They take precedence over the addresses stored in each
@@ -204,6 +228,12 @@ impl Store {
     /// is unreadable, is damaged or has another format version.
     pub fn peek_identity(dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
         read_identity(&OsFileSystem, dir)
+    }
+
+    /// Returns the number of replicas that have a directory in `dir`, without locking or opening it.
+    pub fn count_replica_dirs(disk: &dyn Disk, dir: &Path) -> usize {
+        let entries = disk.files().list(&dir.join(DATA_DIR)).unwrap_or_default();
+        entries.iter().filter(|entry| entry.name.parse::<ReplicaId>().is_ok()).count()
     }
 
     /// Returns the replicas that are registered in the log: created on this disk and not destroyed.
@@ -288,9 +318,36 @@ impl Store {
         self.log.size_bytes()
     }
 
-    /// Returns the total size of all files in the data directory. Walks the whole directory tree.
+    /// Returns the total size of the files in the data directory, without the reserve. Walks the whole
+    /// directory tree.
     pub fn directory_bytes(&self) -> u64 {
-        blocking(|| dir_size_bytes(self.disk.files(), &self.dir))
+        blocking(|| self.disk.files().tree_bytes(&self.dir).saturating_sub(self.space.reserved_bytes()))
+    }
+
+    /// Returns the tracker of the file system's free space.
+    pub fn space(&self) -> &DiskSpace {
+        &self.space
+    }
+
+    /// Gives back the space of purged log entries: with `force` always, and otherwise if it is worthwhile.
+    /// Must not run concurrently with itself.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`] if the log cannot be written.
+    pub async fn compact_log(&self, force: bool) -> Result<(), StoreError> {
+        let failed = |source| StoreError::io("compact the Raft log", source);
+        if force {
+            // Wait for the purges in the queue.
+            self.writer.write(Vec::new()).await.map_err(failed)?;
+        }
+        let has_room = |bytes| if force { self.space.make_room(bytes) } else { self.space.has_room(bytes) };
+        blocking(|| self.log.compact(force, &has_room)).map_err(failed)
+    }
+
+    /// Returns a function that identifies the log write in progress, if any. While it returns the same
+    /// number, the disk has made no progress. It never blocks, and does not keep the store open.
+    pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
+        self.writer.write_in_flight()
     }
 
     /// Returns whether a log write has failed. No replica of this node can make progress after that, until
@@ -309,6 +366,17 @@ impl Store {
     /// instant causes no extra wake-up on an idle node.
     pub fn aligned_deadline(&self, wait: Duration) -> Instant {
         heartbeat::aligned_deadline(self.heartbeat_origin, wait)
+    }
+
+    /// Returns the node's wall clock, in milliseconds since the Unix epoch.
+    pub fn clock_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    /// Like [`Self::clock_ms`], but returns `None` for a minute after the clock is seen to have jumped
+    /// forward. Call it every few seconds, so that this minute starts soon after the jump.
+    pub fn trusted_clock_ms(&self) -> Option<u64> {
+        Some(self.clock_ms()).filter(|now_ms| self.clock_jumps.is_trusted(*now_ms))
     }
 
     /// Returns the storage backend.
@@ -408,13 +476,9 @@ fn check_identity(
 }
 
 fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<DiskIdentity, StoreError> {
-    // The identity is written after the log and the sync marker, but before `data`. So a missing identity
-    // means an interrupted creation, unless `data` exists.
     let files = options.disk.files();
-    if files.is_dir(&dir.join(DATA_DIR)) {
-        let detail = format!("it contains replica data but no {IDENTITY_FILE} file");
-        return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail).node_wide());
-    }
+    new_dir::begin(files, dir)
+        .map_err(|source| StoreError::io(format!("write to {}", dir.display()), source))?;
     if files.is_dir(&dir.join("log")) {
         files
             .remove_dir_all(&dir.join("log"))

@@ -29,8 +29,6 @@ pub struct Command {
 pub const PUT: u32 = 0;
 /// Appends to a value.
 pub const APPEND: u32 = 1;
-/// Panics in apply.
-pub const PANIC: u32 = 2;
 /// Returns an engine error from apply, like a corrupt disk.
 pub const FAIL: u32 = 3;
 /// Marks every key under `dead/` as garbage.
@@ -79,8 +77,6 @@ pub enum Query {
     Get(&'static str),
     /// Counts the keys with this prefix.
     Count(&'static str),
-    /// Panics.
-    Panic,
     /// Returns a corruption error.
     Fail,
 }
@@ -167,7 +163,6 @@ impl StateMachine for TestKv {
             MARK_GARBAGE => self.gc_epoch += 1,
             FILL => fill_pairs(&command).into_iter().for_each(|(key, value)| txn.put(key, value)),
             FILL_SIDELOADED => txn.accept_sideloaded(key)?,
-            PANIC => panic!("told to panic"),
             _ => return Err(EngineError::corrupt("told to fail")),
         }
         self.save(txn);
@@ -181,7 +176,6 @@ impl StateMachine for TestKv {
                 let start = storage_key(prefix.as_bytes());
                 QueryResponse::Count(reader.scan(&start, &flotilla_types::engine::prefix_end(&start)).count())
             }
-            Query::Panic => panic!("told to panic"),
             Query::Fail => return Err(EngineError::corrupt("told to fail")),
         })
     }

@@ -1,5 +1,7 @@
 //! Validation of the `host:port` address that a node registers.
 
+use std::net::IpAddr;
+
 /// The maximum address length: a 255-byte DNS name, a colon and a 5-digit port.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 261;
 
@@ -16,6 +18,15 @@ pub(crate) fn check(text: &str) -> Result<(), &'static str> {
         Ok(number) if digits && number > 0 => Ok(()),
         _ => Err("the port is not a number from 1 to 65535"),
     }
+}
+
+/// Returns whether the host of the address `text` is a wildcard such as `0.0.0.0` or `[::]`. A process can
+/// listen on one, but it names no host to connect to.
+pub fn is_wildcard(text: &str) -> bool {
+    let host = text.rsplit_once(':').map_or(text, |(host, _)| host).trim_matches(['[', ']']);
+    // Resolvers also accept short forms of an IPv4 address, such as `0`.
+    let is_zeros = !host.is_empty() && host.bytes().all(|byte| matches!(byte, b'0' | b'.'));
+    is_zeros || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
 fn check_host(host: &str) -> Result<(), &'static str> {
@@ -41,6 +52,16 @@ mod tests {
     fn accepts_valid_host_and_port() {
         for good in ["127.0.0.1:7101", "localhost:1", "db-3.example.org:65535", "[::1]:7101"] {
             assert_eq!(check(good), Ok(()), "{good}");
+        }
+    }
+
+    #[test]
+    fn recognizes_every_spelling_of_a_wildcard() {
+        for wildcard in ["0.0.0.0:1", "0:1", "[::]:1", "[0::0]:1", "[::ffff:0.0.0.0]:1"] {
+            assert!(is_wildcard(wildcard), "{wildcard}");
+        }
+        for host in ["10.0.0.0:1", "[::1]:1", "0.example.org:1"] {
+            assert!(!is_wildcard(host), "{host}");
         }
     }
 

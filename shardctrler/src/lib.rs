@@ -24,13 +24,17 @@
 //!   counts with the fewest possible moves ([`rebalance()`]).
 //! - A member id is issued once, for one (group, node, disk), and is never reused. A node that registers with
 //!   a different disk keeps its replicas, but they get new member ids and join Raft as new members. If the
-//!   old disk returns before the membership change has finished, its member is reinstated.
+//!   old disk returns before the membership change has finished, its member is reinstated. Afterwards it is
+//!   fenced ([`fence_reason`]). A new disk is not accepted while a shard group's quorum depends on the old
+//!   one.
 //! - The registry revision increases by one with each command that changes the registry, including a group's
 //!   progress report.
 //! - A refused command changes nothing except the response cache. A repeated request id gets the cached
 //!   response, unless the refusal was transient: [`Code::Paused`], or a failed attempt to acquire a lock.
 //! - Reopening from the stored rows yields a state equal to the one in memory. [`RowKey`] lists every row.
 //! - Replicated time is the greatest timestamp of any successful lock command. Only locks use it.
+//! - A recovery from a lost quorum (`apply::recovery`) is the exception: config numbers and revisions may
+//!   jump, and its first config may assign shards to a leaving group.
 //!
 //! # Code map
 //!
@@ -53,6 +57,7 @@
 
 mod address;
 mod apply;
+mod fencing;
 mod gc;
 pub mod leader_balance;
 pub mod load_balance;
@@ -65,7 +70,10 @@ mod rows;
 mod state_machine;
 mod txn;
 
+pub use address::is_wildcard as is_wildcard_address;
 pub use api::{Code, Command, ConfigLookup, ControllerStatus, Query, QueryResult, Response};
+pub use apply::recovery::RECOVERY_STEP;
+pub use fencing::fence_reason;
 pub use flotilla_cloud_migration as migration;
 pub use flotilla_shardctrler_api as api;
 pub use options::Options;

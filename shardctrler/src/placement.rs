@@ -39,6 +39,25 @@ pub enum Health {
 /// node, a stopped replica is first suspect and then lost.
 pub type StoppedReplicaHealth = BTreeMap<(u64, u64), Health>;
 
+/// Keeps [`plan`] and [`balance`] from putting new replicas on the nodes that `is_excluded`, by recording any
+/// such replica as suspect in advance. The replicas that those nodes already host are unaffected.
+pub fn exclude_targets(
+    registry: &Registry,
+    stopped: &mut StoppedReplicaHealth,
+    is_excluded: impl Fn(u64) -> bool,
+) {
+    for node in registry.nodes.iter().map(|record| record.node).filter(|node| is_excluded(*node)) {
+        let is_absent = |group: &&GroupRecord| {
+            group.state() != GroupState::TornDown
+                && !group.has_replica_on(node)
+                && group.removing_replicas().iter().all(|replica| replica.node != node)
+        };
+        stopped.extend(
+            registry.groups.iter().filter(is_absent).map(|group| ((group.gid, node), Health::Suspect)),
+        );
+    }
+}
+
 /// The result of [`plan`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct PlacementPlan {
@@ -172,7 +191,8 @@ pub fn balance(
         let worthwhile = eligible
             .iter()
             .copied()
-            .filter(|(group, member)| is_fuller(member) && !group.has_replica_on(to.node));
+            .filter(|(group, member)| is_fuller(member) && !group.has_replica_on(to.node))
+            .filter(|(group, _)| view.replica_health(group, to.node) == Health::Alive);
         let rank = |(group, replica): &(&GroupRecord, &Replica)| {
             (load(replica.node), !is_leader(group, replica.node), Reverse((group.gid, replica.node)))
         };
@@ -451,7 +471,7 @@ impl PlacementView<'_> {
     /// Returns the nodes that can take a new replica of the group.
     fn candidates(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
         let is_eligible = |record: &&NodeRecord| {
-            let alive = self.health(record.node) == Health::Alive;
+            let alive = self.replica_health(group, record.node) == Health::Alive;
             let is_being_removed =
                 group.removing_replicas().iter().any(|replica| replica.node == record.node);
             alive && !record.drained && !is_being_removed && !group.has_replica_on(record.node)

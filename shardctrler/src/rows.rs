@@ -21,7 +21,7 @@ pub enum RowKey {
     ///
     /// * bytes: `02`
     /// * value: [`Counters`]
-    /// * overwritten; every field only grows.
+    /// * overwritten; every field but the time only grows.
     Counters,
     /// A shard config, by number.
     ///
@@ -39,7 +39,7 @@ pub enum RowKey {
     ///
     /// * bytes: `05`, node (8)
     /// * value: `NodeRecord`
-    /// * overwritten.
+    /// * overwritten; deleted when the node is removed.
     Node(u64),
     /// A named lock.
     ///
@@ -77,12 +77,30 @@ pub enum RowKey {
     /// * value: `flotilla_cloud_migration::RestoreRecord`
     /// * overwritten.
     Restore,
+    /// The backup schedule and the record of backups.
+    ///
+    /// * bytes: `0c`
+    /// * value: `flotilla_cloud_migration::Backups`
+    /// * overwritten; absent until the first job ends or a schedule is set.
+    Backups,
+    /// The disks that have left the cluster.
+    ///
+    /// * bytes: `0d`
+    /// * value: a `Registry` in which only `removed_disks` is set
+    /// * overwritten; absent until the first disk leaves.
+    RemovedDisks,
     /// The cluster settings.
     ///
     /// * bytes: `0e`
     /// * value: `ClusterSettings`
     /// * overwritten; absent until the first change.
     Settings,
+    /// A recovery from a lost quorum.
+    ///
+    /// * bytes: `20`, id (8)
+    /// * value: `Recovery`
+    /// * overwritten until the recovery ends; kept.
+    Recovery(u64),
 }
 
 /// The first byte of a key.
@@ -98,9 +116,12 @@ pub(crate) mod tag {
     pub(crate) const MIGRATION_FILE: u8 = 9;
     pub(crate) const MIGRATION_PART: u8 = 10;
     pub(crate) const RESTORE: u8 = 11;
+    pub(crate) const BACKUPS: u8 = 12;
+    pub(crate) const REMOVED_DISKS: u8 = 13;
     pub(crate) const SETTINGS: u8 = 14;
+    pub(crate) const RECOVERY: u8 = 32;
     /// The exclusive upper bound of all tags.
-    pub(crate) const END: u8 = 15;
+    pub(crate) const END: u8 = 33;
 }
 
 impl RowKey {
@@ -125,6 +146,9 @@ impl RowKey {
                 (tag::MIGRATION_PART, numbers.concat())
             }
             RowKey::Restore => (tag::RESTORE, Vec::new()),
+            RowKey::Backups => (tag::BACKUPS, Vec::new()),
+            RowKey::RemovedDisks => (tag::REMOVED_DISKS, Vec::new()),
+            RowKey::Recovery(id) => (tag::RECOVERY, id.to_be_bytes().to_vec()),
             RowKey::Settings => (tag::SETTINGS, Vec::new()),
         };
         [vec![tag], rest].concat().into()
@@ -152,7 +176,10 @@ impl RowKey {
                 Some(RowKey::Group(gid, u64::from_be_bytes(incarnation.try_into().ok()?)))
             }
             tag::RESTORE => rest.is_empty().then_some(RowKey::Restore),
+            tag::BACKUPS => rest.is_empty().then_some(RowKey::Backups),
+            tag::REMOVED_DISKS => rest.is_empty().then_some(RowKey::RemovedDisks),
             tag::SETTINGS => rest.is_empty().then_some(RowKey::Settings),
+            tag::RECOVERY => number().map(RowKey::Recovery),
             tag::NODE => number().map(RowKey::Node),
             tag::LOCK => String::from_utf8(rest.to_vec()).ok().map(RowKey::Lock),
             tag::REQUEST => number().map(RowKey::Request),
@@ -175,7 +202,7 @@ impl RowKey {
     }
 }
 
-/// The controller's counters. None of them ever decreases.
+/// The controller's counters. None of them ever decreases, except that `ResetClock` sets the time back.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Counters {
     /// The registry revision.
@@ -233,6 +260,9 @@ pub struct CachedResponse {
     /// The response to return for a duplicate. Always set in a stored row.
     #[prost(message, optional, tag = "2")]
     pub response: Option<Response>,
+    /// A checksum of the request, which tells a retry from another request with the same id.
+    #[prost(fixed32, tag = "3")]
+    pub fingerprint: u32,
 }
 
 #[cfg(test)]
@@ -254,6 +284,8 @@ mod tests {
             any::<(u64, u32)>().prop_map(|(id, file)| RowKey::MigrationFile(id, file)),
             any::<(u64, u32, u32)>().prop_map(|(id, file, part)| RowKey::MigrationPart(id, file, part)),
             Just(RowKey::Restore),
+            any::<u64>().prop_map(RowKey::Recovery),
+            Just(RowKey::Backups),
         ]
     }
 

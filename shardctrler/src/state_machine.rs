@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_cloud_migration::{Job, RestoreRecord};
+use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{
     Bytes, ConfigNum, EngineError, PerformanceHints, Reader, ShardConfig, StateMachine, Txn, Wire,
@@ -35,6 +35,8 @@ pub struct ShardCtrler {
     pub(crate) migrations: Arc<BTreeMap<u64, Job>>,
     /// The latest restore into this cluster.
     pub(crate) latest_restore: Option<Arc<RestoreRecord>>,
+    /// The backup schedule and the record of backups.
+    pub(crate) backups: Arc<Backups>,
 }
 
 /// I/O requested by the state machine. The controller needs none, so the type is uninhabited.
@@ -66,6 +68,12 @@ impl ShardCtrler {
         self.requests.contains_key(&request_id)
     }
 
+    /// Returns the replicated time: the latest timestamp of a lock or a cloud migration, in Unix
+    /// milliseconds.
+    pub fn time_ms(&self) -> u64 {
+        self.migrations.values().map(|job| job.updated_ms).fold(self.counters.time_ms, u64::max)
+    }
+
     /// Returns the cloud migration jobs by id.
     pub fn migrations(&self) -> &Arc<BTreeMap<u64, Job>> {
         &self.migrations
@@ -74,6 +82,16 @@ impl ShardCtrler {
     /// Returns the latest restore into this cluster, if any.
     pub fn latest_restore(&self) -> Option<&Arc<RestoreRecord>> {
         self.latest_restore.as_ref()
+    }
+
+    /// Returns the backup schedule and the record of backups.
+    pub fn backups(&self) -> &Arc<Backups> {
+        &self.backups
+    }
+
+    /// Returns the greatest freeze id issued so far.
+    pub fn last_freeze_id(&self) -> u64 {
+        self.counters.last_freeze_id
     }
 
     /// Returns the greatest cloud migration id issued so far. An unknown id up to this value belongs to a
@@ -105,7 +123,11 @@ impl ShardCtrler {
     }
 }
 
-impl PerformanceHints<Command, Query> for ShardCtrler {}
+impl PerformanceHints<Command, Query> for ShardCtrler {
+    fn is_point_read(&self, query: &Query) -> bool {
+        matches!(query, Query::Config(_) | Query::Registry | Query::Status | Query::Migrations)
+    }
+}
 
 impl StateMachine for ShardCtrler {
     type Options = Options;
@@ -132,6 +154,9 @@ impl StateMachine for ShardCtrler {
             nodes: read_all(rows, tag::NODE, |_, node: NodeRecord| Ok(node))?,
             settings: read(rows, &RowKey::Settings)?,
             next_member: counters.next_member,
+            recoveries: read_all(rows, tag::RECOVERY, |_, recovery: crate::api::Recovery| Ok(recovery))?,
+            bootstrap: bootstrap.as_ref().map_or(0, |bootstrap| bootstrap.id),
+            removed_disks: read::<Registry>(rows, &RowKey::RemovedDisks)?.unwrap_or_default().removed_disks,
         };
         Ok(Self {
             options: *options,
@@ -143,6 +168,7 @@ impl StateMachine for ShardCtrler {
             requests: Arc::new(read_all(rows, tag::REQUEST, request_entry)?),
             migrations: Arc::new(read_all(rows, tag::MIGRATION, |_, job: Job| Ok((job.id, job)))?),
             latest_restore: read(rows, &RowKey::Restore)?.map(Arc::new),
+            backups: Arc::new(read(rows, &RowKey::Backups)?.unwrap_or_default()),
         })
     }
 

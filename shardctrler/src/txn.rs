@@ -3,14 +3,19 @@
 
 use std::sync::Arc;
 
-use flotilla_cloud_migration::{Job, RestoreRecord};
+use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{EngineError, Reader, ShardConfig, Txn, Wire};
 
 use crate::api::command::Bootstrap;
-use crate::api::{ClusterSettings, GroupRecord, NodeRecord, Registry, Replica, Response};
+use crate::api::{
+    ClusterSettings, GroupRecord, NodeRecord, Recovery, Registry, RemovedDisk, Replica, Response,
+};
 use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
+
+/// The number of recoveries that the registry remembers. No real cluster comes near it.
+const RECOVERIES_MAX: usize = 100;
 
 /// The changes of one command. Dereferences to the state, which includes the changes made so far.
 pub(crate) struct CtrlerTxn<'s, 'r, 'v> {
@@ -39,13 +44,13 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         &mut self.state.counters
     }
 
-    /// Stores the Bootstrap command and copies its cluster id and shard count to the registry.
+    /// Stores the Bootstrap command and copies its ids and shard count to the registry.
     pub(crate) fn put_bootstrap(&mut self, bootstrap: &Bootstrap) {
         self.put(&RowKey::Bootstrap, bootstrap);
         self.state.bootstrap = Some(Arc::new(bootstrap.clone()));
         let registry = self.registry_mut();
         registry.cluster.clone_from(&bootstrap.cluster);
-        registry.shards = bootstrap.shards;
+        (registry.shards, registry.bootstrap) = (bootstrap.shards, bootstrap.id);
     }
 
     /// Stores `config` and makes it the latest config.
@@ -61,6 +66,48 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
             self.rows.delete(RowKey::Config(num).encode());
         }
         self.state.counters.oldest_config = oldest;
+    }
+
+    /// Stores `config` as the only config. Its number may skip ahead.
+    pub(crate) fn jump_to_config(&mut self, config: ShardConfig) {
+        self.compact_configs(self.counters.config + 1);
+        self.state.counters.oldest_config = config.num;
+        self.put_config(config);
+    }
+
+    /// Replaces the whole registry except its revision and its next member id, which are counters.
+    pub(crate) fn replace_registry(&mut self, registry: &Registry) {
+        if !self.is_bootstrapped() {
+            let (cluster, shards) = (registry.cluster.clone(), registry.shards);
+            self.put_bootstrap(&Bootstrap {
+                cluster,
+                shards,
+                id: registry.bootstrap,
+                ..Bootstrap::default()
+            });
+        }
+        let old = Arc::clone(&self.state.registry);
+        old.groups.iter().for_each(|group| self.remove_group(group.gid, group.incarnation));
+        old.nodes.iter().for_each(|node| self.remove_node(node.node));
+        self.put_removed_disks(registry.removed_disks.clone());
+        registry.groups.iter().for_each(|group| self.put_group(group.clone()));
+        registry.nodes.iter().for_each(|node| self.put_node(node.clone()));
+        registry.recoveries.iter().for_each(|recovery| self.put_recovery(recovery.clone()));
+        registry.settings.into_iter().for_each(|settings| self.put_settings(settings));
+    }
+
+    /// Inserts or updates the record of a recovery, and keeps only the newest [`RECOVERIES_MAX`].
+    pub(crate) fn put_recovery(&mut self, recovery: Recovery) {
+        self.put(&RowKey::Recovery(recovery.id), &recovery);
+        let recoveries = &mut self.registry_mut().recoveries;
+        match recoveries.binary_search_by_key(&recovery.id, |known| known.id) {
+            Ok(index) => recoveries[index] = recovery,
+            Err(index) => recoveries.insert(index, recovery),
+        }
+        if recoveries.len() > RECOVERIES_MAX {
+            let oldest = recoveries.remove(0);
+            self.rows.delete(RowKey::Recovery(oldest.id).encode());
+        }
     }
 
     /// Inserts or updates the record of a group incarnation.
@@ -87,6 +134,19 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
             Ok(index) => nodes[index] = record,
             Err(index) => nodes.insert(index, record),
         }
+    }
+
+    /// Deletes a node's record.
+    pub(crate) fn remove_node(&mut self, node: u64) {
+        self.rows.delete(RowKey::Node(node).encode());
+        self.registry_mut().nodes.retain(|record| record.node != node);
+    }
+
+    /// Replaces the list of the disks that have left the cluster.
+    pub(crate) fn put_removed_disks(&mut self, removed_disks: Vec<RemovedDisk>) {
+        let row = Registry { removed_disks, ..Registry::default() };
+        self.put(&RowKey::RemovedDisks, &row);
+        self.registry_mut().removed_disks = row.removed_disks;
     }
 
     /// Replaces the cluster settings.
@@ -125,10 +185,15 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
     }
 
     /// Caches the response to a request, and evicts the oldest responses beyond `cached_responses_max`.
-    pub(crate) fn cache_response(&mut self, request_id: u64, response: &Response) -> Result<(), EngineError> {
+    pub(crate) fn cache_response(
+        &mut self,
+        request_id: u64,
+        fingerprint: u32,
+        response: &Response,
+    ) -> Result<(), EngineError> {
         let serial = self.counters.next_request_serial;
         self.state.counters.next_request_serial += 1;
-        let cached = CachedResponse { request_id, response: Some(response.clone()) };
+        let cached = CachedResponse { request_id, response: Some(response.clone()), fingerprint };
         self.put(&RowKey::Request(serial), &cached);
         Arc::make_mut(&mut self.state.requests).insert(request_id, serial);
         while self.requests.len() as u64 > self.options.cached_responses_max.max(1) {
@@ -168,6 +233,12 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
         self.state.counters.migrations_revision += 1;
         self.put(&RowKey::Restore, &restore);
         self.state.latest_restore = Some(Arc::new(restore));
+    }
+
+    /// Replaces the backup schedule and the record of backups.
+    pub(crate) fn put_backups(&mut self, backups: Backups) {
+        self.put(&RowKey::Backups, &backups);
+        self.state.backups = Arc::new(backups);
     }
 
     /// Deletes a cloud migration job with its files and parts.

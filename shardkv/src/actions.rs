@@ -12,6 +12,10 @@ use crate::api::{TransferCursor, TransferPhase, TransferReply};
 use crate::state::{Phase, Pulling};
 use crate::state_machine::ShardKv;
 
+/// The maximum number of shards whose expiry the leader attends to at a time: those whose next key expires
+/// first. The leader compares all actions after every apply, so there must not be thousands.
+const EXPIRING_SHARDS_MAX: usize = 64;
+
 /// One unit of I/O that the group's leader must perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
@@ -110,14 +114,25 @@ impl ShardKv {
                 })
                 .collect();
         }
+        if self.is_recovering() {
+            // Moves wait for the recovery, but keys still expire in the shards that are served.
+            let is_served = |shard: &&ShardId| !self.group.lost_quorum && self.state(**shard).is_serving();
+            return self.expiring.iter().filter(is_served).map(|&shard| Action::Expire { shard }).collect();
+        }
         let pulls = self.moving.iter().filter_map(|shard| self.pull_action(*shard));
         let deletes = self
             .pending_source_gcs
             .iter()
             .map(|(&(config, shard), &from)| Action::DeleteAtSource { shard, config, from });
         let expiring = self.expiring.iter().filter(|shard| self.state(**shard).is_serving());
+        let mut expiring: Vec<ShardId> = expiring.copied().collect();
+        if expiring.len() > EXPIRING_SHARDS_MAX {
+            expiring
+                .select_nth_unstable_by_key(EXPIRING_SHARDS_MAX, |id| (self.state(*id).next_expiry_ms, *id));
+            expiring.truncate(EXPIRING_SHARDS_MAX);
+        }
         let mut actions: Vec<Action> = pulls.chain(deletes).collect();
-        actions.extend(expiring.map(|shard| Action::Expire { shard: *shard }));
+        actions.extend(expiring.into_iter().map(|shard| Action::Expire { shard }));
         let settled = self.settled();
         if settled.get() > self.group.reported {
             actions.push(Action::Report { settled });
@@ -168,8 +183,8 @@ impl ShardKv {
                 Some(Kind::SettledReported(SettledReported { settled: settled.get() }))
             }
             (Action::Expire { shard }, Outcome::Now(now_ms)) => {
-                let next = self.shards.get(*shard)?.next_expiry_ms;
-                let is_due = next != 0 && next <= now_ms;
+                let state = self.shards.get(*shard)?;
+                let is_due = (1..=state.to_replicated_ms(now_ms)).contains(&state.next_expiry_ms);
                 is_due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
             }
             (Action::AwaitRestore { restore }, Outcome::RestorePublished) => {

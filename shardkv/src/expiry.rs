@@ -27,7 +27,7 @@ impl ShardKv {
         self.served_reply(shard, ok_reply())
     }
 
-    /// Advances a shard's time and deletes up to `expire_keys_max` expired rows.
+    /// Advances a shard's time and deletes expired rows, up to `expire_keys_max` and `expire_bytes_max`.
     ///
     /// This only reclaims space. Reads ignore an expired key whether or not its row still exists, so the
     /// write counter does not change.
@@ -49,7 +49,10 @@ impl ShardKv {
 
 impl ShardTxn<'_, '_> {
     fn remove_expired(&mut self) -> Result<(), EngineError> {
-        let prefix = self.prefix();
+        if self.state.next_expiry_ms == 0 || self.state.next_expiry_ms > self.state.time_ms {
+            return Ok(());
+        }
+        let (prefix, mut bytes) = (self.prefix(), 0);
         let max = self.limits.expire_keys_max;
         // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
         // tombstones of all entries removed earlier.
@@ -62,11 +65,12 @@ impl ShardTxn<'_, '_> {
             let Some(RowKey::Expiry { at_ms, key, .. }) = key else {
                 return Err(EngineError::corrupt("cannot decode a key of the expiry index"));
             };
-            if index == max || at_ms > self.state.time_ms {
+            if index == max || bytes >= self.limits.expire_bytes_max || at_ms > self.state.time_ms {
                 self.state.next_expiry_ms = at_ms;
                 return Ok(());
             }
             let location = self.locate(&key)?;
+            bytes += location.value_bytes();
             self.set_data(&key, location, None);
             self.log_change(RowKind::Data, &key, key.len())?;
         }

@@ -18,7 +18,7 @@ use crate::state_machine::ShardKv;
 use crate::values::{DataRow, SessionRow, or_corrupt};
 
 /// The metadata of a shard that can be exported.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardExportInfo {
     /// The shard's id.
     pub shard: ShardId,
@@ -28,6 +28,8 @@ pub struct ShardExportInfo {
     pub time_ms: u64,
     /// The session floor, in milliseconds since the Unix epoch.
     pub floor_ms: u64,
+    /// The used and expired write id timestamps. The offset is 0, because an export is in Unix time.
+    pub clock: crate::api::ShardClock,
     /// The total size of keys and values, including expired keys that have not been removed yet.
     pub bytes: u64,
     /// The number of session rows, including those that await eviction.
@@ -43,7 +45,7 @@ pub struct ExportRow {
     pub key: Bytes,
     /// The key's version, or 0 for a session.
     pub version: u64,
-    /// The replicated time at which the key expires, or 0 if it never does.
+    /// The Unix time in milliseconds at which the key expires, or 0 if it never does.
     pub expires_at_ms: u64,
     /// The client's value, or the encoded [`SessionRow`].
     pub value: Bytes,
@@ -108,9 +110,9 @@ impl ShardKv {
                 [] => prefix.key_space_end(KeySpace::Session),
                 end => [&prefix.encode()[..], end].concat().min(prefix.key_space_end(KeySpace::Session)),
             };
-            let (time_ms, floor_ms) = (state.time_ms, state.floor_ms);
+            let (time_ms, floor_ms, offset_ms) = (state.time_ms, state.floor_ms, state.clock.offset_ms);
             rows.scan(&start.concat(), &end).filter_map(move |row| {
-                row.and_then(|row| decode_visible_row(row, time_ms, floor_ms)).transpose()
+                row.and_then(|row| decode_visible_row(row, time_ms, floor_ms, offset_ms)).transpose()
             })
         });
         range.into_iter().flatten()
@@ -118,8 +120,9 @@ impl ShardKv {
 }
 
 fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
-    let ShardState { counter, time_ms, floor_ms, bytes, sessions, .. } = *state;
-    ShardExportInfo { shard, counter, time_ms, floor_ms, bytes, sessions }
+    let ShardState { counter, floor_ms, bytes, sessions, .. } = *state;
+    let clock = crate::api::ShardClock { offset_ms: 0, resets: 0, ..state.clock.clone() };
+    ShardExportInfo { shard, counter, time_ms: state.unix_time_ms(), floor_ms, clock, bytes, sessions }
 }
 
 // Returns `None` for an expired key, and for a session at or below the floor.
@@ -127,6 +130,7 @@ fn decode_visible_row(
     (key, value): (Bytes, Bytes),
     time_ms: u64,
     floor_ms: u64,
+    offset_ms: u64,
 ) -> Result<Option<ExportRow>, EngineError> {
     let (key_space, key) = (key[KEY_SPACE_PREFIX_BYTES - 1], key.slice(KEY_SPACE_PREFIX_BYTES..));
     if key_space == KeySpace::Data as u8 {
@@ -137,7 +141,7 @@ fn decode_visible_row(
             kind: RowKind::Data,
             key,
             version,
-            expires_at_ms,
+            expires_at_ms: expires_at_ms.saturating_sub(offset_ms),
             value,
         }));
     }

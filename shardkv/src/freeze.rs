@@ -13,7 +13,8 @@
 //!
 //! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
 //! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
-//! session, so the same write id succeeds after the thaw.
+//! session, so the same write id succeeds after the thaw. If the freeze is meant to be short, the reply asks
+//! the client to retry.
 
 use std::sync::Arc;
 
@@ -21,8 +22,9 @@ use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, Txn, Wire};
 
 use crate::api::command::{Kind, Write};
-use crate::api::freeze::{ExpireFreeze, Freeze, FreezeProof, RenewFreeze, Thaw};
+use crate::api::freeze::{ExpireFreeze, FREEZE_LEASE_MS_MAX, Freeze, FreezeProof, RenewFreeze, Thaw};
 use crate::api::{Code, Reply};
+use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
 use crate::shard_txn::read_session;
 use crate::state::{FreezeRow, GroupRow};
@@ -31,6 +33,8 @@ use crate::validate::{ValidatedWrite, is_read_only, validate_write};
 
 /// The maximum number of active freezes. Only one migration runs at a time, so all but one are leftovers.
 const FREEZES_MAX: usize = 8;
+/// The delay that a refusal suggests to a write that should wait for the thaw.
+const RETRY_AFTER_MS: u64 = 10;
 
 /// Returns whether a command may be applied while the group is frozen. `Write` and `Tick` pass because their
 /// handlers check for the freeze themselves. The match is exhaustive so that every new command needs a
@@ -38,7 +42,7 @@ const FREEZES_MAX: usize = 8;
 fn is_allowed_while_frozen(kind: &Kind) -> bool {
     match kind {
         Kind::Freeze(_) | Kind::Thaw(_) | Kind::RenewFreeze(_) | Kind::ExpireFreeze(_) => true,
-        Kind::Write(_) | Kind::Tick(_) => true,
+        Kind::Write(_) | Kind::Tick(_) | Kind::Recovery(_) => true,
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)
@@ -46,6 +50,7 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
         | Kind::AckSourceGc(_)
         | Kind::AbandonMove(_)
         | Kind::Expire(_)
+        | Kind::ResetClock(_)
         | Kind::SettledReported(_)
         | Kind::OpenRestore(_)
         | Kind::RestoreRows(_)
@@ -64,6 +69,11 @@ impl ShardKv {
     /// start.
     pub fn is_thawed(&self, freeze: u64) -> bool {
         freeze <= self.group.max_thawed_id
+    }
+
+    /// Returns the highest id of any freeze that is active or has been thawed.
+    pub fn last_freeze_id(&self) -> u64 {
+        self.freezes.keys().copied().fold(self.group.max_thawed_id, u64::max)
     }
 
     /// Returns the proofs of all active freezes, ordered by id.
@@ -95,7 +105,9 @@ impl ShardKv {
         let migration = self.freezes.first_key_value().map_or(0, |(_, row)| row.migration);
         let message =
             format!("the group is read-only for cloud migration {migration}; retry after the freeze ends");
-        let reply = Reply { migration, ..Reply::refused(Code::ReadOnly, message) };
+        let retry_after_ms =
+            if self.freezes.values().all(|row| row.writes_wait) { RETRY_AFTER_MS } else { 0 };
+        let reply = Reply { migration, retry_after_ms, ..Reply::refused(Code::ReadOnly, message) };
         self.with_gid(Reply { config: self.config().get(), ..reply })
     }
 
@@ -129,7 +141,7 @@ impl ShardKv {
         let (state, id) = (self.state(write.shard), write.id);
         let stored = read_session(rows, state.prefix(write.shard), id.into())?;
         match stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq) {
-            Some(row) => Ok(self.served_reply(write.shard, row.into_reply())),
+            Some(row) => Ok(self.served_reply(write.shard, row.answer(id, fingerprint(&write.op)))),
             None => Ok(self.read_only_reply()),
         }
     }
@@ -150,6 +162,7 @@ impl ShardKv {
             lease_ms: freeze.lease_ms,
             at_ms: freeze.now_ms,
             renewals: 0,
+            writes_wait: freeze.writes_wait,
         };
         if !self.is_frozen() {
             self.advance_all_times(rows, freeze.now_ms);
@@ -162,6 +175,12 @@ impl ShardKv {
         let (id, max_thawed, config) = (freeze.freeze, self.group.max_thawed_id, self.config().get());
         let (code, message) = if id == 0 || freeze.lease_ms == 0 {
             (Code::Invalid, "the freeze id and lease_ms must be greater than 0".to_owned())
+        } else if freeze.lease_ms > FREEZE_LEASE_MS_MAX {
+            let message = format!(
+                "lease_ms is {}, the limit is {FREEZE_LEASE_MS_MAX}: use a shorter lease and renew it",
+                freeze.lease_ms
+            );
+            (Code::Invalid, message)
         } else if id <= max_thawed && !mutants::is_injected(Mutant::LateFreezeSticks) {
             (Code::OutDated, format!("freeze {id} is stale: ids up to {max_thawed} have been thawed"))
         } else if freeze.config < config {

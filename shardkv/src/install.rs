@@ -133,6 +133,12 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
     if !mutants::is_injected(Mutant::CounterNotMoved) {
         state.counter = state.counter.max(last.counter);
     }
+    let clock = last.clock.unwrap_or_default();
+    if clock.resets != state.clock.resets {
+        // This group's values are from an earlier stay of the shard, and a clock reset has superseded them.
+        (state.time_ms, state.floor_ms) = (0, 0);
+    }
+    state.clock = clock;
     state.time_ms = state.time_ms.max(last.time_ms);
     state.floor_ms = state.floor_ms.max(last.floor_ms);
     state.moved_to = 0;

@@ -21,6 +21,7 @@ pub(crate) fn shard_violation(
         return None;
     }
     let is_reset = is_restoring && new.counter == 0;
+    let is_clock_reset = new.clock.resets != old.clock.resets;
     let accepts_rows = old.is_serving() || matches!(old.phase, Some(Phase::Pulling(_)));
     let counts = |state: &ShardState| (state.keys, state.bytes, state.sessions);
     let is_unchanged = new.counter == old.counter && (new.phase.is_none() || counts(new) == counts(old));
@@ -31,8 +32,8 @@ pub(crate) fn shard_violation(
             "a present shard changed its prefix",
         ),
         (new.counter >= old.counter || is_reset, "the write counter decreased"),
-        (new.time_ms >= old.time_ms, "the replicated time decreased"),
-        (new.floor_ms >= old.floor_ms, "the session floor decreased"),
+        (new.time_ms >= old.time_ms || is_clock_reset, "the replicated time decreased"),
+        (new.floor_ms >= old.floor_ms || is_clock_reset, "the session floor decreased"),
         (accepts_rows || is_unchanged, "an absent or sealed shard was written to"),
         (new.phase.is_some() || counts(new) == (0, 0, 0), "an absent shard has non-zero row counts"),
     ])
@@ -41,7 +42,11 @@ pub(crate) fn shard_violation(
 /// Returns the invariant that is violated if the group's row changes from `old` to `new`, if any.
 pub(crate) fn group_violation(old: &GroupRow, new: &GroupRow) -> Option<&'static str> {
     first_violation([
-        (matches!(new.config.checked_sub(old.config), Some(0 | 1)), "the config must advance by at most one"),
+        (
+            matches!(new.config.checked_sub(old.config), Some(0 | 1))
+                || new.config > old.config && new.config == old.recovery,
+            "the config must advance by at most one, or to that of a recovery",
+        ),
         ((old.reported..=new.config).contains(&new.reported), "the reported config is out of range"),
         (new.gc_epoch >= old.gc_epoch, "the GC epoch decreased"),
         (

@@ -99,7 +99,8 @@
 //! | Session row | Incoming write                    | Result                       |
 //! |-------------|-----------------------------------|------------------------------|
 //! | live        | higher `seq`                      | applied                      |
-//! | live        | same `seq`                        | the stored reply is returned |
+//! | live        | same `seq`, same operation        | the stored reply is returned |
+//! | live        | same `seq`, another operation     | `WriteIdReused`              |
 //! | live        | lower `seq`                       | `SessionExpired`             |
 //! | none live   | issued above the floor            | applied                      |
 //! | none live   | issued at or below the floor      | `SessionExpired`             |
@@ -113,12 +114,15 @@
 //!
 //! Each shard has a *write counter*, which every mutation increments. A key's version is the counter's value
 //! at its last write. Each shard also has a *replicated time*: the maximum of the timestamps that leaders
-//! have put into its commands. Only this time expires keys, so all replicas agree on what has expired.
+//! have put into its commands. Only this time expires keys, so all replicas agree on what has expired. If the
+//! clocks jump ahead and are corrected, `ResetClock` makes the time and the floor follow them again. The
+//! `clock` module explains why that revives no key and no write.
 //!
 //! # Invariants
 //!
 //! - At most one group serves a shard at any moment, and no two groups serve it under the same config number.
-//! - A shard's write counter, replicated time and session floor never decrease, even across moves.
+//! - A shard's write counter, replicated time and session floor never decrease, even across moves. Only a
+//!   clock reset lowers the floor, and the timestamps of forgotten writes stay expired.
 //! - A shard's rows are stored under a prefix made of the shard and the config at which the group acquired
 //!   it. A prefix is never reused, so the rows of a deleted shard are invisible to reads and to the digest.
 //! - While a shard is moving out, every row that has changed has exactly one change-log entry, except for
@@ -144,12 +148,15 @@
 //! - `write`, `validate`, `session`, `write_stager`, `shard_txn`: the write path. `read`: gets and scans.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
+//! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
 
 mod actions;
 mod changelog;
+mod clock;
 mod digest;
 mod expiry;
 pub mod export;
+mod fingerprint;
 mod freeze;
 mod gc;
 mod install;
@@ -158,6 +165,7 @@ mod moves;
 mod options;
 mod read;
 mod reconfigure;
+mod recovery;
 mod restore;
 mod routing;
 pub mod rows;
@@ -178,3 +186,4 @@ pub use actions::{Action, Outcome};
 pub use flotilla_shardkv_api as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;
+pub use write::READ_ONLY_BATCH_BYTES_MAX;

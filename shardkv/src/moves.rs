@@ -59,7 +59,7 @@ impl ShardKv {
             );
         }
         let mut state = self.state(shard).clone();
-        state.time_ms = state.time_ms.max(seal.now_ms);
+        state.time_ms = state.time_ms.max(state.to_replicated_ms(seal.now_ms));
         state.phase = Some(Phase::BePulling(BePulling { sealed: true, ..moving }));
         self.store_shard(rows, shard, state);
         ok_reply()

@@ -46,6 +46,12 @@ pub struct KvLimits {
     pub delta_rounds_max: u32,
     /// The maximum number of keys that one `Expire` command removes. Default: 256.
     pub expire_keys_max: usize,
+    /// The total size of the removed values at which an `Expire` command stops. Default: 1 MiB.
+    pub expire_bytes_max: usize,
+    /// The maximum total size of the stored values that one batch reads, changes or deletes. Once the writes
+    /// of one log entry have touched this much, its remaining writes are refused as `Overloaded`. Default:
+    /// 32 MiB.
+    pub touched_bytes_max: usize,
 }
 
 impl Default for KvLimits {
@@ -58,6 +64,8 @@ impl Default for KvLimits {
             seal_threshold_bytes: 64 * 1024,
             delta_rounds_max: 7,
             expire_keys_max: 256,
+            expire_bytes_max: 1024 * 1024,
+            touched_bytes_max: 32 * 1024 * 1024,
         }
     }
 }

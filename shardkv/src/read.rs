@@ -5,7 +5,7 @@ use bytes::Bytes;
 use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId, shard_of_key};
 
-use crate::api::{Code, QueryResult, Reply, ScanPage, ScanRow};
+use crate::api::{Code, QueryResult, Reply, ScanPage, ScanRow, ShardPhase};
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::shard_txn::read_data;
 use crate::state_machine::ShardKv;
@@ -15,12 +15,17 @@ use crate::values::{DataRow, or_corrupt};
 /// The maximum number of expired rows that one scan page skips. It bounds the cost of a page.
 const SKIPPED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;
 
+/// The size of the rows read at which a page ends, including the expired rows and the values that a scan of
+/// keys does not return.
+const READ_BYTES_MAX: usize = 8 * SCAN_BYTES_MAX;
+
 /// The range and page options of a `Query::Scan`.
 pub(crate) struct ScanRange {
     pub(crate) start: Bytes,
     pub(crate) end: Bytes,
     pub(crate) rows_max: usize,
     pub(crate) keys_only: bool,
+    pub(crate) include_sealed: bool,
 }
 
 /// Whether a read may return a data row.
@@ -56,7 +61,7 @@ impl ShardKv {
             return Ok(QueryResult::Reply(self.with_gid(refusal)));
         }
         let state = self.state(shard);
-        let now_ms = self.read_time_ms(now_ms);
+        let now_ms = state.to_replicated_ms(self.read_time_ms(now_ms));
         let absent = Reply { code: Code::NoKey.into(), version: state.counter, ..Reply::default() };
         let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
@@ -93,10 +98,13 @@ impl ShardKv {
         range: &ScanRange,
         now_ms: u64,
     ) -> Result<QueryResult, EngineError> {
-        if let Some(refusal) = self.refuse_unless_serving(shard) {
+        // A sealed shard keeps all its rows until the target has them and asks for their deletion.
+        let reads_sealed = range.include_sealed && self.phase(shard) == ShardPhase::Sealed;
+        if let Some(refusal) = self.refuse_unless_serving(shard).filter(|_| !reads_sealed) {
             return Ok(QueryResult::Reply(refusal));
         }
-        let (state, now_ms) = (self.state(shard), self.read_time_ms(now_ms));
+        let state = self.state(shard);
+        let now_ms = state.to_replicated_ms(self.read_time_ms(now_ms));
         let prefix = state.prefix(shard);
         let start = prefix.key(KeySpace::Data, &[&range.start]);
         let end = if range.end.is_empty() {
@@ -113,11 +121,16 @@ impl ShardKv {
                 page.page.next = Some(key);
                 break;
             }
+            page.read_bytes += key.len() + value.len();
             let row = or_corrupt(DataRow::decode(&value), "data")?;
             match visibility(&row, state.time_ms, now_ms) {
                 Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(shard)),
                 Visibility::Expired => page.skipped += 1,
-                Visibility::Live => page.add(key, row),
+                Visibility::Live => {
+                    // Clients see Unix time, which differs from replicated time after a clock reset.
+                    let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
+                    page.add(key, DataRow { expires_at_ms, ..row });
+                }
             }
         }
         Ok(QueryResult::Page(page.page))
@@ -129,6 +142,7 @@ struct PageBuilder {
     rows_max: usize,
     keys_only: bool,
     bytes: usize,
+    read_bytes: usize,
     skipped: usize,
 }
 
@@ -136,18 +150,19 @@ impl PageBuilder {
     fn new(range: &ScanRange, config: u64, version: u64) -> Self {
         let page = ScanPage { config, version, ..ScanPage::default() };
         let rows_max = if range.rows_max == 0 { SCAN_ROWS_MAX } else { range.rows_max.min(SCAN_ROWS_MAX) };
-        Self { page, rows_max, keys_only: range.keys_only, bytes: 0, skipped: 0 }
+        Self { page, rows_max, keys_only: range.keys_only, bytes: 0, read_bytes: 0, skipped: 0 }
     }
 
     fn is_full(&self) -> bool {
         self.page.rows.len() >= self.rows_max
             || self.bytes >= SCAN_BYTES_MAX
+            || self.read_bytes >= READ_BYTES_MAX
             || self.skipped >= SKIPPED_ROWS_MAX
     }
 
     fn add(&mut self, key: Bytes, row: DataRow) {
         let value = if self.keys_only { Bytes::new() } else { row.value };
         self.bytes += key.len() + value.len();
-        self.page.rows.push(ScanRow { key, value, version: row.version });
+        self.page.rows.push(ScanRow { key, value, version: row.version, expires_at_ms: row.expires_at_ms });
     }
 }

@@ -88,6 +88,7 @@ impl ShardKv {
                 | Kind::RestoreRows(_)
                 | Kind::PublishRestore(_)
                 | Kind::AbandonRestore(_)
+                | Kind::Recovery(_)
                 | Kind::Write(_)
                 | Kind::Tick(_)
                 | Kind::Expire(_)
@@ -135,10 +136,11 @@ impl ShardKv {
         batch: RestoreRows,
     ) -> Result<Reply, EngineError> {
         let shard = ShardId(batch.shard);
-        if !self.is_restoring() || self.group.open_restore_id != batch.restore {
+        if !self.accepts_rows_of(batch.restore) {
             return Ok(Reply::refused(Code::OutDated, "this restore is not open in this group"));
         }
-        if !self.shards.get(shard).is_some_and(ShardState::is_serving) {
+        let is_target = if self.is_restoring() { ShardState::is_serving } else { ShardState::is_refilling };
+        if !self.shards.get(shard).is_some_and(is_target) {
             return Ok(Reply::refused(Code::Invalid, format!("shard {shard} does not belong to this group")));
         }
         let applied = self.restored_batches(rows, batch.file, shard)?;
@@ -182,6 +184,13 @@ impl ShardKv {
         state.counter = state.counter.max(batch.counter);
         state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
         state.floor_ms = state.floor_ms.max(batch.floor_ms);
+        let mut clock = batch.clock.unwrap_or_default();
+        if clock.used.is_empty() && batch.floor_ms != 0 {
+            // An older dump does not say which timestamps were used, so assume all that were acceptable.
+            let last_ms = batch.time_ms.saturating_add(self.options.limits.future_skew_max_ms);
+            clock.used.push((0, last_ms.max(batch.floor_ms)).into());
+        }
+        state.restore_clock(&clock);
         self.store_shard(rows, shard, state);
         let applied = if batch.last { FILE_COMPLETE } else { applied + 1 };
         rows.put(
@@ -189,6 +198,11 @@ impl ShardKv {
             applied.to_be_bytes().to_vec(),
         );
         Ok(ok_reply())
+    }
+
+    // Returns whether `restore` is the open restore, or the recovery that is refilling shards of this group.
+    fn accepts_rows_of(&self, restore: u64) -> bool {
+        self.is_restoring() && self.group.open_restore_id == restore || self.is_refilling(restore)
     }
 
     // Returns the number of batches of `file` that `shard` has applied, or `FILE_COMPLETE` after the last
@@ -211,7 +225,7 @@ impl ShardKv {
         if restore != 0 && self.group.published_restore_id == restore {
             return Ok(RestoreState::Published);
         }
-        if !self.is_restoring() || self.group.open_restore_id != restore {
+        if !self.accepts_rows_of(restore) {
             return Ok(RestoreState::Unknown);
         }
         let batches = self.restored_batches(rows, file, shard)?;
@@ -315,6 +329,7 @@ impl ShardTxn<'_, '_> {
             CheckedRow::Session(session_id, row) => {
                 // Several dumped shards may each contribute a row for this lane. The highest `seq` wins.
                 let before = self.session(session_id)?;
+                self.state.record_id_time(row.issued_at_ms);
                 if before.as_ref().is_none_or(|before| before.seq < row.seq) {
                     self.set_session(session_id, before.as_ref(), Some(&row));
                 }

@@ -21,6 +21,9 @@ impl ShardKv {
             );
             return Some(self.with_gid(Reply::refused(Code::Invalid, message)));
         };
+        if let Some(refusal) = self.recovering_reply(state) {
+            return Some(refusal);
+        }
         if state.is_serving() {
             if mutants::is_injected(Mutant::WaitsForMoves) && !self.moving.is_empty() {
                 return Some(self.with_gid(Reply::refused(Code::NotReady, "injected bug")));
@@ -85,10 +88,9 @@ impl ShardKv {
             _ => self.config().get(),
         };
         let time_ms = match reply.code() {
-            // Clients with fast clocks can raise the floor above the shard's time. Return a time above the
-            // floor, or the client's next write would be refused too.
-            Code::SessionExpired => state.time_ms.max(state.floor_ms.saturating_add(1)),
-            _ => state.time_ms,
+            // Return a time above the floor, or the client's next write would be refused too.
+            Code::SessionExpired => state.accepted_id_time_ms(),
+            _ => state.id_time_ms(),
         };
         Reply { config, time_ms, ..self.with_gid(reply) }
     }

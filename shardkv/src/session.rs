@@ -11,6 +11,10 @@
 //! The second point matters for correctness. Suppose that the target has copied a lane's row with `seq` 1,
 //! and the source then applies `seq` 2 and evicts the row. If the target trusted its copy, it would take a
 //! retry of `seq` 2 for a new write and apply it twice.
+//!
+//! A clock reset lowers the floor, so such a copy can be above it again. Its timestamp is then in an expired
+//! range (see the `clock` module). A row in such a range still answers the retry of its own write, but it
+//! does not prove that a higher `seq` is new.
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
@@ -29,30 +33,49 @@ const EVICT_BATCH_ROWS: usize = 64;
 pub(crate) enum SessionLookup {
     /// The write has not been applied. Holds the lane's stored row, if any, which may be below the floor.
     New(Option<SessionRow>),
-    /// The write has already been applied, and the row holds its reply.
+    /// A write with this id has already been applied, and the row holds its reply.
     Duplicate(SessionRow),
     /// The write must not be applied: it may be a forgotten retry, or its timestamp is too far in the future.
     Refused(Reply),
 }
 
+impl SessionRow {
+    /// Answers a write with this row's `seq`: with the stored reply if it is a retry, and with a refusal if
+    /// its operation has another `fingerprint`.
+    pub(crate) fn answer(self, id: WriteId, fingerprint: u32) -> Reply {
+        if self.fingerprint.is_none_or(|stored| stored == fingerprint) {
+            return self.into_reply();
+        }
+        let message = format!(
+            "the write id (client {}, lane {}, seq {}) was already used for a different operation, and \
+             nothing was written; give each new write a higher seq",
+            id.client, id.lane, id.seq
+        );
+        Reply::refused(Code::WriteIdReused, message)
+    }
+}
+
 impl ShardTxn<'_, '_> {
     /// Raises the session floor to the start of the retry window, then checks the write against its session.
     pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
+        let stored = self.session(id.into())?;
         if let Some(refusal) = self.refuse_if_future(id) {
-            return Ok(SessionLookup::Refused(refusal));
+            // After a clock reset, a retry of a write from the excursion is in the future.
+            let row = stored.filter(|row| row.seq == id.seq && row.issued_at_ms > self.state.floor_ms);
+            return Ok(row.map_or(SessionLookup::Refused(refusal), SessionLookup::Duplicate));
         }
         // The window ends at the shard's time or the write's timestamp, whichever is later. If the shard has
         // no time yet, the timestamp could not be validated. It must not raise the floor, which never
         // decreases.
         if self.state.time_ms != 0 {
-            let newest = self.state.time_ms.max(id.issued_at_ms);
+            let newest = self.state.unix_time_ms().max(id.issued_at_ms);
             self.raise_floor(newest.saturating_sub(self.limits.session_window_ms));
         }
-        let stored = self.session(id.into())?;
         let live = stored.as_ref().filter(|row| row.issued_at_ms > self.state.floor_ms);
         if mutants::is_injected(Mutant::DedupAtPropose) {
             return Ok(SessionLookup::New(stored));
         }
+        let is_complete = live.is_some_and(|row| !self.state.is_expired_id(row.issued_at_ms));
         Ok(match live.map(|row| id.seq.cmp(&row.seq)) {
             Some(std::cmp::Ordering::Equal) => match stored {
                 Some(row) => SessionLookup::Duplicate(row),
@@ -65,19 +88,20 @@ impl ShardTxn<'_, '_> {
                     id.seq, id.lane
                 ),
             )),
-            Some(std::cmp::Ordering::Greater) => SessionLookup::New(stored),
-            None if id.issued_at_ms <= self.state.floor_ms => {
-                SessionLookup::Refused(self.session_expired_reply(id))
-            }
-            None => SessionLookup::New(stored),
+            _ if is_complete || !self.state.is_expired_id(id.issued_at_ms) => SessionLookup::New(stored),
+            _ => SessionLookup::Refused(self.session_expired_reply(id)),
         })
     }
 
     fn session_expired_reply(&self, id: WriteId) -> Reply {
+        let expired = match id.issued_at_ms <= self.state.floor_ms {
+            true => format!("up to {} ms", self.state.floor_ms),
+            false => "with that timestamp, from a clock excursion,".to_owned(),
+        };
         let message = format!(
-            "write {} of lane {} was issued at {} ms, but sessions up to {} ms have expired; this attempt \
-             was not applied: resend it with a new write id only if no earlier attempt was applied",
-            id.seq, id.lane, id.issued_at_ms, self.state.floor_ms
+            "write {} of lane {} was issued at {} ms, but sessions {expired} have expired; this attempt was \
+             not applied: resend it with a new write id only if no earlier attempt was applied",
+            id.seq, id.lane, id.issued_at_ms
         );
         Reply::refused(Code::SessionExpired, message)
     }
@@ -86,7 +110,7 @@ impl ShardTxn<'_, '_> {
     // clients with correct clocks. The check is skipped while the shard has no time, that is, until a leader
     // trusts its clock.
     fn refuse_if_future(&self, id: WriteId) -> Option<Reply> {
-        let (time, skew) = (self.state.time_ms, self.limits.future_skew_max_ms);
+        let (time, skew) = (self.state.id_time_ms(), self.limits.future_skew_max_ms);
         if time == 0 || id.issued_at_ms <= time.saturating_add(skew) {
             return None;
         }
@@ -123,7 +147,9 @@ impl ShardTxn<'_, '_> {
         let is_over_limit = self.state.sessions > self.limits.session_rows_max;
         let has_expired =
             self.state.sessions > 0 && bucket_end(self.state.oldest_bucket) <= self.state.floor_ms;
-        if !is_over_limit && !has_expired {
+        // After an idle hour all sessions have expired. Evicting a batch with every write would multiply the
+        // cost of a busy log entry. Evictions over the limit are paid for by the sessions that writes add.
+        if !(is_over_limit || has_expired && self.rows.claim_cleanup()) {
             return Ok(());
         }
         // Evict more than necessary, so that the next writes need not evict, but at most a quarter of the
@@ -148,6 +174,11 @@ impl ShardTxn<'_, '_> {
             return Err(EngineError::corrupt("the session age index refers to a missing session row"));
         };
         self.raise_floor(row.issued_at_ms);
+        // A row from a clock excursion that has been reset must not lift the floor into the future again.
+        let limit_ms = self.state.id_time_ms().saturating_add(self.limits.future_skew_max_ms);
+        if self.state.time_ms != 0 && row.issued_at_ms > limit_ms {
+            self.state.lower_floor(self.state.unix_time_ms());
+        }
         self.set_session(lane, Some(&row), None);
         self.remove_logged_change(RowKind::Session, &lane.key())
     }

@@ -203,6 +203,13 @@ pub(crate) struct RowLocation {
     existing: Option<RowMeta>,
 }
 
+impl RowLocation {
+    /// Returns the length of the stored value, even if it has expired, or 0 if there is none.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.existing.map_or(0, |row| row.bytes as usize)
+    }
+}
+
 /// The fields of a replaced data row that are needed to update the counts and the expiry index.
 #[derive(Clone, Copy)]
 struct RowMeta {

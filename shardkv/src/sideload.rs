@@ -88,6 +88,7 @@ impl ShardKv {
             counter: batch.counter,
             time_ms: batch.time_ms,
             floor_ms: batch.floor_ms,
+            clock: batch.clock.clone(),
             sideloaded: Some(sideloaded),
         };
         Some((Kind::RestoreRows(stripped), rows))

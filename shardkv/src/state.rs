@@ -3,7 +3,7 @@
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
-use crate::api::{ShardPhase, TransferCursor};
+use crate::api::{ShardClock, ShardPhase, TransferCursor};
 use crate::rows::ShardPrefix;
 
 /// The group-wide state.
@@ -30,6 +30,16 @@ pub struct GroupRow {
     /// The id of the published restore, or 0 if there is none.
     #[prost(fixed64, tag = "7")]
     pub published_restore_id: u64,
+    /// The id of the latest recovery that paused the group. The group is paused while this exceeds `config`.
+    #[prost(uint64, tag = "20")]
+    pub recovery: u64,
+    /// Whether the group's log was forced and the group has not been reset since. It serves nothing
+    /// meanwhile.
+    #[prost(bool, tag = "21")]
+    pub lost_quorum: bool,
+    /// Whether some shards are waiting for their rows from a backup.
+    #[prost(bool, tag = "22")]
+    pub refilling: bool,
 }
 
 /// An active freeze.
@@ -50,13 +60,16 @@ pub struct FreezeRow {
     /// The number of renewals so far.
     #[prost(uint64, tag = "5")]
     pub renewals: u64,
+    /// Whether writes should wait for the thaw.
+    #[prost(bool, tag = "6")]
+    pub writes_wait: bool,
 }
 
 /// The state of one shard in this group. The default value is a shard that the group has never owned.
 ///
 /// A shard that is not moving has processed every adopted config. `keys`, `bytes` and `sessions` count the
 /// rows under [`ShardState::prefix`] exactly. `counter`, `time_ms` and `floor_ms` never decrease, except that
-/// abandoning a restore resets `counter`.
+/// abandoning a restore resets `counter`, and except when `clock.resets` changes.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ShardState {
     /// The shard's phase, or `None` if it is absent.
@@ -68,7 +81,7 @@ pub struct ShardState {
     /// The write counter. Each mutation increments it and uses the result as the key's version.
     #[prost(uint64, tag = "5")]
     pub counter: u64,
-    /// The replicated time, in milliseconds since the Unix epoch. 0 until a command carries a timestamp.
+    /// The replicated time: Unix milliseconds plus `clock.offset_ms`. 0 until a command carries a timestamp.
     #[prost(uint64, tag = "6")]
     pub time_ms: u64,
     /// The session floor. A session whose `issued_at_ms` is at or below it has expired.
@@ -102,6 +115,9 @@ pub struct ShardState {
     /// changes during a later move, or until the shard is deleted.
     #[prost(uint64, tag = "15")]
     pub last_change: u64,
+    /// How `time_ms` and `floor_ms` relate to Unix time.
+    #[prost(message, required, tag = "25")]
+    pub clock: ShardClock,
 }
 
 /// The phase of a shard that is not absent.
@@ -126,7 +142,7 @@ pub struct Serving {}
 /// The target's state of a move. The move's config is [`ShardState::acquired_config`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Pulling {
-    /// The gid of the source.
+    /// The gid of the source, or 0 if a recovery is refilling the shard from a backup.
     #[prost(uint64, tag = "1")]
     pub from: u64,
     /// The position at which the next chunk must start, or `None` before the first chunk.
@@ -174,6 +190,11 @@ impl ShardState {
             Some(Phase::BePulling(moving)) => !moving.sealed || mutants::is_injected(Mutant::ServesAfterSeal),
             Some(Phase::Pulling(_)) | None => false,
         }
+    }
+
+    /// Returns whether a recovery is refilling the shard from a backup.
+    pub(crate) fn is_refilling(&self) -> bool {
+        matches!(&self.phase, Some(Phase::Pulling(pulling)) if pulling.from == 0)
     }
 
     /// Returns the config of the move in progress, or `None` if the shard is not moving.

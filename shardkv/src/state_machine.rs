@@ -90,6 +90,11 @@ impl ShardKv {
     /// Replaces a shard's state, in memory and in its row.
     pub(crate) fn store_shard(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
         self.assert_legal_change(shard, &state);
+        self.overwrite_shard(rows, shard, state);
+    }
+
+    /// Like [`Self::store_shard`], without the check of the phase transition. Only a recovery may skip it.
+    pub(crate) fn overwrite_shard(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
         write_state(rows, shard, &state);
         self.cache_state(shard, state);
     }
@@ -181,7 +186,10 @@ impl StateMachine for ShardKv {
     }
 
     fn apply(&mut self, rows: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
-        let refusal = |kind| self.refuse_if_frozen(kind).or_else(|| self.refuse_if_restoring(kind));
+        let refusal = |kind| {
+            let refusal = self.refuse_if_frozen(kind).or_else(|| self.refuse_if_restoring(kind));
+            refusal.or_else(|| self.refuse_if_recovering(kind))
+        };
         if let Some(refusal) = command.kind.as_ref().and_then(refusal) {
             return Ok(Response { reply: Some(refusal) });
         }
@@ -199,6 +207,7 @@ impl StateMachine for ShardKv {
             Some(Kind::AbandonMove(move_id)) => self.abandon_move(rows, move_id),
             Some(Kind::Tick(tick)) => self.tick(rows, tick),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
+            Some(Kind::ResetClock(reset)) => self.reset_clock(rows, reset),
             Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
             Some(Kind::Freeze(freeze)) => self.freeze(rows, freeze),
             Some(Kind::Thaw(thaw)) => self.thaw(rows, thaw),
@@ -207,6 +216,7 @@ impl StateMachine for ShardKv {
             Some(Kind::OpenRestore(open)) => self.open_restore(rows, open),
             Some(Kind::RestoreRows(batch)) => self.restore_rows(rows, batch)?,
             Some(Kind::PublishRestore(publish)) => self.publish_restore(rows, publish),
+            Some(Kind::Recovery(step)) => self.recovery_step(rows, step)?,
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
         };
         Ok(Response { reply: Some(reply) })
@@ -221,8 +231,8 @@ impl StateMachine for ShardKv {
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
             Query::Get { shard, key, now_ms } => self.get(rows, shard, &key, now_ms),
-            Query::Scan { shard, start, end, rows_max, keys_only, now_ms } => {
-                let range = crate::read::ScanRange { start, end, rows_max, keys_only };
+            Query::Scan { shard, start, end, rows_max, keys_only, include_sealed, now_ms } => {
+                let range = crate::read::ScanRange { start, end, rows_max, keys_only, include_sealed };
                 self.scan(rows, shard, &range, now_ms)
             }
             Query::Transfer { shard, config, cursor, seal, bytes_max } => {
@@ -273,7 +283,10 @@ impl PerformanceHints<Command, Query> for ShardKv {
     }
 
     fn may_block(command: &Command) -> bool {
-        matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::may_block(chunk))
+        match &command.kind {
+            Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
+            kind => matches!(kind, Some(Kind::Expire(_))),
+        }
     }
 
     fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {
@@ -300,6 +313,16 @@ impl PerformanceHints<Command, Query> for ShardKv {
 
     fn is_bulk_loading(&self) -> bool {
         self.is_restoring()
+    }
+
+    fn live_bytes(&self) -> u64 {
+        // Roughly what a row's prefix and metadata take, and a session row with its index entry.
+        const KEY_OVERHEAD_BYTES: u64 = 16;
+        const SESSION_BYTES: u64 = 48;
+        let shard_bytes = |state: &ShardState| {
+            state.bytes + state.keys * KEY_OVERHEAD_BYTES + state.sessions * SESSION_BYTES
+        };
+        self.shards.iter().map(|(_, state)| shard_bytes(state)).sum()
     }
 }
 

@@ -19,7 +19,11 @@ impl ShardKv {
     }
 
     fn shard_status(&self, shard: ShardId, state: &ShardState) -> ShardStatus {
+        // The time of a shard that is still being copied is left over from an earlier stay.
+        let has_time = state.time_ms != 0 && !matches!(state.phase, Some(Phase::Pulling(_)));
         ShardStatus {
+            time_ms: if has_time { state.unix_time_ms() } else { 0 },
+            id_time_ms: if has_time { state.accepted_id_time_ms() } else { 0 },
             shard: shard.get(),
             phase: self.phase(shard).into(),
             config: self.processed_config(shard).get(),

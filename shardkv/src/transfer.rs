@@ -60,6 +60,7 @@ impl ShardKv {
         request: TransferRequest,
     ) -> Result<TransferReply, EngineError> {
         let moving = match self.source_position(request.shard, request.config) {
+            _ if self.group.lost_quorum => return Ok(TransferReply::NotReady),
             SourcePosition::NotStarted => return Ok(TransferReply::NotReady),
             SourcePosition::Ended => return Ok(TransferReply::OutDated),
             SourcePosition::InProgress(moving) => moving,
@@ -322,6 +323,7 @@ impl<'r> ChunkBuilder<'r> {
             counter: self.state.counter,
             time_ms: self.state.time_ms,
             floor_ms: self.state.floor_ms,
+            clock: Some(self.state.clock.clone()),
         };
         Chunk {
             cursor: Some(cursor),

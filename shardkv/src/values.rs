@@ -9,6 +9,8 @@ use crate::rows::Decoder;
 
 /// The format byte. A value that starts with another byte is rejected.
 const FORMAT: u8 = 1;
+/// The format byte of a session row that has a fingerprint.
+const FORMAT_FINGERPRINTED: u8 = 2;
 /// The `value_len` that marks an absent value in a session row.
 const NO_VALUE_LEN: u32 = u32::MAX;
 
@@ -66,7 +68,8 @@ impl DataRow {
 /// A session: the last write of one lane and its reply. The layout is:
 ///
 /// ```text
-/// format(1) seq(8) issued_at(8) code(1) version(8) batch_len(2) { code(1) version(8) value_len(4) value }*
+/// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) batch_len(2)
+///     { code(1) version(8) value_len(4) value }*
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionRow {
@@ -75,6 +78,9 @@ pub struct SessionRow {
     /// The highest `issued_at_ms` of the lane's writes. The row is live while this is above the session
     /// floor.
     pub issued_at_ms: u64,
+    /// The fingerprint of the last write's operation. Rows of format 1, from older dumps, have none, and take
+    /// any operation for a retry.
+    pub fingerprint: Option<u32>,
     /// The result of the last write.
     pub result: OpResult,
     /// The result of each operation, if the last write was a batch.
@@ -104,12 +110,12 @@ impl OpResult {
 
 impl SessionRow {
     /// The size of the key (client and lane) plus the value of a session without batch results.
-    pub const TYPICAL_BYTES: usize = 12 + 28;
+    pub const TYPICAL_BYTES: usize = 12 + 32;
 
-    /// Returns the session row that records `reply` for write `seq`.
+    /// Returns the session row that records `reply` for write `seq`, without a fingerprint.
     pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
         let batch = reply.batch.iter().map(OpResult::from_reply).collect();
-        Self { seq, issued_at_ms, result: OpResult::from_reply(reply), batch }
+        Self { seq, issued_at_ms, fingerprint: None, result: OpResult::from_reply(reply), batch }
     }
 
     /// Rebuilds the recorded reply, to answer a retry.
@@ -120,8 +126,14 @@ impl SessionRow {
 
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(28 + self.batch.len() * 13);
-        out.push(FORMAT);
+        let mut out = Vec::with_capacity(32 + self.batch.len() * 13);
+        match self.fingerprint {
+            None => out.push(FORMAT),
+            Some(fingerprint) => {
+                out.push(FORMAT_FINGERPRINTED);
+                out.extend_from_slice(&fingerprint.to_be_bytes());
+            }
+        }
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
         out.push(code_byte(self.result.code));
@@ -143,14 +155,16 @@ impl SessionRow {
     /// Decodes a row. Returns `None` if `bytes` is malformed or has an unknown format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
-        if input.byte()? != FORMAT {
-            return None;
-        }
+        let fingerprint = match input.byte()? {
+            FORMAT => None,
+            FORMAT_FINGERPRINTED => Some(input.u32()?),
+            _ => return None,
+        };
         let (seq, issued_at_ms) = (input.u64()?, input.u64()?);
         let result = OpResult { code: code_from_byte(input.byte()?)?, version: input.u64()?, value: None };
         let len = input.u16()?;
         let batch = (0..len).map(|_| Self::decode_op_result(&mut input)).collect::<Option<Vec<_>>>()?;
-        input.is_exhausted().then_some(Self { seq, issued_at_ms, result, batch })
+        input.is_exhausted().then_some(Self { seq, issued_at_ms, fingerprint, result, batch })
     }
 
     fn decode_op_result(input: &mut Decoder<'_>) -> Option<OpResult> {

@@ -14,6 +14,7 @@ use flotilla_types::{EngineError, Txn};
 use crate::api::command::Write;
 use crate::api::op::{Batch, Kind};
 use crate::api::{Code, Reply, WriteId};
+use crate::fingerprint::fingerprint;
 use crate::session::SessionLookup;
 use crate::shard_txn::ShardTxn;
 use crate::state_machine::ShardKv;
@@ -24,7 +25,9 @@ use crate::write_stager::{StagedWrite, WriteStager};
 /// The maximum total size of the values that a read-only batch may return. Such batches go through the Raft
 /// log, so every replica builds their replies, many per apply batch. Larger values must be read by single
 /// gets, which bypass the log.
-const READ_ONLY_BATCH_BYTES_MAX: usize = 256 * 1024;
+pub const READ_ONLY_BATCH_BYTES_MAX: usize = 256 * 1024;
+/// The retry delay suggested to a write whose log entry has no budget left.
+const RETRY_AFTER_MS: u64 = 10;
 
 impl ShardKv {
     pub(crate) fn write(&mut self, rows: &mut Txn<'_>, write: Write) -> Result<Reply, EngineError> {
@@ -60,6 +63,7 @@ impl ShardTxn<'_, '_> {
             // open.
             return Ok(self.stage(&write.op)?.0);
         }
+        let fingerprint = fingerprint(&write.op);
         match self.lookup_session(write.id)? {
             SessionLookup::New(before) => {
                 let (reply, staged) = self.stage(&write.op)?;
@@ -72,16 +76,16 @@ impl ShardTxn<'_, '_> {
                 // Without it, `record_first` is false.
                 let record_first = mutants::hash_order();
                 if record_first {
-                    self.record_session(write.id, before.clone(), &reply)?;
+                    self.record_session(write.id, fingerprint, before.clone(), &reply)?;
                 }
                 staged.commit(self)?;
                 if !record_first {
-                    self.record_session(write.id, before, &reply)?;
+                    self.record_session(write.id, fingerprint, before, &reply)?;
                 }
                 self.evict_sessions()?;
                 Ok(reply)
             }
-            SessionLookup::Duplicate(row) => Ok(row.into_reply()),
+            SessionLookup::Duplicate(row) => Ok(row.answer(write.id, fingerprint)),
             SessionLookup::Refused(refusal) => Ok(refusal),
         }
     }
@@ -90,12 +94,16 @@ impl ShardTxn<'_, '_> {
     /// trust its clock.
     pub(crate) fn advance_time(&mut self, now_ms: u64) {
         self.has_timestamp = now_ms != 0;
-        self.state.time_ms = self.state.time_ms.max(now_ms);
+        self.state.time_ms = self.state.time_ms.max(self.state.to_replicated_ms(now_ms));
     }
 
     // Executes `op` and returns its reply and effects. A failed compare has empty effects but is still
     // recorded in the session. A refusal has none (`None`) and is not recorded.
     fn stage(&self, op: &Kind) -> Result<(Reply, Option<StagedWrite>), EngineError> {
+        // An entry is applied atomically, so all values that it changes are in memory at once.
+        if self.rows.entry_bytes() >= self.limits.touched_bytes_max {
+            return Ok((entry_overloaded(self.limits.touched_bytes_max), None));
+        }
         let mut stager = WriteStager::new(self);
         let reply = match op {
             Kind::Batch(batch) => self.run_batch(&mut stager, batch)?,
@@ -120,6 +128,9 @@ impl ShardTxn<'_, '_> {
             if read_bytes > max {
                 return Ok(batch_reads_too_large(max));
             }
+            if stager.touched_bytes() > self.limits.touched_bytes_max {
+                return Ok(batch_touches_too_much(self.limits.touched_bytes_max));
+            }
             batch_reply.code = reply.code;
             batch_reply.message.clone_from(&reply.message);
             batch_reply.batch.push(reply);
@@ -143,13 +154,29 @@ impl ShardTxn<'_, '_> {
     fn record_session(
         &mut self,
         id: WriteId,
+        fingerprint: u32,
         before: Option<SessionRow>,
         reply: &Reply,
     ) -> Result<(), EngineError> {
         let issued_at_ms = before.as_ref().map_or(0, |row| row.issued_at_ms).max(id.issued_at_ms);
         let row = SessionRow::from_reply(id.seq, issued_at_ms, reply);
-        self.put_session(id, before.as_ref(), &row)
+        self.state.record_id_time(id.issued_at_ms);
+        self.put_session(id, before.as_ref(), &SessionRow { fingerprint: Some(fingerprint), ..row })
     }
+}
+
+fn entry_overloaded(max: usize) -> Reply {
+    let message = format!(
+        "the writes just before this one touched the limit of {max} bytes of stored values per log entry; \
+         retry in {RETRY_AFTER_MS} ms"
+    );
+    Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
+}
+
+fn batch_touches_too_much(max: usize) -> Reply {
+    let message =
+        format!("the stored values of the batch's keys exceed the limit of {max} bytes; split the batch");
+    Reply::refused(Code::TooLarge, message)
 }
 
 fn batch_reads_too_large(max: usize) -> Reply {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use flotilla_types::EngineError;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
@@ -18,6 +18,7 @@ pub(crate) struct WriteStager<'s, 'w, 't> {
     txn: &'s ShardTxn<'w, 't>,
     keys: StagedKeys,
     counter: u64,
+    touched_bytes: usize,
 }
 
 /// A map of staged keys that avoids allocating in the common case of a single key.
@@ -73,7 +74,20 @@ impl StagedKeys {
 
 impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     pub(crate) fn new(txn: &'s ShardTxn<'w, 't>) -> Self {
-        Self { txn, keys: StagedKeys::default(), counter: txn.state.counter }
+        Self { txn, keys: StagedKeys::default(), counter: txn.state.counter, touched_bytes: 0 }
+    }
+
+    /// Returns the total size of the stored values of the keys staged so far.
+    pub(crate) fn touched_bytes(&self) -> usize {
+        self.touched_bytes
+    }
+
+    // Stages a key as it is stored. The engine reads a whole row to return any part of it, so even a put or a
+    // delete costs the size of the old value.
+    fn touch(&mut self, key: &Bytes, location: RowLocation, row: Option<DataRow>) {
+        self.touched_bytes += location.value_bytes();
+        self.txn.rows.charge(location.value_bytes());
+        self.keys.insert(key.clone(), StagedKey { location, row, changed: false });
     }
 
     /// Returns the write counter after the operations staged so far.
@@ -116,7 +130,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         // A put needs only the length and expiry of the old row, so its value is not loaded.
         if self.keys.get(&put.key).is_none() {
             let location = self.txn.locate(&put.key)?;
-            self.keys.insert(put.key.clone(), StagedKey { location, row: None, changed: false });
+            self.touch(&put.key, location, None);
         }
         Ok(self.set(&put.key, Some((put.value.clone(), expires_at_ms))))
     }
@@ -131,8 +145,15 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             return Ok(too_large::<()>("the value after the append", len, VALUE_BYTES_MAX)
                 .expect_err("always an error"));
         }
-        let value = Bytes::from([&old[..], &append.suffix[..]].concat());
-        Ok(self.set(&append.key, Some((value, expires_at_ms))))
+        // Drop the staged reference, so that later appends of a batch extend the first one's copy in place.
+        self.keys.get_mut(&append.key).expect("the key was loaded").row = None;
+        let mut value = old.try_into_mut().unwrap_or_else(|shared| {
+            let mut copy = BytesMut::with_capacity(len);
+            copy.extend_from_slice(&shared);
+            copy
+        });
+        value.extend_from_slice(&append.suffix);
+        Ok(self.set(&append.key, Some((value.freeze(), expires_at_ms))))
     }
 
     fn compare_and_set(&mut self, cas: &CompareAndSet) -> Result<Reply, EngineError> {
@@ -181,7 +202,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn load(&mut self, key: &Bytes) -> Result<(), EngineError> {
         if self.keys.get(key).is_none() {
             let (location, row) = self.txn.read_for_update(key)?;
-            self.keys.insert(key.clone(), StagedKey { location, row, changed: false });
+            self.touch(key, location, row);
         }
         Ok(())
     }

@@ -9,6 +9,8 @@ use anyhow::Result;
 
 use crate::{GlobalArgs, exit};
 
+pub use replicas::run as run_checks;
+
 const AFTER_HELP: &str = "\
 Runs two checks on a live cluster. First, all replicas of a group must hold identical data at the same \
 applied index; this reads all data of every replica. Second, each shard must be served by exactly the group \

@@ -1,7 +1,9 @@
 //! `flotilla ctl`: queries and changes the controller's state.
 
+mod compact;
 mod rebalance;
 pub mod replicas;
+mod reset_clock;
 mod settings;
 mod settle;
 pub mod show;
@@ -143,6 +145,32 @@ pub enum CtlCommand {
         /// Node id
         node: NodeId,
     },
+    /// Make the cluster's time follow the clocks again, after they were ahead and have been corrected
+    #[command(after_help = reset_clock::AFTER_HELP)]
+    ResetClock,
+    /// Remove a dead or drained node from the cluster
+    #[command(
+        after_help = "The node must host no replicas; `flotilla ctl drain` moves them, also while it is \
+            down. If the node is running or starts again, it exits and keeps its data. Its id may be used \
+            again with an empty data directory."
+    )]
+    RemoveNode {
+        /// Node id
+        node: NodeId,
+    },
+    /// Give back the disk space of deleted and expired keys now, and print each node's size
+    #[command(
+        after_help = "Nodes do this by themselves once a group is quiet and an eighth of its data is dead. \
+            The command rewrites all data, on one node after another, and --timeout does not limit it. The \
+            cluster keeps serving."
+    )]
+    Compact {
+        /// Group id; 0 is the controller [default: all groups]
+        gid: Option<GroupId>,
+        /// Compact only on this node [default: every node]
+        #[arg(long, value_name = "NODE")]
+        node: Option<NodeId>,
+    },
     /// List the registered nodes, their liveness, and anything that blocks replica placement
     Nodes,
     /// List the groups and their replicas
@@ -183,6 +211,9 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
         CtlCommand::TransferLeader { gid, node } => replicas::transfer(global, &client, gid, node).await,
         CtlCommand::Drain { node, wait } => replicas::drain(global, &client, node, &wait).await,
         CtlCommand::Undrain { node } => replicas::undrain(global, &client, node).await,
+        CtlCommand::ResetClock => reset_clock::run(global, &client).await,
+        CtlCommand::RemoveNode { node } => replicas::remove_node(global, &client, node).await,
+        CtlCommand::Compact { gid, node } => compact::run(global, gid, node).await,
         CtlCommand::Nodes => nodes(global, &client).await,
         CtlCommand::Groups => groups(global, &client).await,
     }

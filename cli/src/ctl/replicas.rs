@@ -1,5 +1,5 @@
 //! The `ctl` subcommands that change replicas and leaders: `add-replica`, `remove-replica`,
-//! `transfer-leader`, `drain` and `undrain`.
+//! `transfer-leader`, `drain`, `undrain` and `remove-node`.
 
 use std::time::{Duration, Instant};
 
@@ -92,6 +92,15 @@ pub async fn undrain(global: &GlobalArgs, client: &Client, node: NodeId) -> Resu
         return output::json(&json!({ "node": node, "drained": false }));
     }
     output::line(format_args!("node {node} may host replicas again"))
+}
+
+/// Runs `flotilla ctl remove-node`.
+pub async fn remove_node(global: &GlobalArgs, client: &Client, node: NodeId) -> Result<()> {
+    client.admin().remove_node(node.get()).await?;
+    if global.json {
+        return output::json(&json!({ "node": node, "removed": true }));
+    }
+    output::line(format_args!("node {node} was removed; its data directory cannot be used again"))
 }
 
 /// A description of the remaining work, or `None` if the replica change is complete.

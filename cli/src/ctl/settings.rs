@@ -25,7 +25,10 @@ The source column shows where the effective value comes from:
   cluster            set with this command
   node               unset; each node uses its own node setting (see `flotilla node --help`)
   controller-leader  unset; the node setting of the current controller leader applies
-  default            unset; the built-in default applies";
+  default            unset; the built-in default applies
+
+A second table shows each node's limits on memory and open files, and the budgets that follow from them. They \
+are fixed when the node starts (see --memory-limit-bytes in `flotilla node --help`).";
 
 /// The value that unsets a cluster setting.
 const UNSET: &str = "default";
@@ -80,7 +83,9 @@ pub async fn run(global: &GlobalArgs, client: &Client, changes: Vec<SettingChang
         let settings: Map<String, Value> = resolved
             .map(|(setting, effective)| (setting.name.to_owned(), effective.to_json(Unit::of(setting.name))))
             .collect();
-        return output::json(&json!({ "settings": settings }));
+        let budgets: Map<String, Value> =
+            budgets(&view).map(|(name, values)| (name.to_owned(), values.to_json(Unit::of(name)))).collect();
+        return output::json(&json!({ "settings": settings, "budgets": budgets }));
     }
     let mut rows = table(["setting", "value", "source", "description"]);
     for (setting, effective) in resolved {
@@ -91,7 +96,21 @@ pub async fn run(global: &GlobalArgs, client: &Client, changes: Vec<SettingChang
             setting.description.to_owned(),
         ]);
     }
-    output::raw(&[table::render(&rows).as_bytes()])
+    let mut limits = table(["node limit or budget", "value"]);
+    for (name, values) in budgets(&view) {
+        limits.add_row([name.to_owned(), values.format_value(Unit::of(name))]);
+    }
+    output::raw(&[table::render(&rows).as_bytes(), b"\n", table::render(&limits).as_bytes()])
+}
+
+/// Returns the name of each limit and budget that a node reports, with its value on every node.
+fn budgets(view: &ClusterView) -> impl Iterator<Item = (&str, Effective)> {
+    let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
+    let names: std::collections::BTreeSet<&String> = statuses.flat_map(|it| it.budgets.keys()).collect();
+    names.into_iter().map(|name| {
+        let reported = |probed: &ProbedNode| probed.status.as_ref().ok()?.budgets.get(name).copied();
+        (name.as_str(), Effective::EachNode(view.nodes.iter().map(|it| (it.node, reported(it))).collect()))
+    })
 }
 
 /// The effective value of a cluster setting, by source.

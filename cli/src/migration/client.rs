@@ -10,6 +10,7 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse, Redirect};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use tokio::sync::OnceCell;
 use tonic::{Response, Status};
 
 use crate::GlobalArgs;
@@ -28,6 +29,8 @@ pub type MigrationGrpc = MigrationServiceClient<GrpcService>;
 pub struct MigrationClient {
     environment: Environment,
     endpoints: Vec<String>,
+    /// `endpoints`, with those that responded to the first request in front.
+    checked_endpoints: OnceCell<Vec<String>>,
     timeout: Duration,
 }
 
@@ -35,12 +38,30 @@ impl MigrationClient {
     /// Creates a client that uses `--endpoints` and `--timeout`.
     pub fn new(global: &GlobalArgs) -> Self {
         let endpoints = global.endpoints.0.clone();
-        Self { environment: Environment::real(), endpoints, timeout: global.timeout }
+        let checked_endpoints = OnceCell::new();
+        Self { environment: Environment::real(), endpoints, checked_endpoints, timeout: global.timeout }
+    }
+
+    /// Returns the endpoints, with those that respond in front.
+    ///
+    /// # Errors
+    /// Fails if the endpoints belong to different clusters or have another protocol version.
+    pub async fn endpoints(&self) -> Result<&[String]> {
+        let check = || async {
+            let found = flotilla_client::discover(&self.endpoints, None, self.timeout, &self.environment);
+            Box::pin(found).await.map(|found| found.endpoints)
+        };
+        Ok(self.checked_endpoints.get_or_try_init(check).await?)
     }
 
     /// Returns the environment whose network this client uses.
     pub fn environment(&self) -> &Environment {
         &self.environment
+    }
+
+    /// Returns the value of `--timeout`.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Returns a random nonzero request id, by which the controller deduplicates retries.
@@ -74,12 +95,19 @@ impl MigrationClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.timeout;
-        let call = &call;
+        let (call, endpoints) = (&call, self.endpoints().await?);
         let attempt = |address: String| async move {
             let timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
             let response = self.call_node(&address, call, timeout).await;
-            let response =
-                response.map_err(|reason| FailedAttempt::new(Some(format!("{address}: {reason}"))))?;
+            let advice = match self.endpoints.contains(&address) {
+                true => "",
+                false => {
+                    " (an endpoint answered and named this advertised address; if that node is running, set \
+                     its --advertise to an address that this client can reach)"
+                }
+            };
+            let response = response
+                .map_err(|reason| FailedAttempt::new(Some(format!("{address}: {reason}{advice}"))))?;
             let Some(leader) = response.redirect() else { return Ok(response) };
             // If there is a leader, the attempt to reach it has the more useful error.
             let error = leader.address.is_empty().then(|| NO_LEADER_MESSAGE.to_owned());
@@ -87,7 +115,7 @@ impl MigrationClient {
         };
         let mut last_error = NO_LEADER_MESSAGE.to_owned();
         loop {
-            match find_leader(self.endpoints.clone(), attempt).await {
+            match find_leader(endpoints.to_vec(), attempt).await {
                 Ok((_, response)) => return Ok(response),
                 Err(errors) => last_error = errors.into_iter().flatten().next_back().unwrap_or(last_error),
             }

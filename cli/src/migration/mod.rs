@@ -7,10 +7,12 @@
 pub mod client;
 mod gc;
 pub mod restore;
+mod schedule;
 mod show;
 pub mod start;
 pub mod store;
 pub mod target;
+mod thaw;
 mod verify;
 mod watch;
 
@@ -34,6 +36,36 @@ pub struct MigrationArgs {
     pub command: MigrationCommand,
 }
 
+/// Arguments of `flotilla backup`.
+#[derive(clap::Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(after_help = start::AFTER_HELP)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    command: Option<BackupCommand>,
+    #[command(flatten)]
+    job: Option<JobArgs>,
+    #[command(flatten)]
+    flags: start::StartFlags,
+}
+
+#[derive(Subcommand, Debug)]
+enum BackupCommand {
+    /// Set, show or remove the schedule by which the cluster backs itself up
+    #[command(subcommand)]
+    Schedule(schedule::ScheduleCommand),
+}
+
+/// Runs `flotilla backup`.
+pub async fn backup(global: &GlobalArgs, args: BackupArgs) -> Result<()> {
+    let client = MigrationClient::new(global);
+    match (args.command, args.job) {
+        (Some(BackupCommand::Schedule(command)), _) => schedule::run(global, &client, command).await,
+        (None, Some(job)) => start::start(global, &client, job, args.flags).await,
+        (None, None) => Err(exit::usage_error("a URL is required, such as s3://bucket/prefix")),
+    }
+}
+
 /// The subcommands of `flotilla migration`.
 #[derive(Subcommand, Debug)]
 pub enum MigrationCommand {
@@ -55,10 +87,9 @@ pub enum MigrationCommand {
     Cancel {
         /// Migration id [default: the running migration]
         id: Option<u64>,
-        /// Cancel all unfinished migrations; the same as omitting the id
-        #[arg(long, conflicts_with = "id")]
-        all: bool,
     },
+    /// Lift every freeze now, so that writes and config changes resume; cancels a migration that needs one
+    Thaw,
     /// Retry a failed or cancelled migration as a new job
     Retry {
         /// Migration id [default: the latest]
@@ -91,10 +122,11 @@ pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
     let client = MigrationClient::new(global);
     match command {
         MigrationCommand::Preflight(args) => start::preflight(global, &client, args).await,
-        MigrationCommand::Start(args) => start::start(global, &client, *args).await,
+        MigrationCommand::Start(args) => start::start(global, &client, args.job, args.flags).await,
         MigrationCommand::Status { id } => status(global, &client, id.unwrap_or(0)).await,
         MigrationCommand::Watch { id } => watch::follow(global, &client, id.unwrap_or(0)).await,
-        MigrationCommand::Cancel { id, all: _ } => cancel(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Cancel { id } => cancel(global, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Thaw => thaw::run(global, &client).await,
         MigrationCommand::Retry { id, wait } => retry(global, &client, id.unwrap_or(0), wait).await,
         MigrationCommand::List => list(global, &client).await,
         MigrationCommand::Forget { id, force } => forget(global, &client, id, force).await,
@@ -126,7 +158,7 @@ async fn cancel(global: &GlobalArgs, client: &MigrationClient, id: u64) -> Resul
     let count = ensure_accepted(response)?.count;
     match count {
         _ if global.json => output::json(&json!({ "cancelled": count })),
-        0 => output::line("nothing to cancel"),
+        0 => output::line("nothing to cancel; if a group is still frozen, run `flotilla migration thaw`"),
         1 => output::line("cancelled 1 migration"),
         count => output::line(format!("cancelled {count} migrations")),
     }

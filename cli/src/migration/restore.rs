@@ -16,7 +16,7 @@ use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
-/// The timeout for a node to accept the request.
+/// The longest time that a node gets to accept the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `flotilla restore` and `flotilla migration restore`.
@@ -24,11 +24,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[command(
     after_help = "The cluster must be empty, and may have any number of groups and shards. It serves no \
         requests until the restore is complete. If the restore is interrupted, run the same command again to \
-        resume it."
+        resume it. --timeout does not limit the restore, only the time for which the command tries other nodes \
+        without making progress. A backup schedule is not restored."
 )]
 pub struct RestoreArgs {
-    /// Location of the backup: `s3://bucket/prefix`, or the HTTP address of a migration store
-    #[arg(required_unless_present = "abandon")]
+    /// Location of the backup: `s3://bucket/prefix`, the HTTP address of a migration store, or a directory (a
+    /// path or `file:///path`) that the nodes allow with --backup-dirs
+    #[arg(required_unless_present = "abandon", value_parser = super::target::parse_url)]
     url: Option<String>,
     /// Path of a credentials file on the nodes. The coordinating node reads the backup for nodes that have no
     /// credentials [default: each node's environment]
@@ -42,8 +44,6 @@ pub struct RestoreArgs {
     abandon: bool,
 }
 
-/// The time allowed for finding another node after the coordinating node has failed.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between two passes over the endpoints.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,8 +51,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 enum AttemptOutcome {
     /// The restore succeeded or failed; this is its last progress report.
     Finished(RestoreProgress),
-    /// The node accepted the request, but the stream ended before the restore did.
-    Interrupted(String),
+    /// The node accepted the request, but the stream ended before the restore did. `files` is the number of
+    /// files that were restored by then.
+    Interrupted { reason: String, files: u64 },
     /// The node did not accept the request.
     NotStarted(String),
 }
@@ -66,6 +67,8 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
         abandon: args.abandon,
     };
     let bar = Progress::spinner();
+    // This only checks the endpoints. Their given order selects the node that coordinates the restore.
+    client.endpoints().await?;
     let progress = run_with_failover(client, &global.endpoints.0, &request, &bar).await?;
     drop(bar);
     report_result(global, &request, &progress)
@@ -75,25 +78,28 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
 /// Returns the last progress report, whose `failure` is set if the restore failed.
 ///
 /// # Errors
-/// Fails with exit code 3 if no node accepts the request, or if none resumes an interrupted restore within a
-/// minute.
+/// Fails with exit code 3 if no node accepts the request, or if an interrupted restore makes no progress on
+/// any node within the client's timeout.
 pub async fn run_with_failover(
     client: &MigrationClient,
     endpoints: &[String],
     request: &RunRequest,
     bar: &Progress,
 ) -> Result<RestoreProgress> {
-    let mut deadline = None;
+    let (mut deadline, mut most_files) = (None, None);
     loop {
         let mut last_error = "no endpoints given".to_owned();
         for address in endpoints {
             match attempt_on_node(client, address, request.clone(), bar).await {
                 AttemptOutcome::Finished(progress) => return Ok(progress),
-                AttemptOutcome::Interrupted(reason) => {
+                AttemptOutcome::Interrupted { reason, files } => {
                     bar.set_status(format!(
                         "restore on {address} was interrupted: {reason}; resuming on another node"
                     ));
-                    deadline = Some(Instant::now() + FAILOVER_TIMEOUT);
+                    // Only progress restarts the timeout, so nodes that keep failing cannot prolong it.
+                    if most_files < Some(files) {
+                        (deadline, most_files) = (Some(Instant::now() + client.timeout()), Some(files));
+                    }
                     last_error = format!(
                         "restore on {address} was interrupted: {reason}; run the same command again to resume"
                     );
@@ -119,11 +125,12 @@ async fn attempt_on_node(
         Err(error) => return AttemptOutcome::NotStarted(error.to_string()),
     };
     let mut grpc = RestoreServiceClient::new(service);
-    let mut stream = match tokio::time::timeout(RESPONSE_TIMEOUT, grpc.run(request)).await {
+    let timeout = client.timeout().min(RESPONSE_TIMEOUT);
+    let mut stream = match tokio::time::timeout(timeout, grpc.run(request)).await {
         Err(_) => {
             return AttemptOutcome::NotStarted(format!(
-                "no response within {} s",
-                RESPONSE_TIMEOUT.as_secs()
+                "no response within {}",
+                crate::duration::format(timeout)
             ));
         }
         Ok(Err(status)) => return AttemptOutcome::NotStarted(status.message().to_owned()),
@@ -143,11 +150,15 @@ async fn attempt_on_node(
             }
             Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
             Ok(None) => {
-                return AttemptOutcome::Interrupted(
-                    "the node stopped before the restore finished".to_owned(),
-                );
+                let reason = "the node stopped before the restore finished".to_owned();
+                return AttemptOutcome::Interrupted { reason, files: last.files };
             }
-            Err(status) => return AttemptOutcome::Interrupted(status.message().to_owned()),
+            Err(status) => {
+                return AttemptOutcome::Interrupted {
+                    reason: status.message().to_owned(),
+                    files: last.files,
+                };
+            }
         }
     }
 }

@@ -13,10 +13,11 @@ use crate::GlobalArgs;
 use crate::units::{Millis, Rate, Size, Unit};
 use crate::{exit, output, table};
 
-const AFTER_HELP: &str = "\
+/// The end of the help of `flotilla backup` and `flotilla migration start`.
+pub const AFTER_HELP: &str = "\
 The backup runs in the cluster as a cloud migration job. Follow it with --wait or `flotilla migration \
 watch`, and stop it with `flotilla migration cancel`. While the groups are frozen, reads are served and \
-writes are rejected; see --freeze-until.
+writes wait; see --freeze-until.
 
 Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
 AWS_REGION, AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file. Credentials are never stored \
@@ -25,13 +26,16 @@ in the job.";
 /// The target and options of a migration job.
 #[derive(clap::Args, Debug)]
 pub struct JobArgs {
-    /// Backup target: `s3://bucket/prefix`, or the HTTP address of a migration store
+    /// Backup target: `s3://bucket/prefix`, the HTTP address of a migration store, or a directory (a path or
+    /// `file:///path`) that all nodes share and allow with --backup-dirs
+    #[arg(value_parser = super::target::parse_url)]
     url: String,
     /// Path of a credentials file on every node [default: each node's environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<String>,
     /// When writes resume: pinned (every group has taken a checkpoint), dumped (all files are written on the
-    /// nodes), uploaded (all files are uploaded) or done (the manifest is written)
+    /// nodes), uploaded (all files are uploaded) or done (the manifest is written). Writes wait for the first
+    /// two until their timeout, and are refused at once during the last two
     #[arg(long, value_name = "STAGE", default_value = defaults().freeze_until().name())]
     #[arg(value_parser = parse_freeze_until)]
     freeze_until: FreezeUntil,
@@ -70,17 +74,26 @@ pub struct JobArgs {
     #[arg(long)]
     keep_objects: bool,
     /// Keep the dump files on the nodes if the upload fails, so that `migration retry` can upload them
-    /// without another freeze. Applies only if --freeze-until is pinned or dumped
+    /// without another freeze. Requires --freeze-until pinned or dumped
     #[arg(long)]
     keep_files: bool,
 }
 
-/// Arguments of `flotilla backup` and `flotilla migration start`.
+/// Arguments of `flotilla migration start`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub struct StartArgs {
+    /// The target and options.
     #[command(flatten)]
-    job: JobArgs,
+    pub job: JobArgs,
+    /// The other flags.
+    #[command(flatten)]
+    pub flags: StartFlags,
+}
+
+// The flags of `flotilla backup` and `flotilla migration start` that are not options of the job.
+#[derive(clap::Args, Debug)]
+pub struct StartFlags {
     /// Wait for the job to finish and show its progress
     #[arg(long)]
     wait: bool,
@@ -117,7 +130,7 @@ fn parse_freeze_until(name: &str) -> Result<FreezeUntil, String> {
 }
 
 impl JobArgs {
-    fn into_target_and_options(self) -> Result<(JobTarget, JobOptions)> {
+    pub(super) fn into_target_and_options(self) -> Result<(JobTarget, JobOptions)> {
         let options = JobOptions {
             freeze_until: self.freeze_until.into(),
             drain_timeout_ms: self.drain_timeout_ms.0,
@@ -134,6 +147,13 @@ impl JobArgs {
             keep_files: self.keep_files,
         };
         check_bounds(&options)?;
+        if self.keep_files && !self.freeze_until.thaws_early() {
+            return Err(exit::usage_error(format!(
+                "--keep-files cannot be combined with --freeze-until {}, because a retry would lack the \
+                 writes made after the failure: choose pinned or dumped",
+                self.freeze_until.name()
+            )));
+        }
         let credentials_file = self.credentials_file.unwrap_or_default();
         Ok((JobTarget { url: self.url, credentials_file }, options))
     }
@@ -180,8 +200,13 @@ fn check_json(check: &PreflightCheck) -> serde_json::Value {
 }
 
 /// Runs `flotilla backup` and `flotilla migration start`.
-pub async fn start(global: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
-    let (target, options) = args.job.into_target_and_options()?;
+pub async fn start(
+    global: &GlobalArgs,
+    client: &MigrationClient,
+    job: JobArgs,
+    args: StartFlags,
+) -> Result<()> {
+    let (target, options) = job.into_target_and_options()?;
     let request = StartRequest {
         request_id: client.request_id(),
         target: Some(target),

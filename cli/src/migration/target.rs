@@ -2,20 +2,32 @@
 
 use std::path::PathBuf;
 
-use flotilla_objstore::{Location, ObjstoreError, RequestOptions, Target};
+use flotilla_objstore::{Location, ObjstoreError, RequestOptions, Target, TargetAddress};
 
 use crate::exit;
 
 /// The location of a backup and the credentials for it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct TargetArgs {
-    /// Location of the backup: `s3://bucket/prefix`, or `https://HOST/api/v2/migration/ID` for a migration
-    /// store
-    #[arg(value_name = "URL")]
+    /// Location of the backup: `s3://bucket/prefix`, a directory on this machine, or
+    /// `https://HOST/api/v2/migration/ID` for a migration store
+    #[arg(value_name = "URL", value_parser = parse_url)]
     pub url: String,
     /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
+}
+
+/// Parses a target on the command line. A plain path becomes an absolute `file://` URL.
+pub fn parse_url(text: &str) -> Result<String, String> {
+    // A mistyped URL such as `s3:/bucket` must not become a directory. Opening it reports the error.
+    if text.is_empty() || text.split('/').next().is_some_and(|first| first.contains(':')) {
+        return Ok(text.to_owned());
+    }
+    let path = std::path::absolute(text).map_err(|error| error.to_string())?;
+    // Parsing the URL again removes `..` and a trailing slash.
+    let address = TargetAddress::Directory { path }.to_string().parse::<TargetAddress>();
+    address.map(|address| address.to_string()).map_err(|error| error.to_string())
 }
 
 /// Opens the target that `args` describe.

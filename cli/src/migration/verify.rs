@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
-use flotilla_objstore::{ObjstoreError, VerifyEvents, VerifyReport};
+use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyEvents, VerifyReport};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs};
@@ -17,7 +17,7 @@ pub struct VerifyArgs {
     #[command(flatten)]
     target: TargetArgs,
     /// Download every file and verify its blocks, digests, row counts and checksum. By default, only sizes
-    /// and ETags are compared
+    /// and ETags are compared; files in a directory have no ETags
     #[arg(long)]
     deep: bool,
 }
@@ -48,7 +48,8 @@ pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     if global.json {
         output::json(&as_json(&verified))?
     } else {
-        output::raw(&[as_text(&verified).as_bytes()])?
+        let has_etags = !matches!(target.address(), TargetAddress::Directory { .. });
+        output::raw(&[as_text(&verified, has_etags).as_bytes()])?
     }
     if verified.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
@@ -86,7 +87,7 @@ fn as_json(verified: &VerifyReport) -> Value {
     })
 }
 
-fn as_text(verified: &VerifyReport) -> String {
+fn as_text(verified: &VerifyReport, has_etags: bool) -> String {
     let VerifyReport { manifest, damaged, sums } = verified;
     let mut text = format!(
         "backup of cluster {}, migration {} (attempt {}), config {}, {} shards\n",
@@ -103,8 +104,10 @@ fn as_text(verified: &VerifyReport) -> String {
     );
     let method = if sums.is_some() {
         "every byte was read"
-    } else {
+    } else if has_etags {
         "sizes and ETags were compared; --deep reads every byte"
+    } else {
+        "only sizes were compared; --deep reads every byte"
     };
     for (_, error) in damaged {
         text += &format!("  damaged: {error}\n");

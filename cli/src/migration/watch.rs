@@ -35,7 +35,8 @@ pub async fn follow(global: &GlobalArgs, client: &MigrationClient, id: u64) -> R
     let mut attempt = 0usize;
     let mut last = first;
     while printer.should_continue(&last) {
-        let address = &global.endpoints.0[attempt % global.endpoints.0.len()];
+        let endpoints = client.endpoints().await?;
+        let address = &endpoints[attempt % endpoints.len()];
         attempt = attempt.wrapping_add(1);
         if let Some(newest) = watch_node(client, address, id, &mut printer).await? {
             last = newest;

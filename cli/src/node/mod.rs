@@ -1,23 +1,25 @@
 //! `flotilla node`: runs one node in the foreground until it receives a signal or fails.
 
+mod disk_stall;
+mod limits;
 pub mod log;
+mod log_queue;
 mod settings;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_env::Environment;
 use flotilla_node::{Node, NodeError};
 use serde_json::json;
 
-use crate::args::with_default;
-use crate::{exit, output, stop::ShutdownSignals};
+use crate::exit;
+use crate::stop::{self, ShutdownSignals};
 
+pub use limits::share_memory;
 pub use settings::SettingFlags;
-
-/// The number of shards of a new cluster, unless `--shards` is given.
-pub const SHARDS_DEFAULT: u32 = 64;
 
 const AFTER_HELP: &str = "\
 A flag overrides its environment variable, which overrides the file given with --settings. Example file:
@@ -27,7 +29,7 @@ A flag overrides its environment variable, which overrides the file given with -
     dir = \"/var/lib/flotilla\"
     listen = \"10.0.0.1:7101\"
     controllers = [\"1=10.0.0.1:7101\", \"2=10.0.0.2:7101\", \"3=10.0.0.3:7101\"]
-    # Optional: advertise, http, shards, zone
+    # Optional: advertise, http, zone
 
     [settings]
     # Any flag under \"Node settings\", with _ in place of -
@@ -36,12 +38,11 @@ A flag overrides its environment variable, which overrides the file given with -
 
 A cluster setting (see `flotilla ctl settings`) overrides the node setting of the same name.
 
-To create a cluster manually, generate a cluster id (`openssl rand -hex 16`) and start each node listed in \
---controllers once with --bootstrap and the same --shards. Omit --bootstrap on other nodes and on later \
-starts.
+To create a cluster manually, generate a cluster id (`openssl rand -hex 16`), start the nodes, and run \
+`flotilla init` once. A node's command line is the same on every start.
 
-SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately. The log goes to stderr. \
-FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace.";
+SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately. SIGHUP is ignored. The log \
+goes to stderr. FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace.";
 
 /// Arguments of `flotilla node`.
 #[derive(clap::Args, Debug)]
@@ -59,25 +60,16 @@ pub struct NodeArgs {
     /// gRPC listen address; port 0 selects a free port (required)
     #[arg(long, env = "FLOTILLA_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Address at which peers and clients reach this node [default: the listen address]
+    /// Address at which peers and clients reach this node; required if --listen is a wildcard such as
+    /// 0.0.0.0 [default: the listen address]
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// HTTP listen address for health, readiness, metrics and the REST API [default: disabled]
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// Initial members of the controller (required)
+    /// Nodes through which to find the controller, and on which `flotilla init` creates it (required)
     #[arg(long, env = "FLOTILLA_CONTROLLERS", value_name = "N=HOST:PORT,...", value_delimiter = ',')]
     controllers: Vec<String>,
-    /// Create the cluster. Use only on the first start of a node in --controllers, with an empty data
-    /// directory
-    #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
-    bootstrap: bool,
-    #[arg(long, env = "FLOTILLA_SHARDS", value_name = "N")]
-    #[arg(help = with_default(
-        "Number of shards, from 1 to 16384. Used only with --bootstrap; cannot be changed later",
-        SHARDS_DEFAULT,
-    ))]
-    shards: Option<u32>,
     /// Failure domain of this node, such as a rack [default: none]
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
@@ -110,8 +102,14 @@ impl NodeArgs {
 /// Runs `flotilla node`.
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_json = args.log_json;
-    let options = settings::options(args)?;
+    let mut options = settings::options(args)?;
     log::init(log_json)?;
+    stop::ignore_harmless_signals()?;
+    limits::detect(&mut options.settings)?;
+    for warning in crate::env_vars::warnings() {
+        tracing::warn!("{warning}");
+    }
+    let (dir, stall_limit) = (options.dir.clone(), Duration::from_millis(options.settings.disk_stall_ms));
     let id = options.node;
     let mut signals = ShutdownSignals::listen()?;
     let starting = Box::pin(Node::start(options, Environment::real()));
@@ -121,7 +119,8 @@ pub async fn run(args: NodeArgs) -> Result<()> {
             return Err(exit::failure(format!("received {signal} while node {id} was starting")));
         }
     };
-    output::line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }))?;
+    log::stdout_line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }));
+    disk_stall::watch(node.log_write_in_flight(), stall_limit, dir)?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
             Ok(()) => Err(exit::failure(format!("node {id} stopped unexpectedly"))),

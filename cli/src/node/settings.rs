@@ -11,7 +11,7 @@ use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::{NodeArgs, SHARDS_DEFAULT};
+use super::NodeArgs;
 use crate::args::with_default;
 use crate::units::{Millis, Rate, Size, Unit};
 use crate::{endpoints, exit};
@@ -71,12 +71,40 @@ pub struct SettingFlags {
     /// balancing. Used while this node leads the controller
     #[arg(long, env = "FLOTILLA_BALANCE_REPLICAS_AFTER_MS", value_name = "DURATION")]
     balance_replicas_after_ms: Option<Millis>,
-    /// Size of the RocksDB block cache, which all replicas on this node share; at least 1MiB
+    /// Memory that this node sizes its caches and queues for: at least 256MiB, or 0 for the limit of its
+    /// container (cgroup) or the memory of its host, whichever is less
+    #[arg(long, env = "FLOTILLA_MEMORY_LIMIT_BYTES", value_name = "SIZE")]
+    memory_limit_bytes: Option<Size>,
+    /// Size of the RocksDB block cache, which all replicas on this node share: at least 1MiB, or 0 for up to
+    /// a quarter of the memory limit
     #[arg(long, env = "FLOTILLA_BLOCK_CACHE_BYTES", value_name = "SIZE")]
     block_cache_bytes: Option<Size>,
+    /// Disk space to hold back for restarts and compactions on a full disk. 0 is an eighth of the file
+    /// system, up to 128MiB
+    #[arg(long, env = "FLOTILLA_DISK_RESERVE_BYTES", value_name = "SIZE")]
+    disk_reserve_bytes: Option<Size>,
+    /// Free disk space below which writes that add data are refused, until 1.5 times as much is free. 0 is a
+    /// quarter of the file system, up to 1GiB
+    #[arg(long, env = "FLOTILLA_DISK_FREE_BYTES_MIN", value_name = "SIZE")]
+    disk_free_bytes_min: Option<Size>,
+    /// Pause between two passes of the scrub, which verifies the checksums of all data; 0 disables it. The
+    /// first pass starts within 10 minutes
+    #[arg(long, env = "FLOTILLA_SCRUB_INTERVAL_MS", value_name = "DURATION")]
+    scrub_interval_ms: Option<Millis>,
+    /// Rate limit for the scrub; 0 is unlimited
+    #[arg(long, env = "FLOTILLA_SCRUB_BYTES_PER_SECOND", value_name = "RATE")]
+    scrub_bytes_per_second: Option<Rate>,
     /// Maximum number of operations in flight on one client stream, from 1 to 65536
     #[arg(long, env = "FLOTILLA_STREAM_IN_FLIGHT_MAX", value_name = "N")]
     stream_in_flight_max: Option<u64>,
+    /// Comma-separated absolute paths of the directories in which clients may have this node write and read
+    /// backups. Subdirectories are included
+    #[arg(long, env = "FLOTILLA_BACKUP_DIRS", value_name = "DIRS", value_delimiter = ',')]
+    backup_dirs: Option<Vec<PathBuf>>,
+    /// Time after which the node exits if a write to the Raft log has not finished: at least 1s, or 0 for
+    /// never
+    #[arg(long, env = "FLOTILLA_DISK_STALL_MS", value_name = "DURATION")]
+    disk_stall_ms: Option<Millis>,
     /// FOR TESTS ONLY: acknowledge writes without fsync. A power failure can lose acknowledged writes
     #[arg(long, env = "FLOTILLA_UNSAFE_NO_FSYNC", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -92,6 +120,7 @@ fn default_value(name: &str) -> Option<Value> {
 fn format_default(name: &str) -> Option<String> {
     match default_value(name)? {
         Value::Integer(value) => Some(Unit::of(name).format(u64::try_from(value).ok()?)),
+        Value::Array(values) if values.is_empty() => Some("none".to_owned()),
         other => Some(other.to_string()),
     }
 }
@@ -116,7 +145,6 @@ struct SettingsFile {
     advertise: Option<String>,
     http: Option<SocketAddr>,
     controllers: Vec<String>,
-    shards: Option<u32>,
     zone: Option<String>,
     settings: Table,
 }
@@ -138,8 +166,6 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
         advertise: args.advertise.or(file.advertise),
         http: args.http.or(file.http),
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
-        bootstrap: args.bootstrap,
-        shards: args.shards.or(file.shards).unwrap_or(SHARDS_DEFAULT),
         zone: args.zone.or(file.zone).unwrap_or_default(),
         settings,
     };

@@ -43,16 +43,28 @@ pub fn leader_shards(view: &ClusterView, gid: u64) -> &[ShardStatus] {
 pub fn assess(view: &ClusterView) -> Health {
     let mut health = Health::default();
     check_nodes(view, &mut health);
+    health.problems.extend(super::disks::problems(view));
     check_controller(view, &mut health);
     for group in active_groups(view) {
         check_group(view, group, &mut health);
     }
     check_shards(view, &mut health);
+    if let Some(recovery) = view.registry.active_recovery() {
+        let (id, phase) = (recovery.id, crate::recover::show::phase_text(recovery));
+        health
+            .problems
+            .push(format!("recovery {id} is not complete ({phase}); see `flotilla recover verify`"));
+    }
+    health.problems.extend(super::clock::problems(view));
     health
 }
 
 fn check_nodes(view: &ClusterView, health: &mut Health) {
     for probed in &view.nodes {
+        if let Some(status) = probed.status.as_ref().ok().filter(|status| !status.waiting_reason.is_empty()) {
+            let (node, reason) = (status.node, &status.waiting_reason);
+            health.problems.push(format!("node {node} ({}) is waiting: {reason}", probed.address));
+        }
         let (Err(reason), node) = (&probed.status, probed.node) else { continue };
         let name = if node == 0 { "a node".to_owned() } else { format!("node {node}") };
         let problem = format!("{name} ({}) is unreachable: {reason}", probed.address);
@@ -63,8 +75,8 @@ fn check_nodes(view: &ClusterView, health: &mut Health) {
         {
             Some(empty) if empty.drained => {}
             Some(_) => health.problems.push(format!(
-                "{problem}; it hosts no replicas, so if it is permanently gone, run `flotilla ctl drain \
-                 {node}`"
+                "{problem}; it hosts no replicas, so if it is permanently gone, run `flotilla ctl \
+                 remove-node {node}`"
             )),
             None => health.problems.push(problem),
         }
@@ -72,7 +84,10 @@ fn check_nodes(view: &ClusterView, health: &mut Health) {
 }
 
 fn check_controller(view: &ClusterView, health: &mut Health) {
-    if view.config.is_none() {
+    // Nodes that are all waiting to be initialised have said so.
+    let is_waiting =
+        |probed: &crate::probe::ProbedNode| probed.status.as_ref().is_ok_and(|it| it.bootstrap == 0);
+    if view.config.is_none() && (view.nodes.is_empty() || !view.nodes.iter().all(is_waiting)) {
         health.problems.push("no controller replica is reachable, so shard health is unknown".to_owned());
     }
 }
@@ -86,14 +101,19 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
         let total = group.replicas.len();
         health.problems.push(match unreachable {
             0 => format!("{name} has no leader (an election may be in progress)"),
+            _ if 2 * unreachable >= total => format!(
+                "{name} has no leader: {unreachable} of its {total} replicas are unreachable; start their nodes, \
+                 or see `flotilla recover --help` if their data is gone for good"
+            ),
             _ => format!("{name} has no leader: {unreachable} of its {total} replicas are unreachable"),
         });
     }
     for replica in group.replicas.iter().filter(|replica| reachable.contains(&replica.node)) {
         let node = replica.node;
-        let reported = view
-            .replicas(group.gid)
-            .find(|(replica_node, status)| *replica_node == node && status.member == replica.member);
+        // A replica that could not be opened reports its error without a member id.
+        let reported = view.replicas(group.gid).find(|(replica_node, status)| {
+            *replica_node == node && (status.member == replica.member || status.member == 0)
+        });
         match reported {
             None => health.problems.push(format!("node {node} has not opened its replica of {name} yet")),
             Some((_, status)) if status.role == "stopped" || !status.last_error.is_empty() => {

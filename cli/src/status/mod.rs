@@ -1,5 +1,8 @@
 //! `flotilla status`: shows the state and health of a cluster.
 
+pub mod backups;
+mod clock;
+mod disks;
 mod health;
 mod json;
 mod moves;
@@ -20,11 +23,17 @@ pub use text::state_name;
 /// Runs `flotilla status`. Fails with exit code 1 if the cluster is unhealthy.
 pub async fn run(global: &GlobalArgs) -> Result<()> {
     let view = probe::cluster_view_with_scheduler(&global.endpoints.0, global.timeout).await?;
-    let (health, moving) = (assess(&view), active_moves(&view));
+    let (mut health, moving) = (assess(&view), active_moves(&view));
+    let (freezes, backup_state) = (backups::freezes(&view), probe::backups(&view, global.timeout).await);
+    health.problems.extend(backups::problems(&freezes, backup_state.as_ref()));
     if global.json {
-        output::json(&json::render(&view, &health, &moving))?;
+        let mut status = json::render(&view, &health, &moving);
+        status["freezes"] = serde_json::json!(freezes);
+        status["backups"] = backup_state.as_ref().map(backups::json).into();
+        output::json(&status)?;
     } else {
-        output::raw(&[text::render(&view, &health, &moving).as_bytes()])?;
+        let backup_lines = backup_state.as_ref().map(backups::text).unwrap_or_default();
+        output::raw(&[text::render(&view, &health, &moving, &backup_lines).as_bytes()])?;
     }
     if health.problems.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }

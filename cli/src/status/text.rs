@@ -17,19 +17,22 @@ use crate::table::{self, format_bytes, format_ranges, table};
 const FINISHED_MOVES_SHOWN: usize = 5;
 
 /// Formats the whole status.
-pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> String {
+pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove], backup_lines: &str) -> String {
     let mut text = format!("cluster {}\n\n{}", view.cluster, node_table(view));
     if !view.registry.groups.is_empty() {
         text += &format!("\n{}", group_table(view, health));
     }
     text += &replica_change_lines(view);
     text += &format!("\n{}", shard_line(view, health, moving));
+    text += backup_lines;
+    text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
     if !moving.is_empty() {
         text += &format!("\n{}", active_moves_table(moving));
     }
     text += &finished_moves_table(&super::finished_moves(view));
     text.push('\n');
     text += &view.scheduler.as_ref().map(show::blockers_text).unwrap_or_default();
+    text += &super::disks::warning_lines(view);
     for problem in &health.problems {
         text += &format!("not healthy: {problem}\n");
     }
@@ -40,7 +43,8 @@ pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Str
 }
 
 fn node_table(view: &ClusterView) -> String {
-    let mut nodes = table(["node", "address", "state", "uptime", ">memory", ">disk", "version"]);
+    let mut nodes =
+        table(["node", "address", "state", "uptime", ">memory", ">disk", ">free", "scrubbed", "version"]);
     let state = |label: &str, node: u64| {
         let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, node));
         match liveness.map(show::health_text).filter(|health| health != "alive") {
@@ -55,7 +59,8 @@ fn node_table(view: &ClusterView) -> String {
                 let uptime = duration::format(Duration::from_millis(status.uptime_ms));
                 let (memory, disk) = (format_bytes(status.memory_bytes), format_bytes(status.storage_bytes));
                 let (state, version) = (state("up", *node), status.version.clone());
-                nodes.add_row([id, address.clone(), state, uptime, memory, disk, version]);
+                let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
+                nodes.add_row([id, address.clone(), state, uptime, memory, disk, free, scrubbed, version]);
             }
             Err(_) => {
                 nodes.add_row([id, address.clone(), state("unreachable", *node)]);

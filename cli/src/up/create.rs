@@ -9,7 +9,7 @@ use flotilla_types::limits::{GROUPS_MAX, SHARDS_MAX};
 
 use super::{GROUPS_DEFAULT, NODES_DEFAULT, UpArgs};
 use crate::cluster_dir::{self, ClusterDir, ClusterRecord, DirLock};
-use crate::node::SHARDS_DEFAULT;
+use crate::init::SHARDS_DEFAULT;
 use crate::{exit, ports};
 
 /// Opens or creates the cluster directory and locks it. The flags and ports of a new cluster are checked

@@ -1,7 +1,7 @@
 //! `flotilla up`: runs a local cluster, with one process per node.
 //!
 //! ```text
-//!   cluster.toml --> spawn stopped nodes --> wait for controller, groups, shards --> print summary
+//!   cluster.toml --> spawn stopped nodes --> init, join groups, wait for shards ---> print summary
 //!                                                                                        |
 //!                                     without --detach: supervise until Ctrl-C  <--------'
 //! ```
@@ -23,7 +23,7 @@ use anyhow::{Context, Result};
 use crate::GlobalArgs;
 use crate::args::with_default;
 use crate::cluster_dir::{ClusterDir, CreationStage};
-use crate::node::SHARDS_DEFAULT;
+use crate::init::SHARDS_DEFAULT;
 use crate::{duration, ports, stop};
 
 use node::LocalNode;

@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::cluster_dir::{ClusterDir, CreationStage};
+use crate::cluster_dir::ClusterDir;
 use crate::ports::{self, Ports};
 use crate::process::{self, NodeProcess};
 
@@ -21,6 +21,8 @@ pub struct LocalNode {
     process: NodeProcess,
     /// The handle for reaping the process, if this `up` spawned it.
     child: Option<Child>,
+    /// The size of the node's log when this `up` spawned the process, or 0 if it did not.
+    pub log_start: u64,
 }
 
 impl LocalNode {
@@ -45,6 +47,7 @@ impl LocalNode {
 
     /// Tracks `process`, which another command started for this node.
     pub fn adopt(&mut self, process: NodeProcess) {
+        self.log_start = 0;
         self.process = process;
         self.child = None;
     }
@@ -67,7 +70,9 @@ pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<LocalNode
         ports::check_free(base, *node).await?;
     }
     let attach_or_start = |(node, process): (u32, Option<NodeProcess>)| match process {
-        Some(process) => Ok(LocalNode { node, ports: ports::for_node(base, node), process, child: None }),
+        Some(process) => {
+            Ok(LocalNode { node, ports: ports::for_node(base, node), process, child: None, log_start: 0 })
+        }
         None => start(dir, program, node),
     };
     running.into_iter().map(attach_or_start).collect()
@@ -78,12 +83,13 @@ fn start(dir: &ClusterDir, program: &Path, node: u32) -> Result<LocalNode> {
     let ports = ports::for_node(dir.record.base_port, node);
     fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
     let data = process::data_dir(&node_dir);
+    let log_start = fs::metadata(log_file(&node_dir)).map_or(0, |log| log.len());
     let child = command(dir, program, node, &ports, &data)?
         .spawn()
         .with_context(|| format!("cannot start node {node}"))?;
     let process = NodeProcess::new(child.id(), data);
     process::write_pid_file(&node_dir, child.id())?;
-    Ok(LocalNode { node, ports, process, child: Some(child) })
+    Ok(LocalNode { node, ports, process, child: Some(child), log_start })
 }
 
 fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Path) -> Result<Command> {
@@ -99,21 +105,30 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
     command.arg("node").arg("--node").arg(node.to_string());
     command.arg("--cluster").arg(record.cluster.to_string()).arg("--dir").arg(data);
     command.arg("--listen").arg(ports.grpc.to_string()).arg("--http").arg(ports.http.to_string());
-    command.arg("--controllers").arg(controllers.join(",")).arg("--shards").arg(record.shards.to_string());
-    if record.stage == CreationStage::New && node <= record.controllers() && is_empty(data) {
-        command.arg("--bootstrap");
+    command.arg("--controllers").arg(controllers.join(","));
+    if std::env::var_os(BACKUP_DIRS_VAR).is_none() {
+        command.env(BACKUP_DIRS_VAR, default_backup_dirs());
     }
+    crate::node::share_memory(&mut command, record.nodes);
     // A separate process group shields the node from Ctrl-C and from the terminal's SIGHUP.
     command.process_group(0);
     command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
     Ok(command)
 }
 
+const BACKUP_DIRS_VAR: &str = "FLOTILLA_BACKUP_DIRS";
+
+/// Returns the directories in which a local cluster allows backups: the working, home and temporary
+/// directory. Its nodes run as the user and listen only on loopback.
+fn default_backup_dirs() -> String {
+    let home = std::env::var_os("HOME").map(PathBuf::from);
+    let dirs = [std::env::current_dir().ok(), home, Some(std::env::temp_dir()), Some("/tmp".into())];
+    let dirs = dirs.iter().flatten().filter(|dir| dir.is_absolute() && dir.parent().is_some());
+    let dirs: std::collections::BTreeSet<&str> = dirs.filter_map(|dir| dir.to_str()).collect();
+    dirs.into_iter().filter(|dir| !dir.contains(',')).collect::<Vec<_>>().join(",")
+}
+
 /// Returns the path of the log of the node in `node_dir`.
 pub fn log_file(node_dir: &Path) -> PathBuf {
     node_dir.join("log")
-}
-
-fn is_empty(data: &Path) -> bool {
-    fs::read_dir(data).map_or(true, |mut entries| entries.next().is_none())
 }

@@ -1,4 +1,4 @@
-//! Waits until a local cluster serves all shards. For a new cluster, it also joins the initial groups.
+//! Waits until a local cluster serves all shards. It initialises a new cluster and joins its initial groups.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -97,7 +97,7 @@ fn report_dead_nodes(
         let message = format!(
             "node {} {exit_description} while starting\n{}",
             local.node,
-            tail(&log_file(&dir.node_dir(local.node)))
+            tail(&log_file(&dir.node_dir(local.node)), local.log_start)
         );
         if dir.record.stage != CreationStage::Complete {
             return Err(exit::failure(message));
@@ -114,13 +114,32 @@ fn report_dead_nodes(
 async fn poll(dir: &mut ClusterDir, endpoints: &[String]) -> Result<Readiness> {
     match probe::cluster_view(endpoints, PROBE_TIMEOUT).await {
         Ok(view) => advance(dir, &view, endpoints).await,
+        // Waiting does not help if the running nodes have another protocol version.
+        Err(error) if exit::exit_status(&error) != exit::ExitStatus::Unreachable => Err(error),
         Err(_) => Ok(Readiness::Waiting("waiting for the nodes to respond".to_owned())),
     }
 }
 
 /// Performs the next step of cluster creation, if any, and returns the cluster's readiness.
 async fn advance(dir: &mut ClusterDir, view: &ClusterView, endpoints: &[String]) -> Result<Readiness> {
+    if dir.record.stage == CreationStage::New
+        && view.config.is_none()
+        && let Err(status) =
+            crate::init::request(&endpoints[0], Some(dir.record.cluster), dir.record.shards).await
+    {
+        return Ok(Readiness::Waiting(format!("initialising the cluster: {}", status.message())));
+    }
     if view.config.is_none() || view.leader(0).is_none() {
+        let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
+        if dir.record.stage != CreationStage::New
+            && statuses.filter(|status| status.bootstrap == 0).count() == endpoints.len()
+        {
+            return Err(exit::failure(format!(
+                "every data directory in {} is empty, so the cluster's data is gone; to create a new \
+                 cluster, run `flotilla down` and use another --dir",
+                dir.path().display()
+            )));
+        }
         return Ok(Readiness::Waiting("waiting for the controller to elect a leader".to_owned()));
     }
     dir.advance_stage(CreationStage::Bootstrapped)?;

@@ -43,7 +43,7 @@ fn poll_node(dir: &ClusterDir, local: &mut LocalNode, dead: &mut BTreeSet<u32>) 
             output::stderr_line(format_args!("node {node} was stopped"));
         } else {
             let restart_command = format!("flotilla up --dir {} --detach", dir.path().display());
-            let tail = tail(&log_file(&node_dir));
+            let tail = tail(&log_file(&node_dir), local.log_start);
             output::stderr_line(format_args!(
                 "node {node} {exit_description}; restart it with `{restart_command}`\n{tail}"
             ));

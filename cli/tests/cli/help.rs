@@ -119,6 +119,7 @@ fn node_help_shows_the_real_defaults() {
         let shown = flag.annotation("default").expect("the flag shows a default");
         let shown = match shown.parse::<bool>() {
             Ok(value) => toml::Value::Boolean(value),
+            Err(_) if shown == "none" => toml::Value::Array(Vec::new()),
             Err(_) => toml::Value::Integer(Unit::of(&flag.name).parse(shown).unwrap().try_into().unwrap()),
         };
         assert_eq!(shown, defaults[flag.name.replace('-', "_").as_str()], "{}", flag.name);

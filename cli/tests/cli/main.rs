@@ -1,8 +1,11 @@
 //! Tests of the `flotilla` binary that need no cluster: help texts, argument validation, error messages and
 //! exit codes.
 
+mod environment;
 mod help;
+mod import;
 mod reference;
+mod surroundings;
 mod units;
 
 use std::io::{Read, Write};
@@ -63,6 +66,8 @@ fn every_command_has_help() {
         "up",
         "down",
         "node",
+        "init",
+        "ctl remove-node",
         "get",
         "put",
         "append",
@@ -221,6 +226,21 @@ fn node_reports_missing_or_invalid_flags() {
         EXIT_USAGE,
         &["heartbeat_ms = 0", "from 5ms to 10s", "--heartbeat-ms 100ms"],
     );
+}
+
+#[test]
+fn node_refuses_to_advertise_a_wildcard_address() {
+    let cluster = "0123456789abcdef0123456789abcdef";
+    let node = ["node", "--node", "1", "--cluster", cluster, "--dir", "/nonexistent/d"];
+    for (flags, expected) in [
+        ("--listen 0.0.0.0:7 --controllers 1=a:1", ["listen = 0.0.0.0:7", "--advertise"]),
+        ("--listen [::]:7 --controllers 1=a:1", ["listen = [::]:7", "--advertise"]),
+        ("--listen 127.0.0.1:7 --advertise 0.0.0.0:7 --controllers 1=a:1", ["wildcard", "--advertise"]),
+        ("--listen 127.0.0.1:7 --controllers 1=0.0.0.0:7", ["wildcard", "--controllers"]),
+    ] {
+        let arguments: Vec<&str> = node.into_iter().chain(flags.split(' ')).collect();
+        assert_fails(&arguments, EXIT_USAGE, &expected);
+    }
 }
 
 #[test]

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
@@ -26,7 +27,7 @@ use crate::BACKOFF;
 use crate::context::ClientContext;
 use crate::decision::RetryDecision;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
-use crate::error::ClientError;
+use crate::error::{ClientError, unreachable_advice};
 use flotilla_env::Backoff;
 
 /// The destination of a call.
@@ -95,6 +96,8 @@ pub(crate) struct RetryState<'a> {
     /// Whether an attempt of a write got no definite reply, so the write may have been applied.
     outcome_unknown: bool,
     got_response: bool,
+    /// Whether a node has responded at its advertised address, as opposed to only at one of the endpoints.
+    reached_node: bool,
     last_error: String,
     endpoint_errors: BTreeMap<Arc<str>, EndpointError>,
 }
@@ -119,6 +122,7 @@ impl<'a> RetryState<'a> {
             owner_search_config: None,
             outcome_unknown: false,
             got_response: false,
+            reached_node: false,
             last_error: String::new(),
             endpoint_errors: BTreeMap::new(),
         }
@@ -182,6 +186,14 @@ impl<'a> RetryState<'a> {
                 self.on_response(target, reason, true);
                 self.end_round(after);
             }
+            RetryDecision::Frozen { after, gid, message } => {
+                self.on_response(target, message.clone(), true);
+                if !self.wait_for_thaw(after) {
+                    let code = Code::ReadOnly;
+                    let refused = ClientError::Refused { operation: operation(), code, gid, message };
+                    return Some(Err(self.refusal_error(refused, operation())));
+                }
+            }
             RetryDecision::Unknown { reason } => {
                 self.on_response(target, reason, false);
                 self.outcome_unknown |= self.options.is_write;
@@ -192,11 +204,28 @@ impl<'a> RetryState<'a> {
         None
     }
 
+    /// Returns an endpoint that answers, if the call has failed to reach any of the advertised addresses that
+    /// it tried.
+    fn only_reachable_endpoint(&self) -> Option<String> {
+        let topology = &self.context.topology;
+        let is_silent = |error: &EndpointError| {
+            matches!(error.kind, EndpointErrorKind::Unreachable | EndpointErrorKind::TimedOut)
+        };
+        let mut advertised =
+            self.endpoint_errors.values().filter(|it| !topology.endpoints.contains(&it.endpoint)).peekable();
+        let is_cut_off = !self.reached_node && advertised.peek().is_some() && advertised.all(is_silent);
+        topology.answering_endpoint().filter(|_| is_cut_off).map(|endpoint| endpoint.to_string())
+    }
+
     /// Returns the error for a call for which `next_target` returned `None`.
     pub fn into_error(self, operation: String) -> ClientError {
         let after = self.started.elapsed();
+        let answering = self.only_reachable_endpoint();
         if self.outcome_unknown {
-            return ClientError::Unknown { operation, after, last_error: self.last_error };
+            let advice =
+                answering.as_ref().map(|_| format!("; {}", unreachable_advice(answering.as_deref())));
+            let last_error = self.last_error + &advice.unwrap_or_default();
+            return ClientError::Unknown { operation, after, last_error };
         }
         if self.context.env.spawner.token().is_cancelled() {
             return ClientError::Stopped;
@@ -204,9 +233,12 @@ impl<'a> RetryState<'a> {
         if self.is_permanent_failure() {
             return self.into_permanent_error();
         }
-        match self.got_response {
+        match self.got_response && answering.is_none() {
             true => ClientError::Timeout { operation, after, last_error: self.last_error },
-            false => ClientError::Unreachable { after, tried: self.endpoint_errors.into_values().collect() },
+            false => {
+                let tried = self.endpoint_errors.into_values().collect();
+                ClientError::Unreachable { after, tried, answering_endpoint: answering }
+            }
         }
     }
 }

@@ -15,8 +15,9 @@ impl RetryState<'_> {
         if !self.options.any_replica {
             topology.set_leader(target.gid, &target.address);
         }
-        if let Route::Shard(shard) = self.options.route {
-            topology.set_serving_group(shard, target.gid);
+        match self.options.route {
+            Route::Shard(shard) => topology.set_serving_group(shard, target.gid),
+            Route::Controller => topology.record_answer(&target.address, true),
         }
     }
 
@@ -31,6 +32,11 @@ impl RetryState<'_> {
 
     pub(super) fn on_response(&mut self, target: &AttemptTarget, reason: String, knows_shard: bool) {
         self.got_response = true;
+        let topology = &self.context.topology;
+        topology.record_answer(&target.address, true);
+        let is_advertised = || topology.view().registry.nodes.iter().any(|it| *it.address == *target.address);
+        self.reached_node =
+            self.reached_node || !topology.endpoints.contains(&target.address) || is_advertised();
         self.endpoint_errors.remove(&target.address);
         self.last_error = format!("{}: {reason}", target.address);
         self.record_attempt(target, knows_shard, None);
@@ -86,6 +92,7 @@ impl RetryState<'_> {
         self.endpoint_errors.insert(target.address.clone(), failure);
         let topology = &self.context.topology;
         topology.clear_leader(target.gid, &target.address);
+        topology.record_answer(&target.address, false);
         // The node's address or the group's replicas may have changed.
         topology.refresh_needed.notify_one();
     }

@@ -18,6 +18,12 @@ const OWNER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// call's timeout.
 const WRITE_RETRY_TIME_MIN: Duration = Duration::from_millis(50);
 
+/// The longest delay between two attempts of a write that waits for a thaw.
+const THAW_POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
+/// The time that a write which waits for a thaw leaves for its last attempt, capped at a quarter of the
+/// call's timeout.
+const THAW_LAST_ATTEMPT_TIME: Duration = Duration::from_millis(500);
+
 /// Returns `delay`, or all the `remaining` time if too little would be left for another attempt. An attempt
 /// cut short by the deadline would turn a definite failure into an unknown outcome.
 fn write_retry_delay(delay: Duration, remaining: Duration, total: Duration) -> Duration {
@@ -113,6 +119,22 @@ impl RetryState<'_> {
         self.denied_gids.clear();
     }
 
+    /// Plans another attempt of a write that a short freeze has refused. Returns false if too little time is
+    /// left, because an attempt that the deadline cuts short would have an unknown outcome.
+    ///
+    /// The delay is a tenth of the time waited so far, so the write notices the thaw soon after it happens.
+    pub(super) fn wait_for_thaw(&mut self, at_least: Duration) -> bool {
+        let total = self.options.deadline.saturating_duration_since(self.started);
+        let delay = (self.started.elapsed() / 10).min(THAW_POLL_INTERVAL_MAX).max(at_least);
+        let remaining = self.options.deadline.saturating_duration_since(Instant::now());
+        // The group is answering, so neither the backoff nor the attempt timeout grows.
+        self.delay = delay;
+        self.attempts.clear();
+        self.denied_gids.clear();
+        self.rounds = self.rounds.max(1);
+        delay.saturating_add(THAW_LAST_ATTEMPT_TIME.min(total / 4)) < remaining
+    }
+
     /// Clears the shard's owner override if no replica of `gid` replied about the shard in this round. The
     /// group may have left the cluster, so routing falls back to the shard's owner in the config.
     pub(super) fn clear_stale_override(&self, gid: u64) {
@@ -149,13 +171,16 @@ impl RetryState<'_> {
         found.map(|(_, owner)| owner).filter(|owner| !is_tried(*owner))
     }
 
-    /// Returns whether every endpoint tried in this round belongs to another cluster or is not a Flotilla
-    /// node, so that retrying is pointless. The result is false until one round has ended for the controller,
-    /// and until five have for a shard group, whose addresses a newer registry may correct.
+    /// Returns whether every endpoint tried in this round belongs to another cluster, has another protocol
+    /// version or is not a Flotilla node, so that retrying is pointless. The result is false until one round
+    /// has ended for the controller, and until five have for a shard group, whose addresses a newer registry
+    /// may correct.
     pub(super) fn is_permanent_failure(&self) -> bool {
         let rounds_min = if self.options.route == Route::Controller { 1 } else { 5 };
-        let is_permanent =
-            |kind| matches!(kind, EndpointErrorKind::WrongCluster | EndpointErrorKind::NotFlotilla);
+        let is_permanent = |kind| {
+            use EndpointErrorKind::{Incompatible, NotFlotilla, WrongCluster};
+            matches!(kind, WrongCluster | Incompatible | NotFlotilla)
+        };
         self.rounds >= rounds_min
             && !self.attempts.is_empty()
             && self.attempts.iter().all(|attempt| attempt.error.is_some_and(is_permanent))
@@ -170,6 +195,7 @@ impl RetryState<'_> {
         let (endpoint, detail) = (failure.endpoint.to_string(), failure.detail.clone());
         match failure.kind {
             EndpointErrorKind::WrongCluster => ClientError::WrongCluster { endpoint, detail },
+            EndpointErrorKind::Incompatible => ClientError::Incompatible { endpoint, detail },
             _ => ClientError::NotFlotilla { endpoint, detail },
         }
     }

@@ -1,5 +1,6 @@
 //! Tests of endpoints that are unreachable, are not Flotilla nodes, or belong to another cluster.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::fake::{FakeCluster, closed_port, options, try_connect};
@@ -102,6 +103,46 @@ async fn connect_to_other_cluster_is_rejected() {
 }
 
 #[tokio::test]
+async fn endpoints_of_two_clusters_are_refused_unless_one_cluster_is_named() {
+    let (cluster, node) = FakeCluster::single().await;
+    let other = FakeCluster::with_id(ClusterId(0xbad)).start_node(9).await;
+    let error = try_connect(options(&[&node, &other])).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::WrongCluster, "{error}");
+    for part in [&node.address, &other.address, &cluster.id.to_string(), &ClusterId(0xbad).to_string()] {
+        assert!(error.to_string().contains(part), "{error}");
+    }
+    let client = try_connect(options(&[&other, &node]).cluster(cluster.id)).await.unwrap();
+    client.put("k", "v").await.unwrap();
+    assert_eq!((node.received().len(), other.received().len()), (1, 0));
+}
+
+#[tokio::test]
+async fn hung_endpoint_is_tried_last() {
+    let (cluster, node) = FakeCluster::single().await;
+    let endpoints = [canned_server(b"").await, node.address.clone()];
+    let env = flotilla_env::Environment::real();
+    let found = flotilla_client::discover(&endpoints, None, Duration::from_secs(60), &env).await.unwrap();
+    assert_eq!(found.endpoints, [endpoints[1].clone(), endpoints[0].clone()]);
+    assert_eq!(found.cluster, Some(cluster.id));
+}
+
+#[tokio::test]
+async fn other_protocol_version_is_reported_as_incompatible() {
+    let (cluster, node) = FakeCluster::single().await;
+    let connected = try_connect(options(&[&node])).await.unwrap();
+    cluster.is_newer.store(true, Ordering::SeqCst);
+    let errors = [
+        try_connect(options(&[&node])).await.unwrap_err(),
+        try_connect(ClientOptions::new([closed_port().await, node.address.clone()])).await.unwrap_err(),
+        connected.put("k", "v").await.unwrap_err(),
+    ];
+    for error in errors {
+        assert_eq!(error.kind(), ErrorKind::Incompatible, "{error}");
+        assert!(error.to_string().contains("upgrade the client"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn address_reused_by_other_cluster_is_rejected() {
     let (cluster, node) = FakeCluster::single().await;
     let other = FakeCluster::with_id(ClusterId(0xbad)).start_node(9).await;
@@ -121,7 +162,7 @@ async fn connect_waits_for_bootstrap() {
     cluster.topology.send_modify(|(_, registry)| registry.cluster.clear());
     let error = try_connect(options(&[&node]).timeout(Duration::from_millis(200))).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
-    assert!(error.to_string().contains("its controller has not started"), "{error}");
+    assert!(error.to_string().contains("flotilla init"), "{error}");
     let connecting = tokio::spawn(try_connect(options(&[&node])));
     tokio::time::sleep(Duration::from_millis(50)).await;
     cluster.topology.send_replace(bootstrapped);

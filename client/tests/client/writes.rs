@@ -104,6 +104,23 @@ async fn refusal_after_lost_attempt_is_indeterminate() {
 }
 
 #[tokio::test]
+async fn write_waits_for_a_short_freeze_until_its_deadline() {
+    let (_cluster, node) = FakeCluster::single().await;
+    let frozen = |retry_after_ms| Behavior::Reply(Reply { retry_after_ms, ..refuse(Code::ReadOnly, 1) });
+    node.on_command(move |nth, command| if nth < 5 { frozen(1) } else { Behavior::Reply(ok(command)) });
+    let client = connect(&[&node]).await;
+    client.put("k", "v").await.unwrap();
+    let attempts = ids(&node.received());
+    assert_eq!(attempts, [attempts[0]; 6]);
+    // One freeze outlasts the deadline, and the other is not meant to be short.
+    for (retry_after_ms, requests) in [(u64::MAX, 7), (0, 8)] {
+        node.on_command(move |_, _| frozen(retry_after_ms));
+        assert_eq!(client.put("k", "v").await.unwrap_err().kind(), ErrorKind::Refused(Code::ReadOnly));
+        assert_eq!(node.received().len(), requests);
+    }
+}
+
+#[tokio::test]
 async fn unsent_write_is_a_definite_failure() {
     let cluster = FakeCluster::new();
     let node = cluster.start_node(1).await;

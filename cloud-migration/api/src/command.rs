@@ -4,6 +4,7 @@
 use crate::file::{FileMeta, UploadedPart};
 use crate::job::{FreezeAck, JobFailure};
 use crate::options::{JobOptions, JobTarget};
+use crate::schedule::BackupSchedule;
 use crate::state::JobState;
 
 /// A command for a cloud migration job.
@@ -18,7 +19,8 @@ pub struct Command {
     /// The command. A missing kind is refused as invalid.
     #[prost(
         oneof = "Kind",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, \
+                26, 27, 28, 29"
     )]
     pub kind: Option<Kind>,
 }
@@ -26,8 +28,8 @@ pub struct Command {
 /// The kinds of [`Command`].
 ///
 /// Operators send `Create`, `Cancel`, `Retry` and `Forget`. Workers send the commands about files and
-/// `GroupFailed`, fenced by their assignment number. `Claim`, `CompensationDone` and `Restore` ignore the
-/// epoch. The job owner sends the rest, fenced by its epoch.
+/// `GroupFailed`, fenced by their assignment number. `Claim`, `CompensationDone`, `Restore`, `SkipFreezeIds`
+/// and the commands of the schedule ignore the epoch. The job owner sends the rest, fenced by its epoch.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Kind {
     /// Creates a job. Refused while another job is active.
@@ -100,6 +102,18 @@ pub enum Kind {
     /// Opens, publishes (completes, making the data visible) or abandons a restore.
     #[prost(message, tag = "25")]
     Restore(RestoreAction),
+    /// Sets or removes the backup schedule.
+    #[prost(message, tag = "26")]
+    SetSchedule(SetSchedule),
+    /// Creates the job of a scheduled backup. Refused unless one is due.
+    #[prost(message, tag = "27")]
+    RunSchedule(RunSchedule),
+    /// Records an attempt to delete the expired backup that the job with this id wrote.
+    #[prost(message, tag = "28")]
+    BackupDeleted(BackupDeleted),
+    /// Makes all further freeze ids greater than this one, which a group has already seen.
+    #[prost(uint64, tag = "29")]
+    SkipFreezeIds(u64),
 }
 
 /// The payload of a command that has no arguments.
@@ -123,6 +137,30 @@ pub struct Create {
     /// The job's options. If absent, all defaults apply.
     #[prost(message, optional, tag = "2")]
     pub options: Option<JobOptions>,
+}
+
+/// Sets or removes the backup schedule.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SetSchedule {
+    /// The new schedule. If absent, the schedule is removed.
+    #[prost(message, optional, tag = "1")]
+    pub schedule: Option<BackupSchedule>,
+}
+
+/// Starts the scheduled backup that is due.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RunSchedule {
+    /// The preflight check that failed, if any. The attempt then counts as failed, and no job is created.
+    #[prost(message, optional, tag = "1")]
+    pub failed_check: Option<JobFailure>,
+}
+
+/// Records an attempt to delete an expired backup.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct BackupDeleted {
+    /// Why the attempt failed. Empty if the backup is gone.
+    #[prost(string, tag = "1")]
+    pub error: String,
 }
 
 /// The payload of a command that names a node.

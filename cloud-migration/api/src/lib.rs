@@ -15,7 +15,7 @@
 //! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling
 //! the job's state machine (`flotilla-cloud-migration`).
 //!
-//! * [`job`], [`file`](mod@file), [`options`] and [`restore`] are the replicated state.
+//! * [`job`], [`file`](mod@file), [`options`], [`restore`] and [`schedule`] are the replicated state.
 //! * [`command`] changes it, and [`refusal`] says why a command was rejected.
 //! * [`view`] is the form in which the CLI and the HTTP API show a job.
 
@@ -26,6 +26,7 @@ pub mod limits;
 pub mod options;
 pub mod refusal;
 pub mod restore;
+pub mod schedule;
 pub mod state;
 pub mod view;
 
@@ -38,4 +39,5 @@ pub use job::{
 pub use options::{FreezeUntil, JobOptions, JobTarget};
 pub use refusal::{CommandError, Refusal, RefusalKind};
 pub use restore::{RestoreOutcome, RestoreRecord};
+pub use schedule::{BackupRecord, BackupSchedule, Backups};
 pub use state::{JobState, Transition, UnknownStateError};

@@ -1,7 +1,9 @@
 //! The limits on the state that the controller stores for cloud migrations.
 
-/// The maximum number of jobs. A new job evicts the oldest one that has ended and has been cleaned up.
+/// The maximum number of jobs. A new job evicts the oldest one that no longer needs a job owner.
 pub const JOBS_MAX: usize = 64;
+/// The maximum number of backups that a schedule keeps, and of those that it has yet to delete.
+pub const BACKUPS_KEPT_MAX: usize = 1000;
 /// The maximum number of files in a job: 32 TiB at 128 MiB each. Larger clusters get larger files.
 pub const FILES_MAX: u32 = 262_144;
 /// The maximum number of files that one command plans.

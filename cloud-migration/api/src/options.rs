@@ -71,7 +71,7 @@ pub struct JobOptions {
     #[prost(bool, tag = "12")]
     pub keep_objects: bool,
     /// Whether the nodes keep the dumped files if the job fails after the dump is complete. A retry then
-    /// uploads them without freezing the cluster again. It applies only if `freeze_until` is `Pinned` or
+    /// uploads them without freezing the cluster again. It requires `freeze_until` to be `Pinned` or
     /// `Dumped`.
     #[prost(bool, tag = "13")]
     pub keep_files: bool,
@@ -122,15 +122,27 @@ impl JobOptions {
                 "options.freeze_until: {} is unknown; choose pinned, dumped, uploaded or done",
                 self.freeze_until
             )
+        })?;
+        ensure(!self.keep_files || self.freeze_until().thaws_early(), || {
+            format!(
+                "options.keep_files: cannot be combined with freeze_until {}, because a retry would lack the \
+                 writes made after the failure; choose pinned or dumped",
+                self.freeze_until().name()
+            )
         })
     }
 }
 
 impl JobTarget {
     /// Returns whether the target is a migration store, which issues presigned URLs, rather than an S3
-    /// bucket.
+    /// bucket or a directory.
     pub fn is_migration_store(&self) -> bool {
-        !self.url.starts_with("s3://")
+        !self.url.starts_with("s3://") && !self.is_directory()
+    }
+
+    /// Returns whether the target is a directory that the nodes share.
+    pub fn is_directory(&self) -> bool {
+        self.url.starts_with("file://")
     }
 
     /// Checks the syntax of the target.
@@ -141,12 +153,15 @@ impl JobTarget {
     pub fn validate(&self) -> Result<(), Refusal> {
         let (url, max) = (&self.url, limits::URL_BYTES_MAX);
         ensure(!url.is_empty(), || {
-            "target.url: is empty; use s3://bucket/prefix or the HTTP URL of a migration store".to_owned()
+            "target.url: is empty; use s3://bucket/prefix, file:///path or the HTTP URL of a migration store"
+                .to_owned()
         })?;
         ensure(url.len() <= max, || format!("target.url: {} bytes, the limit is {max}", url.len()))?;
-        let rest = ["s3://", "http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme));
         let rest =
-            rest.ok_or_else(|| Refusal::invalid("target.url: must start with s3://, http:// or https://"))?;
+            ["s3://", "file:///", "http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme));
+        let rest = rest.ok_or_else(|| {
+            Refusal::invalid("target.url: must start with s3://, file:///, http:// or https://")
+        })?;
         let clean = |c: char| c.is_ascii_graphic() && !matches!(c, '@' | '?' | '#' | '"' | '\\' | '<' | '>');
         // The message omits the URL, because a URL that fails this check may contain a secret.
         ensure(rest.chars().all(clean), || {
@@ -171,6 +186,12 @@ impl FreezeUntil {
             FreezeUntil::Uploaded => "uploaded",
             FreezeUntil::Done => "done",
         }
+    }
+
+    /// Returns whether the groups thaw before the upload. Writes wait for such a freeze to end. The other
+    /// values keep the cluster read-only on purpose, so writes are refused at once.
+    pub const fn thaws_early(self) -> bool {
+        matches!(self, FreezeUntil::Pinned | FreezeUntil::Dumped)
     }
 
     /// Parses a name returned by [`FreezeUntil::name`].

@@ -47,7 +47,7 @@ impl FileHeader {
 }
 
 /// A shard's metadata at the time of the freeze. It is the same in every file of the shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardMetadata {
     /// The shard's write counter. No key in the shard has a greater version.
     pub counter: u64,
@@ -56,4 +56,11 @@ pub struct ShardMetadata {
     /// The session floor, in Unix milliseconds. Sessions at or below it may have been evicted, so the shard
     /// refuses a write that is this old and has no live session.
     pub floor_ms: u64,
+    /// Inclusive ranges that contain the timestamps of all write ids that the shard has applied. With them,
+    /// the floor of a dump from a clock excursion can be lowered. Older dumps have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub used_ids_ms: Vec<(u64, u64)>,
+    /// Inclusive ranges of timestamps above the floor whose sessions may have been evicted too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expired_ids_ms: Vec<(u64, u64)>,
 }

@@ -22,7 +22,7 @@ fn header(codec: Codec, block_bytes: u32) -> FileHeader {
         end: None,
         codec,
         block_bytes,
-        facts: ShardMetadata { counter: 99, time_ms: 1_000, floor_ms: 10 },
+        facts: ShardMetadata { counter: 99, time_ms: 1_000, floor_ms: 10, ..ShardMetadata::default() },
     }
 }
 

@@ -21,7 +21,7 @@
 //! 3. **upload**: The workers upload the files, and the owner writes the manifest last.
 //!
 //! The `freeze_until` option determines how early the groups are thawed. The crate also tracks the state of a
-//! restore into this cluster.
+//! restore into this cluster, and the backup schedule.
 //!
 //! # Invariants
 //!

@@ -8,6 +8,7 @@ use flotilla_types::EngineError;
 use crate::file::{DumpFile, UploadedPart};
 use crate::job::Job;
 use crate::restore::RestoreRecord;
+use crate::schedule::Backups;
 
 /// The replicated state that commands read and modify. Reads must see earlier writes of the same command.
 pub trait JobStore {
@@ -49,6 +50,17 @@ pub trait JobStore {
 
     /// Allocates a freeze id greater than all earlier ones.
     fn next_freeze_id(&mut self) -> u64;
+
+    /// Makes all further freeze ids greater than `id`. The default is for stores whose ids are never forged.
+    fn skip_freeze_ids(&mut self, _id: u64) {}
+
+    /// Returns the schedule and the record of backups. The default is for stores that keep neither.
+    fn backups(&self) -> Backups {
+        Backups::default()
+    }
+
+    /// Replaces the schedule and the record of backups.
+    fn set_backups(&mut self, _backups: Backups) {}
 
     /// Returns the current state of the cluster.
     fn cluster(&self) -> ClusterInfo;

@@ -1,6 +1,7 @@
 //! Parsing and validation of target URLs.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use crate::error::ObjstoreError;
@@ -17,6 +18,11 @@ pub enum TargetAddress {
         bucket: String,
         /// The key prefix, without leading or trailing slashes. Empty means the whole bucket.
         prefix: String,
+    },
+    /// A directory, written as `file:///path` with percent-encoding.
+    Directory {
+        /// The absolute path.
+        path: PathBuf,
     },
     /// A migration store, written as `http(s)://host[:port][/path]`. The suffix `/api/v2/migration/ID`
     /// selects one dump in it.
@@ -40,6 +46,9 @@ impl FromStr for TargetAddress {
         if text.len() > 1024 {
             return Err(invalid(format!("the URL is {} bytes long, the limit is 1024", text.len())));
         }
+        if text.starts_with("file:") {
+            return parse_directory(text);
+        }
         if !text.bytes().all(|byte| byte.is_ascii_graphic() && !br#"@?#"\<>%"#.contains(&byte)) {
             return Err(invalid(
                 "the URL must be printable ASCII without spaces or any of @ ? # % \" \\ < >; \
@@ -52,8 +61,25 @@ impl FromStr for TargetAddress {
         if text.starts_with("http://") || text.starts_with("https://") {
             return parse_store(text);
         }
-        Err(invalid("the URL must begin with s3:// (a bucket) or http:// or https:// (a migration store)"))
+        Err(invalid(
+            "the URL must begin with s3:// (a bucket), file:/// (a directory), or http:// or https:// (a \
+             migration store)",
+        ))
     }
+}
+
+fn parse_directory(text: &str) -> Result<TargetAddress, ObjstoreError> {
+    let is_plain = text.starts_with("file:///") && !text.contains(['?', '#', '\\', '\t', '\r', '\n']);
+    let path = reqwest::Url::parse(text).ok().filter(|_| is_plain).and_then(|url| url.to_file_path().ok());
+    // The URL parser resolves `..`, but not one that is hidden behind an encoded slash.
+    let is_valid = |path: &PathBuf| path.parent().is_some() && path.iter().all(|segment| segment != "..");
+    let path = path.filter(is_valid).ok_or_else(|| {
+        invalid(
+            "a directory must be written as file:///path, with three slashes, a path other than /, and \
+             percent-encoding for ? # and \\",
+        )
+    })?;
+    Ok(TargetAddress::Directory { path: path.components().collect() })
 }
 
 fn parse_bucket(rest: &str) -> Result<TargetAddress, ObjstoreError> {
@@ -103,6 +129,15 @@ impl fmt::Display for TargetAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+            Self::Directory { path } => {
+                f.write_str("file://")?;
+                path.as_os_str().as_encoded_bytes().iter().try_for_each(|&byte| match byte {
+                    _ if byte.is_ascii_alphanumeric() || b"/-_.~+=,".contains(&byte) => {
+                        write!(f, "{}", char::from(byte))
+                    }
+                    _ => write!(f, "%{byte:02X}"),
+                })
+            }
             Self::MigrationStore { base, id: None } => f.write_str(base),
             Self::MigrationStore { base, id: Some(id) } => write!(f, "{base}{STORE_PATH}/{id}"),
         }

@@ -117,6 +117,19 @@ pub enum ObjstoreError {
         /// The problem with the response.
         detail: String,
     },
+    /// An I/O operation on a target that is a directory failed.
+    #[error(
+        "cannot {verb} {}: {source}; check that the directory is mounted, and its permissions and free space",
+        path.display()
+    )]
+    Directory {
+        /// The operation, such as `write`.
+        verb: &'static str,
+        /// The path of the file.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
     /// A local I/O operation failed.
     #[error("{}: {source}", path.display())]
     Local {
@@ -163,6 +176,7 @@ impl ObjstoreError {
             Self::Mismatch { .. } => "object_mismatch",
             Self::ManifestMismatch { .. } => "dump_damaged",
             Self::Protocol { .. } => "target_protocol",
+            Self::Directory { .. } => "target_io",
             Self::Local { .. } => "local_io",
             Self::LocalCorrupt { .. } => "local_damaged",
             Self::Dump(error) if error.is_corruption() => "dump_damaged",
@@ -200,6 +214,14 @@ impl ObjstoreError {
             | E::ManifestMismatch { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
             E::Manifest(_) => false,
+            E::Directory { source, .. } => {
+                use io::ErrorKind as K;
+                let is_full = matches!(source.kind(), K::StorageFull | K::QuotaExceeded | K::FileTooLarge);
+                let is_denied = matches!(source.kind(), K::PermissionDenied | K::ReadOnlyFilesystem);
+                let is_bad_path =
+                    matches!(source.kind(), K::NotADirectory | K::IsADirectory | K::InvalidInput);
+                !(is_full || is_denied || is_bad_path)
+            }
         }
     }
 }

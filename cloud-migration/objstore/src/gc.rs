@@ -29,14 +29,17 @@ impl Target {
     ///
     /// If there is no manifest, every object is unreferenced. A running cloud migration has no manifest yet,
     /// so the caller must list its directory (such as `m7-a1-54058a51`) in `active` to protect it. Keys
-    /// outside migration directories are never reported.
+    /// outside migration directories, and keys that are neither a dump file nor a plan, are never reported.
     ///
     /// # Errors
     /// Fails as [`Self::get_manifest`] does if a manifest exists but cannot be read, and as
     /// [`Self::list_objects`] does if a listing fails.
     pub async fn find_orphans(&self, active: &BTreeSet<String>) -> Result<Orphans, ObjstoreError> {
         let referenced = self.referenced_keys().await?;
-        let is_collectable = |key: &str| migration_prefix(key).is_some_and(|prefix| !active.contains(prefix));
+        let is_collectable = |key: &str| {
+            let is_ours = key.ends_with(".kvd") || key.split_once('/').is_some_and(|it| it.1 == "plan.json");
+            is_ours && migration_prefix(key).is_some_and(|prefix| !active.contains(prefix))
+        };
         let mut objects = self.list_objects("").await?;
         objects.retain(|object| is_collectable(&object.key) && !referenced.contains(&object.key));
         let mut found = self.list_uploads("").await?;

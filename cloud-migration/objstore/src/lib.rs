@@ -11,6 +11,7 @@
 //! prefix, for which this crate signs URLs itself, or a [`MigrationStore`], an HTTP service that holds the
 //! bucket's credentials and issues presigned URLs. Either way, each S3 request is one HTTP exchange with a
 //! presigned URL, so retries ([`FailureClass`], [`RetryPolicy`]) and integrity checks are implemented once.
+//! A target can also be a directory, in which each object is a file (`target/directory.rs`).
 //!
 //! # Layout of a target
 //!
@@ -34,6 +35,7 @@
 //! # Invariants
 //!
 //! * An upload succeeds only after the object's ETag has been checked against the MD5 of the local data.
+//!   A copy to a directory is checked against the file's BLAKE3 digest instead.
 //! * An existing manifest is never overwritten.
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
 //! * Dump files are streamed in chunks, so memory use does not grow with their size.

@@ -120,6 +120,7 @@ impl Target {
     async fn check_file_metadata(&self, file: &ManifestFile, with_etag: bool) -> Result<(), ObjstoreError> {
         let stat = self.head(&file.key).await?;
         let stat = stat.ok_or_else(|| ObjstoreError::NotFound { key: file.key.clone() })?;
+        let with_etag = with_etag && self.directory().is_none();
         let detail = if stat.length != file.length {
             format!("the size is {} bytes, but the manifest lists {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {

@@ -7,6 +7,7 @@
 //!   never completes, so the timeout bounds the whole connection.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
 //!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
+//! * Each connection gets a [`ClientQuota`], and is closed if the quota says so.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,6 +24,8 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
+
+use crate::quota::{ClientQuota, NodeQuota};
 
 /// The limits on the connections to one port.
 #[derive(Clone, Copy)]
@@ -70,6 +73,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Acceptor {
     socket: TcpListener,
     limits: ConnectionLimits,
+    quota: Arc<NodeQuota>,
     open: Arc<AtomicUsize>,
     /// Connections that may not have completed their handshake, oldest first.
     pending: VecDeque<Weak<ConnectionPermit>>,
@@ -82,11 +86,16 @@ impl Acceptor {
         Self {
             socket,
             limits,
+            quota: Arc::default(),
             open: Arc::default(),
             pending: VecDeque::new(),
             retry_delay: None,
             warned_at: None,
         }
+    }
+
+    pub(crate) fn with_quota(self, quota: NodeQuota) -> Self {
+        Self { quota: Arc::new(quota), ..self }
     }
 
     fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
@@ -103,7 +112,7 @@ impl Acceptor {
         let permit = ConnectionPermit::acquire(&self.open);
         self.pending.push_back(Arc::downgrade(&permit));
         self.prune_pending();
-        Some(Connection::new(stream, permit, self.limits))
+        Some(Connection::new(stream, permit, self.quota.connect(), self.limits))
     }
 
     // Drops the leading entries that can no longer be evicted, because they are closed or established.
@@ -208,6 +217,7 @@ impl Drop for ConnectionPermit {
 pub(crate) struct Connection {
     stream: TcpStream,
     permit: Arc<ConnectionPermit>,
+    quota: ClientQuota,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
 }
@@ -221,14 +231,19 @@ struct Handshake {
 }
 
 impl Connection {
-    fn new(stream: TcpStream, permit: Arc<ConnectionPermit>, limits: ConnectionLimits) -> Self {
+    fn new(
+        stream: TcpStream,
+        permit: Arc<ConnectionPermit>,
+        quota: ClientQuota,
+        limits: ConnectionLimits,
+    ) -> Self {
         let evicted = Box::pin(permit.evicted.clone().cancelled_owned());
         let handshake = Handshake {
             bytes: limits.handshake_bytes,
             timeout: Box::pin(sleep(limits.handshake_timeout)),
             evicted,
         };
-        Self { stream, permit, handshake: Some(handshake) }
+        Self { stream, permit, quota, handshake: Some(handshake) }
     }
 
     // Fails once the handshake has timed out or the connection is evicted. Writes and flushes check this too,
@@ -237,7 +252,8 @@ impl Connection {
         let expired = self.handshake.as_mut().is_some_and(|handshake| {
             handshake.timeout.as_mut().poll(cx).is_ready() || handshake.evicted.as_mut().poll(cx).is_ready()
         });
-        if expired {
+        self.quota.wake_on_eviction(cx.waker());
+        if expired || self.quota.is_evicted() {
             Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out or was evicted"))
         } else {
             Ok(&mut self.stream)
@@ -292,10 +308,10 @@ impl AsyncWrite for Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = <TcpStream as Connected>::ConnectInfo;
+    type ConnectInfo = ClientQuota;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        self.stream.connect_info()
+        self.quota.clone()
     }
 }
 

@@ -52,6 +52,8 @@ pub mod failpoint {
         SLOW_SNAPSHOT_CHUNK = "slow_snapshot_chunk";
         /// A snapshot is built although few entries were applied since the last one.
         EARLY_SNAPSHOT = "early_snapshot";
+        /// A replica is compacted, which replaces its snapshot, although it has little dead data.
+        FORCED_COMPACTION = "forced_compaction";
         /// A log purge keeps none of the entries that the snapshot covers.
         FULL_LOG_PURGE = "greedy_purge";
         /// An append stream times out much earlier than configured.

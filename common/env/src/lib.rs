@@ -5,8 +5,10 @@
 //! of the environment: all code uses `tokio::time`, which the simulator pauses and advances.
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
+//! * [`connections`] shares outgoing connections, and replaces those on which the wrong node answers.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
+//! * [`quota`] shares a node's memory and CPU among its client connections.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
 //!
 //! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
@@ -14,10 +16,12 @@
 
 mod accept;
 mod backoff;
+pub mod connections;
 pub mod failpoints;
 pub mod leader;
 pub mod net;
 pub mod pausable_process;
+pub mod quota;
 mod rate_limiter;
 pub mod rng;
 
@@ -76,6 +80,24 @@ impl Spawner {
         Process::current().spawn(self.tracker.track_future(task));
     }
 
+    /// Runs `future` in a task of its own, so that it makes progress even while the caller is not polled. The
+    /// task is cancelled if the caller is. Returns `None` if the spawner stops first.
+    pub fn run<T, F>(&self, future: F) -> impl Future<Output = Option<T>> + Send + use<T, F>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (mut sender, receiver) = tokio::sync::oneshot::channel();
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                output = future => drop(sender.send(output)),
+            }
+        });
+        async { receiver.await.ok() }
+    }
+
     /// Returns a token that is cancelled when the spawner stops.
     pub fn token(&self) -> &CancellationToken {
         &self.token
@@ -108,6 +130,8 @@ pub struct Environment {
     pub spawner: Spawner,
     /// Failpoints and code probes. They are disabled in production.
     pub failpoints: Failpoints,
+    /// The directories outside its data directory that a node may use, for backups. The simulator has none.
+    pub backup_dirs: Arc<[std::path::PathBuf]>,
 }
 
 impl Environment {
@@ -119,6 +143,7 @@ impl Environment {
             network: Arc::new(TcpNetwork::default()),
             spawner: Spawner::default(),
             failpoints: Failpoints::none(),
+            backup_dirs: Arc::default(),
         }
     }
 

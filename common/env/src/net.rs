@@ -5,12 +5,12 @@
 //! [`TcpNetwork`] is the production implementation. The simulator connects clients to routes in memory and
 //! drops, delays and duplicates the encoded frames.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
+use futures::TryFutureExt;
+use http_body_util::BodyExt;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -20,6 +20,8 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::accept::{self, Acceptor};
+use crate::connections::Connections;
+use crate::quota::ClientQuota;
 
 /// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -98,6 +100,9 @@ pub trait Listener: Send {
     /// Returns the bound address. If port 0 was requested, it holds the assigned port.
     fn address(&self) -> SocketAddr;
 
+    /// Sets the budgets that the connections share. A simulated listener has none.
+    fn set_quota(&mut self, _quota: crate::quota::NodeQuota) {}
+
     /// Serves `routes` until `stop` is cancelled, then lets requests in flight finish.
     ///
     /// # Errors
@@ -131,9 +136,14 @@ pub trait Network: Send + Sync + 'static {
 }
 
 /// HTTP/2 over TCP.
-#[derive(Default)]
 pub struct TcpNetwork {
-    services: Mutex<HashMap<(String, ConnectionClass), GrpcService>>,
+    connections: Connections,
+}
+
+impl Default for TcpNetwork {
+    fn default() -> Self {
+        Self { connections: Connections::new(connect_tcp) }
+    }
 }
 
 /// The timeout for opening a TCP connection.
@@ -159,20 +169,14 @@ const CONCURRENT_STREAMS_MAX: u32 = 8192;
 #[async_trait]
 impl Network for TcpNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
-        let mut services = self.services.lock();
-        if let Some(service) = services.get(&(address.to_owned(), class)) {
-            return Ok(service.clone());
-        }
-        let service = connect_tcp(address)?;
-        services.insert((address.to_owned(), class), service.clone());
-        Ok(service)
+        self.connections.get(address, class)
     }
 
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
         let fail = |source| NetworkError::Listen { address, source };
         let socket = TcpListener::bind(address).await.map_err(fail)?;
         let address = socket.local_addr().map_err(fail)?;
-        Ok(Box::new(TcpGrpcListener { socket, address }))
+        Ok(Box::new(TcpGrpcListener { socket, address, quota: Default::default() }))
     }
 }
 
@@ -191,18 +195,30 @@ fn connect_tcp(address: &str) -> Result<GrpcService, NetworkError> {
 }
 
 struct TcpGrpcListener {
+    quota: crate::quota::NodeQuota,
     socket: TcpListener,
     address: SocketAddr,
 }
 
 #[async_trait]
 impl Listener for TcpGrpcListener {
+    fn set_quota(&mut self, quota: crate::quota::NodeQuota) {
+        self.quota = quota;
+    }
+
     fn address(&self) -> SocketAddr {
         self.address
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let TcpGrpcListener { socket, address } = *self;
+        let TcpGrpcListener { socket, address, quota } = *self;
+        let (routes, acceptor) =
+            (routes.prepare(), Acceptor::new(socket, accept::GRPC_LIMITS).with_quota(quota));
+        let service = tower::service_fn(move |request: http::Request<Body>| {
+            let quota = request.extensions().get::<ClientQuota>().cloned();
+            let quota = quota.unwrap_or_else(ClientQuota::standalone);
+            routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
+        });
         Server::builder()
             .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -210,11 +226,18 @@ impl Listener for TcpGrpcListener {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
             .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
-            .add_routes(routes)
-            .serve_with_incoming_shutdown(Acceptor::new(socket, accept::GRPC_LIMITS), stop.cancelled_owned())
+            .serve_with_incoming_shutdown(service, acceptor, stop.cancelled_owned())
             .await
             .map_err(|source| NetworkError::Serve { address, source: source.into() })
     }
+}
+
+/// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
+/// connection writes nothing more, so its frames are dropped at once.
+fn track_body(body: Body, quota: ClientQuota) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
+    }))
 }
 
 /// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port.

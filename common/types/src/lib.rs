@@ -8,6 +8,7 @@
 //! * [`slot`]: the mapping from keys to shards.
 //! * [`config`]: the mapping from shards to groups.
 //! * [`limits`]: the size limits that clients and nodes enforce.
+//! * [`clock`]: what counts as a clock excursion.
 //! * [`state_machine`]: the trait that a Raft group replicates.
 //! * [`engine`]: the ordered key-value store that holds a state machine's data.
 //! * [`txn`]: the write buffer through which `apply` reads its own writes.
@@ -18,6 +19,7 @@
 //! and `clippy.toml` enforces that. Timestamps and random ids arrive inside commands, so every replica
 //! computes the same result.
 
+pub mod clock;
 pub mod config;
 pub mod engine;
 pub mod ids;

@@ -33,6 +33,8 @@ use crate::wire::Wire;
 /// 2. A refusal is a value in the response. `Err` means that the storage failed, and it stops the replica.
 /// 3. `self` mirrors the stored data: after `finish_batch`, `open` returns an equal state machine.
 /// 4. A command holds only fields that every replica knows. A replica that finds an unknown field stops.
+/// 5. `apply` changes nothing but `self` and the transaction. A replica may drop both and apply a command
+///    again.
 ///
 /// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep
 /// the version they hold.
@@ -141,8 +143,7 @@ pub trait PerformanceHints<Command, Query> {
         false
     }
 
-    /// Whether `query`, unless it is a point read, scans much data once. It then bypasses the block cache and
-    /// may block on the disk without delaying other tasks.
+    /// Whether `query`, unless it is a point read, scans much data once. It then bypasses the block cache.
     fn is_bulk_scan(_query: &Query) -> bool {
         false
     }
@@ -150,6 +151,12 @@ pub trait PerformanceHints<Command, Query> {
     /// Whether data is being bulk-loaded that no client can read yet. The engine then defers compaction.
     fn is_bulk_loading(&self) -> bool {
         false
+    }
+
+    /// The approximate uncompressed size of the rows that the state refers to. A database that is much larger
+    /// holds deleted data, and is compacted.
+    fn live_bytes(&self) -> u64 {
+        0
     }
 }
 

@@ -4,6 +4,7 @@
 //! RocksDB's `WriteBatchWithIndex`. At the end of the apply batch the overlay becomes one atomic
 //! [`WriteBatch`].
 
+use std::cell::Cell;
 use std::iter::Peekable;
 
 use bytes::Bytes;
@@ -21,6 +22,10 @@ pub struct Txn<'a> {
     writes: IndexMap<Bytes, Option<Bytes>, RandomState>,
     range_deletes: Vec<(Bytes, Bytes)>,
     sideload: SideloadState,
+    /// The work of the current log entry. Replicas group entries into apply batches differently, so a limit
+    /// that changes what a command does may depend on its entry, but never on its batch.
+    entry_bytes: Cell<usize>,
+    entry_has_cleaned_up: bool,
 }
 
 /// Whether the command being applied came with a sideloaded SST (see [`crate::state_machine::Sideloaded`]).
@@ -36,7 +41,34 @@ enum SideloadState {
 impl<'a> Txn<'a> {
     /// Returns an empty overlay on top of `base`.
     pub fn new(base: &'a dyn Reader) -> Self {
-        Self { base, writes: IndexMap::default(), range_deletes: Vec::new(), sideload: SideloadState::None }
+        Self {
+            base,
+            writes: IndexMap::default(),
+            range_deletes: Vec::new(),
+            sideload: SideloadState::None,
+            entry_bytes: Cell::new(0),
+            entry_has_cleaned_up: false,
+        }
+    }
+
+    /// Declares that the next command is the first of a log entry.
+    pub fn begin_entry(&mut self) {
+        (self.entry_bytes, self.entry_has_cleaned_up) = (Cell::new(0), false);
+    }
+
+    /// Adds `bytes` to the work of the current log entry. The amount must be the same on every replica.
+    pub fn charge(&self, bytes: usize) {
+        self.entry_bytes.set(self.entry_bytes.get().saturating_add(bytes));
+    }
+
+    /// Returns the work that the commands of the current log entry have [charged](Txn::charge) so far.
+    pub fn entry_bytes(&self) -> usize {
+        self.entry_bytes.get()
+    }
+
+    /// Returns true once per log entry. It paces optional cleanup that every command could do.
+    pub fn claim_cleanup(&mut self) -> bool {
+        !std::mem::replace(&mut self.entry_has_cleaned_up, true)
     }
 
     /// Declares that the next command comes with a sideloaded SST. That command must be the last of the

@@ -8,7 +8,7 @@ use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardMetadata};
 use flotilla_env::RateLimiter;
 use flotilla_objstore::with_cpu_permit;
-use flotilla_raft_store::{ExportCheckpoint, File as DiskFile, OpenMode};
+use flotilla_raft_store::{DiskPressure, DiskSpace, ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::ShardExportInfo;
 use flotilla_types::{EngineError, ShardId};
@@ -66,11 +66,12 @@ impl DumpFileWriter {
     /// Writes and fsyncs the whole file, and returns its metadata. The file keeps its partial name.
     ///
     /// # Errors
-    /// Returns [`DumpError::Cancelled`] if `stop` is cancelled, [`DumpError::NoSpace`] if the disk is full,
+    /// Returns [`DumpError::Cancelled`] if `stop` is cancelled, [`DumpError::NoSpace`] if space is short,
     /// and [`DumpError::Failed`] for other I/O or storage engine errors.
     pub async fn run(
         mut self,
         rate_limiter: &RateLimiter,
+        space: &DiskSpace,
         metrics: &MigrationMetrics,
         stop: &CancellationToken,
     ) -> Result<FileMeta, DumpError> {
@@ -78,6 +79,10 @@ impl DumpFileWriter {
         loop {
             if stop.is_cancelled() {
                 return Err(DumpError::Cancelled);
+            }
+            if space.pressure() != DiskPressure::None {
+                let reason = "the rest is kept for clients' writes (see flotilla status)".to_owned();
+                return Err(DumpError::NoSpace { gid, reason });
             }
             let bytes_max = rate_limiter.chunk_bytes(STEP_BYTES) as u64;
             let step = run_blocking(move || with_cpu_permit(|| self.step(bytes_max))).await;
@@ -165,7 +170,7 @@ pub(super) enum StepError {
 }
 
 fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv>) -> Option<FileHeader> {
-    let ShardExportInfo { counter, time_ms, floor_ms, .. } =
+    let ShardExportInfo { counter, time_ms, floor_ms, clock, .. } =
         checkpoint.machine().export_info(ShardId(file.shard))?;
     let uncompressed = job.options.as_ref().is_some_and(|options| options.uncompressed);
     Some(FileHeader {
@@ -180,6 +185,12 @@ fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv
         end: (!file.end.is_empty()).then(|| Position(file.end.to_vec())),
         codec: if uncompressed { Codec::None } else { Codec::Zstd },
         block_bytes: FileHeader::BLOCK_BYTES,
-        facts: ShardMetadata { counter, time_ms, floor_ms },
+        facts: ShardMetadata {
+            counter,
+            time_ms,
+            floor_ms,
+            used_ids_ms: clock.used.into_iter().map(Into::into).collect(),
+            expired_ids_ms: clock.expired.into_iter().map(Into::into).collect(),
+        },
     })
 }

@@ -117,6 +117,7 @@ impl DumpError {
 /// Dumps the groups that have a replica on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Dumper {
+    pub store: Arc<flotilla_raft_store::Store>,
     pub replicas: Replicas,
     pub staging: StagingArea,
     pub metrics: MigrationMetrics,
@@ -225,7 +226,7 @@ impl Dumper {
             };
         let writer = DumpFileWriter::create(staging, job, file, checkpoint)
             .map_err(|error| DumpError::from_cause(gid, &error))?;
-        let written = writer.run(&staging.rate_limiter(job), &self.metrics, stop).await;
+        let written = writer.run(&staging.rate_limiter(job), self.store.space(), &self.metrics, stop).await;
         let written = written.and_then(|meta| match &file.meta {
             Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
             None => Ok(meta),

@@ -21,6 +21,8 @@ pub struct FreezeSpec {
     pub migration: u64,
     /// How long a group stays frozen without a renewal.
     pub lease_ms: u64,
+    /// Whether writes should wait for the thaw.
+    pub writes_wait: bool,
 }
 
 /// Makes group `gid` read-only at `config`. Returns once the freeze is committed and applied.
@@ -33,8 +35,8 @@ pub async fn freeze(
     config: ConfigNum,
     spec: FreezeSpec,
 ) -> Result<FreezeAck, ActionError> {
-    let FreezeSpec { freeze, migration, lease_ms } = spec;
-    let step = Freeze { freeze, migration, config: config.get(), lease_ms, now_ms: 0 };
+    let FreezeSpec { freeze, migration, lease_ms, writes_wait } = spec;
+    let step = Freeze { freeze, migration, config: config.get(), lease_ms, now_ms: 0, writes_wait };
     let response = send_step(peers, gid, config, Step::Freeze(step)).await?;
     let (index, term) = (response.index, response.term);
     let proof = extract_proof(gid, response)?;

@@ -12,13 +12,19 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tonic::{Request, Response, Status};
 
+use super::job_cache::JobCache;
 use crate::kv::reply::{commit, read_refusal};
 use crate::replica::Replicas;
+
+/// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it
+/// has thawed, so the controller must always be able to skip past that one.
+const FREEZE_ID_LEAD_MAX: u64 = 1 << 32;
 
 /// The server side of `FreezeService`.
 pub struct FreezeHandler {
     pub faults: Failpoints,
     pub replicas: Replicas,
+    pub jobs: JobCache,
 }
 
 #[tonic::async_trait]
@@ -50,6 +56,11 @@ impl FreezeHandler {
             Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
             Step::Verify(freeze) => (freeze, None),
         };
+        let id_max = self.jobs.current().last_id.saturating_add(FREEZE_ID_LEAD_MAX);
+        if freeze > id_max.max(group.machine().last_freeze_id()) {
+            let message = format!("the freeze id is {freeze}, the limit is {id_max}: use the migration's id");
+            return Err(Reply::refused(Code::Invalid, message));
+        }
         if let Some(kind) = kind {
             let is_freeze = matches!(kind, command::Kind::Freeze(_));
             commit(group, kind).await?;

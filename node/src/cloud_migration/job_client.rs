@@ -13,9 +13,9 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
-    CancelRequest, ChangeCode, ChangeResponse, FilesRequest, FilesResponse, GetRequest, GetResponse,
-    GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest, ListResponse, PartsRequest, PartsResponse,
-    ProposeRequest, Redirect, StartRequest,
+    CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
+    FilesResponse, GetRequest, GetResponse, GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest,
+    ListResponse, PartsRequest, PartsResponse, ProposeRequest, Redirect, StartRequest,
 };
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId, Wire};
@@ -219,9 +219,27 @@ impl JobClient {
     }
 
     /// Asks every node to flush its memtables. A node that misses this flushes when it takes its checkpoint.
-    pub async fn flush_all(&self) {
+    /// Returns the statuses of the nodes that respond.
+    pub async fn flush_all(&self) -> Vec<GetWorkerStatusResponse> {
         self.query_workers(self.all_nodes(), GetWorkerStatusRequest { id: 0, flush: true }, FLUSH_TIMEOUT)
-            .await;
+            .await
+    }
+
+    /// Asks every node to check a directory. Returns each node's id and, if it answers, its response.
+    pub async fn check_directory(
+        &self,
+        request: &CheckDirectoryRequest,
+    ) -> Vec<(u64, Option<CheckDirectoryResponse>)> {
+        let ask = |node: u64, address: String| async move {
+            let call = |mut grpc: Grpc, cluster| async move {
+                grpc.check_directory(with_identity(request.clone(), Some(cluster))).await
+            };
+            (node, self.call_node(&address, call).await.ok())
+        };
+        let registry = self.topology.current().registry;
+        let requests: Vec<_> =
+            registry.nodes.iter().map(|node| ask(node.node, node.address.clone())).collect();
+        join_all(requests).await
     }
 
     fn all_nodes(&self) -> BTreeSet<u64> {

@@ -22,7 +22,7 @@
 //! | `dump` | The owner assigns each group to a node, which dumps a checkpoint of it to local files. |
 //! | `upload` | The workers upload their files. The owner writes the manifest last. |
 //!
-//! A frozen group serves reads and refuses writes. The job's `freeze_until` option says when the groups are
+//! A frozen group serves reads but no writes. The job's `freeze_until` option says when the groups are
 //! thawed; by default, once all files are on local disk. The job calls a group *pinned* once its worker has
 //! taken the checkpoint. The job also lists *compensations*, the cleanup steps still to do: thaw a group,
 //! delete the uploaded objects, remove a node's local files.
@@ -44,7 +44,7 @@
 //! `freeze_until = pinned`, where every replica takes a checkpoint.
 //!
 //! `service`, `freeze_service` and `rest` are the APIs. `preflight` checks a migration before it starts.
-//! `restore` loads a dump into an empty cluster.
+//! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.
 
 mod dump_file;
 pub mod dumper;
@@ -57,7 +57,9 @@ pub mod owner;
 mod preflight;
 pub mod rest;
 pub mod restore;
+pub mod schedule;
 pub mod service;
+mod shared_directory;
 pub mod staging;
 mod target;
 mod uploader;

@@ -13,7 +13,7 @@ use flotilla_types::{ConfigNum, GroupId, ShardId};
 use tokio::time::timeout;
 
 use super::job_client::JobClient;
-use super::target;
+use super::{shared_directory, target};
 use crate::controller::topology::Topology;
 use crate::shard_move::{MoveKey, MoveTracker, STEP_DELETING};
 
@@ -40,6 +40,7 @@ pub async fn run(
         validation.map_err(|refusal| init_failure("options_invalid", false, refusal.message)),
     )];
     if checks[0].ok {
+        let directory = target.is_directory().then(|| target.url.clone());
         let job = Job { target: Some(target), ..Job::default() };
         let result = timeout(TARGET_TIMEOUT, check_target(env, &job)).await;
         let timed_out = |_| {
@@ -50,6 +51,9 @@ pub async fn run(
             ))
         };
         checks.push(check_result("target", result.unwrap_or_else(timed_out)));
+        if let Some(url) = directory.filter(|_| checks[1].ok) {
+            checks.push(check_shared(env, job_client, &url).await);
+        }
     }
     let nodes = job_client.all_worker_statuses().await;
     let summaries = summarize_groups(&nodes);
@@ -58,6 +62,23 @@ pub async fn run(
     let bytes = summaries.values().map(|(bytes, _)| bytes).sum();
     checks.push(check_result("disks", check_disks(&nodes, &summaries)));
     PreflightResponse { leader: None, checks, bytes, seconds: (bytes / ESTIMATED_BYTES_PER_SECOND).max(1) }
+}
+
+/// Runs the checks that a job does not repeat before its freeze, and returns the first failure.
+pub async fn check_cluster(
+    env: &Environment,
+    topology: &Topology,
+    job_client: &JobClient,
+    target: &JobTarget,
+) -> Option<JobFailure> {
+    if target.is_directory()
+        && let Err(failure) = shared_directory::check_on_all_nodes(env, job_client, &target.url).await
+    {
+        return Some(failure);
+    }
+    let nodes = job_client.all_worker_statuses().await;
+    let summaries = summarize_groups(&nodes);
+    check_groups(topology, &summaries).and(check_moves(&nodes)).and(check_disks(&nodes, &summaries)).err()
 }
 
 fn check_result(name: &str, result: Result<(), JobFailure>) -> PreflightCheck {
@@ -73,6 +94,17 @@ fn init_failure(code: &str, retryable: bool, message: impl Into<String>) -> JobF
 async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
     let result = async { target::open_fail_fast(env, job)?.check_writable().await };
     result.await.map_err(|error| target::job_failure(&error, JobState::Init))
+}
+
+/// Checks that all nodes see the same directory. A node that is down does not prevent a backup.
+async fn check_shared(env: &Environment, job_client: &JobClient, url: &str) -> PreflightCheck {
+    match shared_directory::check_on_all_nodes(env, job_client, url).await {
+        Ok(silent) if !silent.is_empty() => PreflightCheck {
+            message: format!("nodes {silent:?} did not respond and were not checked"),
+            ..check_result("shared", Ok(()))
+        },
+        checked => check_result("shared", checked.map(drop)),
+    }
 }
 
 /// Returns, for each gid, the size in bytes of its largest replica and whether it has a leader.
@@ -127,7 +159,7 @@ fn check_disks(
     let shortage =
         |GetWorkerStatusResponse { node, groups, disk_free_bytes: free, .. }: &GetWorkerStatusResponse| {
             let needed: u64 = groups.iter().filter_map(|group| Some(summaries.get(&group.gid)?.0)).sum();
-            (*free < needed).then(|| format!("node {node} has {free} bytes free and may need {needed}"))
+            (*free < needed).then(|| format!("node {node} has {free} bytes to spare and may need {needed}"))
         };
     let shortages: Vec<String> = nodes.iter().filter_map(shortage).collect();
     if shortages.is_empty() {
@@ -166,11 +198,6 @@ pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<
     })
 }
 
-/// Returns the free space on the file system of `dir`, or `u64::MAX` if that is unknown.
-pub fn free_bytes(dir: &std::path::Path) -> u64 {
-    rustix::fs::statvfs(dir).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -192,8 +219,8 @@ mod tests {
             check_disks(&nodes, &summarize_groups(&nodes))
         };
         assert_eq!(check_with_free(200), Ok(()));
-        let expected = "node 2 has 199 bytes free and may need 200 to stage the dump until it is uploaded: \
-            free some disk space";
+        let expected = "node 2 has 199 bytes to spare and may need 200 to stage the dump until it is \
+            uploaded: free some disk space";
         assert_eq!(check_with_free(199), Err(init_failure("no_space", false, expected)));
     }
 }

@@ -2,18 +2,19 @@
 //!
 //! Every node serves it. A node that does not lead the controller answers with a redirect to the leader.
 
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
-use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind};
+use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
 use flotilla_cloud_migration::{Command, Job, JobOptions, JobTarget};
 use flotilla_env::Environment;
+use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
-    CancelRequest, ChangeCode, ChangeResponse, FilesRequest, FilesResponse, ForgetRequest, GetRequest,
-    GetResponse, GetWorkerStatusRequest, GetWorkerStatusResponse, LeaderHint, ListRequest, ListResponse,
-    PartsRequest, PartsResponse, PreflightRequest, PreflightResponse, ProposeRequest, RetryRequest,
+    CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
+    FilesResponse, ForgetRequest, GetBackupsRequest, GetBackupsResponse, GetRequest, GetResponse,
+    GetWorkerStatusRequest, GetWorkerStatusResponse, LeaderHint, ListRequest, ListResponse, PartsRequest,
+    PartsResponse, PreflightRequest, PreflightResponse, ProposeRequest, RetryRequest, SetScheduleRequest,
     StartRequest, WatchRequest, WatchResponse,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError};
@@ -63,7 +64,6 @@ pub struct WorkerStatusSource {
     pub status: NodeStatus,
     pub moves: MoveTracker,
     pub metrics: MigrationMetrics,
-    pub dir: PathBuf,
 }
 
 impl WorkerStatusSource {
@@ -71,9 +71,19 @@ impl WorkerStatusSource {
         let status = self.status.report(None);
         let groups =
             status.replicas.iter().filter_map(|replica| preflight::describe_replica(replica, &self.moves));
+        let freeze_ids = self.status.replicas.all().into_iter().filter_map(|(_, hosted)| match hosted {
+            HostedReplica::Shards(group) => Some(group.machine().last_freeze_id()),
+            HostedReplica::Controller(_) => None,
+        });
         GetWorkerStatusResponse {
             groups: groups.collect(),
-            disk_free_bytes: preflight::free_bytes(&self.dir),
+            last_freeze_id: freeze_ids.max().unwrap_or(0),
+            disk_free_bytes: self
+                .status
+                .store
+                .space()
+                .refresh()
+                .map_or(u64::MAX, |space| space.headroom_bytes()),
             ..self.metrics.worker_status(status.node)
         }
     }
@@ -176,7 +186,7 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
     let code = match response.code() {
         Code::Unspecified => ChangeCode::Unspecified,
         Code::Ok => ChangeCode::Accepted,
-        Code::Invalid | Code::WrongCluster => ChangeCode::Invalid,
+        Code::Invalid | Code::WrongCluster | Code::RequestIdReused => ChangeCode::Invalid,
         Code::NotFound => ChangeCode::NotFound,
         Code::AlreadyExists => ChangeCode::Conflict,
         Code::Terminal => ChangeCode::Terminal,
@@ -194,6 +204,11 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
         job: group.machine().migrations().get(&response.migration).cloned(),
         failure: None,
     }
+}
+
+async fn worker_statuses(quota: ClientQuota, client: JobClient, job: Job) -> Vec<GetWorkerStatusResponse> {
+    let _turn = quota.turn(Work::FanOut).await;
+    client.assigned_worker_statuses(&job).await
 }
 
 fn find_job(cached: &JobsSnapshot, id: u64) -> Option<Job> {
@@ -254,10 +269,6 @@ impl MigrationService for MigrationHandler {
 
     async fn retry(&self, request: Request<RetryRequest>) -> Result<Response<ChangeResponse>, Status> {
         let RetryRequest { request_id, id } = request.into_inner();
-        let id = match id {
-            0 => self.read_jobs(true).await?.and_then(|cached| find_job(&cached, 0)).map_or(0, |job| job.id),
-            id => id,
-        };
         let command = Command { id, epoch: 0, kind: Some(Kind::Retry(Empty {})) };
         self.propose_command(request_id, command).await.map(Response::new)
     }
@@ -269,14 +280,14 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let GetRequest { id, stale } = request.into_inner();
+        let (quota, GetRequest { id, stale }) = (ClientQuota::of(&request), request.into_inner());
         let Some(cached) = self.read_jobs(stale).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetResponse { leader: redirect, ..GetResponse::default() }));
         };
         let job = find_job(&cached, id);
         let workers = match &job {
-            Some(job) => self.job_client.assigned_worker_statuses(job).await,
+            Some(job) => worker_statuses(quota, self.job_client.clone(), job.clone()).await,
             None => Vec::new(),
         };
         Ok(Response::new(GetResponse { leader: None, job, workers }))
@@ -315,8 +326,10 @@ impl MigrationService for MigrationHandler {
             find_job(&jobs_rx.borrow(), 0).map_or(0, |job| job.id)
         };
         let (job_client, stop) = (self.job_client.clone(), self.replicas.shutdown_token().clone());
+        let (quota, spawner) = (ClientQuota::of(&request), self.env.spawner.clone());
         let updates = stream::unfold((jobs_rx, true), move |(mut jobs_rx, first)| {
             let (job_client, stop) = (job_client.clone(), stop.clone());
+            let (quota, spawner) = (quota.clone(), spawner.clone());
             async move {
                 if !first {
                     let changed = timeout(WATCH_INTERVAL, jobs_rx.changed());
@@ -326,7 +339,8 @@ impl MigrationService for MigrationHandler {
                     }
                 }
                 let latest = jobs_rx.borrow_and_update().jobs.get(&id).cloned()?;
-                let workers = job_client.assigned_worker_statuses(&latest).await;
+                // This stream is not polled while its client does not read, so it must not hold a turn.
+                let workers = spawner.run(worker_statuses(quota, job_client, latest.clone())).await?;
                 Some((Ok(WatchResponse { job: Some(latest), workers }), (jobs_rx, false)))
             }
         });
@@ -334,6 +348,8 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn files(&self, request: Request<FilesRequest>) -> Result<Response<FilesResponse>, Status> {
+        let quota = ClientQuota::of(&request);
+        let _turn = quota.turn(Work::FanOut).await;
         let FilesRequest { id, from, limit, stale } = request.into_inner();
         let page_size = if limit == 0 { PAGE_FILES_MAX } else { limit.min(PAGE_FILES_MAX) };
         Ok(Response::new(match self.read(Query::MigrationFiles(id, from, page_size), stale).await? {
@@ -343,10 +359,47 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn parts(&self, request: Request<PartsRequest>) -> Result<Response<PartsResponse>, Status> {
+        let quota = ClientQuota::of(&request);
+        let _turn = quota.turn(Work::FanOut).await;
         let PartsRequest { id, file } = request.into_inner();
         Ok(Response::new(match self.read(Query::MigrationParts(id, file), false).await? {
             Some(QueryResult::MigrationParts(parts)) => PartsResponse { leader: None, parts },
             _ => PartsResponse { leader: Some(self.leader_hint()), parts: Vec::new() },
+        }))
+    }
+
+    async fn set_schedule(
+        &self,
+        request: Request<SetScheduleRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let SetScheduleRequest { request_id, schedule } = request.into_inner();
+        // Validate first, so that an oversized request never reaches the log.
+        if let Some(Err(refusal)) = schedule.as_ref().map(|schedule| schedule.validate()) {
+            let (code, message) = (ChangeCode::Invalid.into(), refusal.message);
+            return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
+        }
+        let kind = Some(Kind::SetSchedule(SetSchedule { schedule }));
+        self.propose_command(request_id, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
+    }
+
+    async fn get_backups(
+        &self,
+        request: Request<GetBackupsRequest>,
+    ) -> Result<Response<GetBackupsResponse>, Status> {
+        // The state machine is at least as recent as the read that comes first.
+        let is_readable = self.read_jobs(request.get_ref().stale).await?.is_some();
+        let Some(group) = self.replicas.controller().filter(|_| is_readable) else {
+            let redirect = Some(self.leader_hint());
+            return Ok(Response::new(GetBackupsResponse { leader: redirect, ..Default::default() }));
+        };
+        let machine = group.machine();
+        let is_in_progress = |job: &&Job| !job.state().is_terminal() || job.holds_freeze();
+        Ok(Response::new(GetBackupsResponse {
+            leader: None,
+            backups: Some((**machine.backups()).clone()),
+            now_ms: self.env.clock.now_ms(),
+            job: machine.migrations().values().rfind(is_in_progress).cloned(),
+            restore: machine.latest_restore().map(|record| (**record).clone()),
         }))
     }
 
@@ -356,13 +409,24 @@ impl MigrationService for MigrationHandler {
         self.propose_command(0, command).await.map(Response::new)
     }
 
+    async fn check_directory(
+        &self,
+        request: Request<CheckDirectoryRequest>,
+    ) -> Result<Response<CheckDirectoryResponse>, Status> {
+        let checked = super::shared_directory::check_on_this_node(&self.env, request.get_ref()).await;
+        Ok(Response::new(CheckDirectoryResponse { failure: checked.err() }))
+    }
+
     async fn get_worker_status(
         &self,
         request: Request<GetWorkerStatusRequest>,
     ) -> Result<Response<GetWorkerStatusResponse>, Status> {
+        let quota = ClientQuota::of(&request);
         if request.get_ref().flush {
+            let _turn = quota.turn(Work::Flush).await;
             self.flush().await;
         }
+        let _turn = quota.turn(Work::Report).await;
         Ok(Response::new(self.worker_status.get()))
     }
 }

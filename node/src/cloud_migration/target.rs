@@ -44,7 +44,7 @@ fn location(job: &Job) -> Location {
 }
 
 /// Opens the target at `location`, without sending a request. Uses the environment's in-process object store
-/// if it has one, as the simulator does.
+/// if it has one, as the simulator does. A directory must be in the environment's `backup_dirs`.
 ///
 /// # Errors
 /// Fails if the URL is invalid, or the credentials are missing or cannot be read.
@@ -55,7 +55,7 @@ pub fn open_location(
 ) -> Result<Target, ObjstoreError> {
     match env.network.object_store_service() {
         Some(stores) => Target::in_process(location, stores),
-        None => Target::open(location, options),
+        None => Target::open_within(location, options, env.backup_dirs.clone()),
     }
 }
 

@@ -1,73 +1,251 @@
-//! Creates the cluster: the first leader of the controller commits its id, shard count and initial replicas.
+//! Creates the cluster when an operator runs `flotilla init`.
+//!
+//! ```text
+//!   flotilla init --Init--> any node --Identify----> every node in --controllers: must answer and be empty
+//!                                    --AcceptPlan--> each in node order: it stores the plan on its disk
+//!
+//!   a node with a plan opens its controller replica; the first leader commits the Bootstrap command
+//! ```
+//!
+//! The plan binds each initial member of the controller to a disk, so a wiped node can never vote under its
+//! old member id. The plan's id, the *bootstrap id*, is a hash that covers the random ids of those disks, and
+//! a disk accepts only one bootstrap id in its life. Two things follow. An interrupted `Init` can be
+//! repeated, because it computes the same plan. And a second bootstrap needs other disks, so it gets another
+//! id, which `bootstrap_id` then keeps apart from the first.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Clock;
-use flotilla_proto::ctrl_v1::QueryRequest;
+use flotilla_env::rng::mix;
+use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapService;
+use flotilla_proto::bootstrap_v1::{
+    AcceptPlanRequest, AcceptPlanResponse, IdentifyRequest, IdentifyResponse, InitRequest, InitResponse,
+    Plan, plan,
+};
 use flotilla_raft_store::Group;
-use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{Bootstrap, Kind};
 use flotilla_shardctrler::api::{Code, Command, Replica};
-use flotilla_types::DiskId;
+use flotilla_shardctrler::{ShardCtrler, fence_reason};
+use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
+use flotilla_types::{ClusterId, NodeId};
+use futures::future::join_all;
 use tokio::time::timeout;
+use tonic::{Request, Response, Status};
 use tracing::{error, info};
 
+use crate::controller::bootstrap_id::PinError;
 use crate::controller::client::ControllerClient;
-use crate::error::NodeError;
-use crate::options::NodeOptions;
+use crate::controller::topology::Topology;
+use crate::options::NodeIdentity;
+use crate::replica::Replicas;
 
 /// How often to check for leadership if the Raft state does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks that this node, which has no controller replica on its disk, is not bootstrapping a cluster that it
-/// was already part of.
-///
-/// A node that was wiped, or removed from the controller group, has lost its Raft votes and acknowledged
-/// entries, so it must not vote again under its old member id. The check is best effort: it passes if no
-/// other controller node replies, as is normal in a new cluster.
-///
-/// # Errors
-/// Returns [`NodeError::AlreadyBootstrapped`] if another controller node's registry has a different disk id
-/// for this node, or no longer lists it as an initial member of the controller group.
-pub async fn check_not_wiped(
-    options: &NodeOptions,
-    disk: DiskId,
-    controller: &ControllerClient,
-) -> Result<(), NodeError> {
-    let own_disk = disk.get();
-    let others = options.controllers.iter().filter(|(node, _)| *node != options.node);
-    for (_, address) in others {
-        let request = QueryRequest { num: None, registry: true, stale: true };
-        let Ok(response) = controller.query_at(address, request).await else { continue };
-        let Some(registry) = response.registry.filter(|registry| registry.revision > 0) else { continue };
-        // The cluster exists. This node's initial member must be bound to this disk, or to none yet (disk 0).
-        let id = options.node.get();
-        let is_initial_replica = |replica: &Replica| {
-            (replica.node, replica.member) == (id, id) && [0, own_disk].contains(&replica.disk)
-        };
-        let is_initial_member =
-            registry.group(0).is_some_and(|group| group.replicas.iter().any(is_initial_replica));
-        let has_other_disk = registry.node(id).is_some_and(|record| record.disk != own_disk);
-        if !is_initial_member || has_other_disk {
-            return Err(NodeError::AlreadyBootstrapped {
-                cluster: options.cluster.to_string(),
-                address: address.clone(),
-                node: options.node.get(),
-            });
+/// Implements `BootstrapService`. Cheap to clone.
+#[derive(Clone)]
+pub struct BootstrapHandler {
+    pub identity: NodeIdentity,
+    /// The node's `--controllers`.
+    pub controllers: Arc<[(NodeId, String)]>,
+    pub topology: Topology,
+    pub replicas: Replicas,
+    pub client: ControllerClient,
+}
+
+impl BootstrapHandler {
+    /// Creates the cluster.
+    ///
+    /// # Errors
+    /// Fails with the codes that `bootstrap.proto` lists for `Init`.
+    pub async fn create(&self, shards: u32) -> Result<InitResponse, Status> {
+        check_limits(shards, self.controllers.len())?;
+        let plan = self.make_plan(shards).await?;
+        // Go in node order and stop at the first failure. Of two concurrent calls with different plans, only
+        // the one that the first node accepts then reaches the others.
+        for (accepted, controller) in plan.controllers.iter().enumerate() {
+            let result = match controller.node == self.identity.node.get() {
+                true => self.accept(&plan),
+                false => self.client.accept_plan(&controller.address, plan.clone()).await,
+            };
+            match result {
+                Ok(()) => {}
+                // A quorum creates the cluster. The other nodes find their replicas in the registry.
+                Err(_) if 2 * accepted > plan.controllers.len() => break,
+                Err(status) => {
+                    return Err(Status::unavailable(format!(
+                        "node {} at {} did not accept the bootstrap: {}; it is safe to run flotilla init \
+                         again",
+                        controller.node,
+                        controller.address,
+                        status.message()
+                    )));
+                }
+            }
         }
+        let controllers = plan.controllers.iter().map(|controller| controller.node).collect();
+        Ok(InitResponse { cluster: self.identity.cluster.to_string(), controllers })
+    }
+
+    /// Asks every listed controller node for its identity, and checks that all of them can accept the plan.
+    async fn make_plan(&self, shards: u32) -> Result<Plan, Status> {
+        let mut listed = self.controllers.to_vec();
+        listed.sort();
+        let own = self.describe(0);
+        let identify = async |(node, address): &(NodeId, String)| match *node == self.identity.node {
+            true => Ok(own.clone()),
+            false => self.client.identify(address, 0).await,
+        };
+        let answers = join_all(listed.iter().map(identify)).await;
+        if let Some(peer) = answers.iter().flatten().chain([&own]).find(|peer| peer.initialised) {
+            return Err(Status::already_exists(format!(
+                "cluster {} is already initialised: node {} at {} belongs to it; nothing was changed; a node \
+                 with an empty data directory joins the cluster by itself",
+                self.identity.cluster, peer.node, peer.address
+            )));
+        }
+        let mut plan = Plan { shards, ..Plan::default() };
+        for ((node, address), answer) in listed.into_iter().zip(&answers) {
+            let peer = answer.as_ref().map_err(|status| no_answer(node, &address, status))?;
+            if peer.node != node.get() {
+                return Err(Status::failed_precondition(format!(
+                    "--controllers lists node {node} at {address}, but node {} answers there; correct the \
+                     list and restart the nodes",
+                    peer.node
+                )));
+            }
+            plan.controllers.push(plan::Controller { node: peer.node, disk: peer.disk, address });
+        }
+        plan.id = bootstrap_id(self.identity.cluster, &plan);
+        match answers.iter().flatten().find(|peer| ![0, plan.id].contains(&peer.bootstrap)) {
+            Some(peer) => Err(unfinished_bootstrap(peer, shards)),
+            None => Ok(plan),
+        }
+    }
+
+    /// Stores `plan` on this disk. The replica manager then opens the controller replica.
+    fn accept(&self, plan: &Plan) -> Result<(), Status> {
+        check_limits(plan.shards, plan.controllers.len())?;
+        let NodeIdentity { cluster, node, disk, .. } = self.identity;
+        let is_own = |listed: &plan::Controller| (listed.node, listed.disk) == (node.get(), disk.get());
+        if plan.id != bootstrap_id(cluster, plan) || !plan.controllers.iter().any(is_own) {
+            return Err(Status::failed_precondition("the plan is not for this node's data directory"));
+        }
+        self.topology.bootstrap().pin(plan).map_err(|error| match error {
+            PinError::Conflict { .. } => Status::failed_precondition(error.to_string()),
+            PinError::Write { .. } => Status::internal(error.to_string()),
+        })
+    }
+
+    /// Returns this node's identity, and whether its registry has fenced `caller_disk`.
+    fn describe(&self, caller_disk: u64) -> IdentifyResponse {
+        let (registry, plan) = (self.topology.current().registry, self.topology.bootstrap().plan());
+        // The topology cache may have been lost, so also look at what else only a working cluster leaves.
+        let has_joined = plan.id != 0 && plan.controllers.is_empty();
+        let has_state = self.replicas.controller().is_some_and(|group| group.machine().is_bootstrapped());
+        IdentifyResponse {
+            node: self.identity.node.get(),
+            disk: self.identity.disk.get(),
+            process: self.identity.process,
+            address: self.identity.address.clone(),
+            bootstrap: plan.id,
+            initialised: registry.revision > 0 || has_joined || has_state,
+            shards: registry.shards.max(plan.shards),
+            fence_reason: fence_reason(&registry, caller_disk).unwrap_or_default(),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl BootstrapService for BootstrapHandler {
+    async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
+        self.create(request.into_inner().shards).await.map(Response::new)
+    }
+
+    async fn accept_plan(
+        &self,
+        request: Request<AcceptPlanRequest>,
+    ) -> Result<Response<AcceptPlanResponse>, Status> {
+        let plan = request.into_inner().plan;
+        self.accept(&plan.ok_or_else(|| Status::invalid_argument("the request has no plan"))?)?;
+        Ok(Response::new(AcceptPlanResponse {}))
+    }
+
+    async fn identify(
+        &self,
+        request: Request<IdentifyRequest>,
+    ) -> Result<Response<IdentifyResponse>, Status> {
+        Ok(Response::new(self.describe(request.into_inner().disk)))
+    }
+}
+
+fn check_limits(shards: u32, controllers: usize) -> Result<(), Status> {
+    if !(1..=SHARDS_MAX).contains(&shards) {
+        let message = format!("{shards} shards is out of range: choose from 1 to {SHARDS_MAX}");
+        return Err(Status::invalid_argument(message));
+    }
+    if controllers > REPLICAS_MAX {
+        return Err(Status::failed_precondition(format!(
+            "--controllers lists {controllers} nodes, but a group has at most {REPLICAS_MAX} replicas; \
+             shorten the list and restart the nodes"
+        )));
     }
     Ok(())
 }
 
-/// Proposes the idempotent bootstrap command whenever this replica is the leader, until it is applied.
-pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clock: Arc<dyn Clock>) {
+/// Returns the bootstrap id of `plan`. It is never 0.
+fn bootstrap_id(cluster: ClusterId, plan: &Plan) -> u64 {
+    let header = [(cluster.0 >> 64) as u64, cluster.0 as u64, u64::from(plan.shards)];
+    let disks = plan.controllers.iter().flat_map(|controller| [controller.node, controller.disk]);
+    header.into_iter().chain(disks).fold(0, |hash, word| mix(hash ^ word)).max(1)
+}
+
+fn no_answer(node: NodeId, address: &str, status: &Status) -> Status {
+    let reason = status.message();
+    if status.code() == tonic::Code::FailedPrecondition {
+        return Status::failed_precondition(format!("node {node} at {address} cannot take part: {reason}"));
+    }
+    Status::unavailable(format!(
+        "node {node} at {address} does not answer ({reason}); every node in --controllers must be running, \
+         because one that is down may hold the data of an existing cluster"
+    ))
+}
+
+fn unfinished_bootstrap(peer: &IdentifyResponse, shards: u32) -> Status {
+    let next_step = match peer.shards == shards {
+        false => format!("finish it with flotilla init --shards {}", peer.shards),
+        true => "its other nodes have since been wiped or removed from --controllers; if the cluster never \
+                 held data, start this node with an empty data directory too"
+            .to_owned(),
+    };
+    Status::failed_precondition(format!(
+        "node {} at {} has accepted an earlier flotilla init; {next_step}",
+        peer.node, peer.address
+    ))
+}
+
+/// Returns the initial replicas of the controller, each with its address.
+pub fn initial_replicas(plan: &Plan) -> impl Iterator<Item = (Replica, &str)> {
+    plan.controllers.iter().zip(1..).map(|(controller, member)| {
+        (Replica { node: controller.node, member, disk: controller.disk }, controller.address.as_str())
+    })
+}
+
+/// Proposes the idempotent Bootstrap command whenever this replica is the leader, until it is applied.
+pub async fn commit_plan(group: Group<ShardCtrler>, cluster: ClusterId, plan: Plan, clock: Arc<dyn Clock>) {
+    let controllers: Vec<Replica> = initial_replicas(&plan).map(|(replica, _)| replica).collect();
+    if controllers.is_empty() {
+        return;
+    }
+    let bootstrap = Bootstrap { cluster: cluster.to_string(), shards: plan.shards, controllers, id: plan.id };
     let mut raft_state = group.watch();
     while !group.machine().is_bootstrapped() {
         if group.is_leader() {
-            match group.propose(bootstrap_command(&options, clock.now_ms())).await {
+            let kind = Some(Kind::Bootstrap(bootstrap.clone()));
+            match group.propose(Command { request_id: 0, now_ms: clock.now_ms(), kind }).await {
                 Ok(response) if response.code() == Code::Ok => {
-                    info!(cluster = %options.cluster, shards = options.shards, "cluster created");
+                    info!(%cluster, shards = plan.shards, "cluster created");
                     return;
                 }
                 Ok(response) => {
@@ -82,13 +260,4 @@ pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clo
             return;
         }
     }
-}
-
-fn bootstrap_command(options: &NodeOptions, now_ms: u64) -> Command {
-    let controllers = options.controllers.iter();
-    // Disk 0 means unknown. Each replica is bound to a disk id when its node registers.
-    let controllers =
-        controllers.map(|(node, _)| Replica { node: node.get(), member: node.get(), disk: 0 }).collect();
-    let bootstrap = Bootstrap { cluster: options.cluster.to_string(), shards: options.shards, controllers };
-    Command { request_id: 0, now_ms, kind: Some(Kind::Bootstrap(bootstrap)) }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
+use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, IdentifyResponse, Plan};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, FinishReplicaChange, FinishReplicaChangeRequest, GetSchedulerStatusRequest, LeaderHint,
@@ -24,6 +26,10 @@ use crate::controller::topology::Topology;
 
 /// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The timeout of `Identify`. The controller's leader calls it while a registration waits, so it must be well
+/// below [`ATTEMPT_TIMEOUT`].
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of the controller; cheap to clone.
 #[derive(Clone)]
@@ -150,6 +156,27 @@ impl ControllerClient {
         .map(drop)
     }
 
+    /// Asks the process at `address` who it is, and whether its registry has fenced `disk`.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails or times out.
+    pub async fn identify(&self, address: &str, disk: u64) -> Result<IdentifyResponse, Status> {
+        let mut grpc = BootstrapServiceClient::new(self.service(address)?);
+        let call = grpc.identify(with_identity(IdentifyRequest { disk }, Some(self.cluster)));
+        let response = timeout(IDENTIFY_TIMEOUT, call).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("request timed out after 1 s"))??.into_inner())
+    }
+
+    /// Asks the node at `address` to store the plan of a bootstrap.
+    ///
+    /// # Errors
+    /// Fails if the node refuses, or if the RPC fails or times out.
+    pub async fn accept_plan(&self, address: &str, plan: Plan) -> Result<(), Status> {
+        let mut grpc = BootstrapServiceClient::new(self.service(address)?);
+        let request = with_identity(AcceptPlanRequest { plan: Some(plan) }, Some(self.cluster));
+        with_timeout(grpc.accept_plan(request)).await.map(drop)
+    }
+
     /// Reports the size and request rate of a group's shards to the controller's leader.
     ///
     /// # Errors
@@ -214,10 +241,13 @@ impl ControllerClient {
         Ok(response.into_inner())
     }
 
-    fn grpc(&self, address: &str) -> Result<Grpc, Status> {
+    fn service(&self, address: &str) -> Result<GrpcService, Status> {
         let service = self.env.network.connect(address, ConnectionClass::Client);
-        let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Grpc::new(service)
+        service.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    fn grpc(&self, address: &str) -> Result<Grpc, Status> {
+        Ok(Grpc::new(self.service(address)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }

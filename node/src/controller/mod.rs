@@ -8,9 +8,13 @@
 //! * `client`: calls to the controller's leader on other nodes.
 //! * `topology`: the cached config and registry. `topology_watch` keeps the cache current.
 //! * `bootstrap` creates the cluster, and `register` adds this node to it.
+//! * `bootstrap_id` keeps two clusters with the same cluster id apart, and `fencing` stops a node that does
+//!   not belong in this one.
 
 pub mod bootstrap;
+pub mod bootstrap_id;
 pub mod client;
+pub mod fencing;
 pub mod register;
 pub mod service;
 pub mod topology;

@@ -1,14 +1,16 @@
 //! Registers this node with the controller.
 //!
-//! The node registers again whenever the registry shows another disk id or address for it. A registration
-//! from before a wipe or an address change may arrive after the current one, and groups would then wait for
-//! replicas on a disk that no longer exists.
+//! The node registers again whenever the registry stops showing its disk id and address. The controller then
+//! either restores the record, or refuses because the node was replaced or removed, and the node exits.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_env::Random;
+use flotilla_env::connections::is_misdirected;
 use flotilla_proto::ctrl_v1::{Code, Register, Registry};
-use tokio::time::sleep;
+use flotilla_proto::identity::is_other_bootstrap;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::BACKOFF;
@@ -17,6 +19,17 @@ use crate::controller::topology::Topology;
 use crate::controller::topology::TopologySnapshot;
 use crate::error::NodeError;
 use crate::options::NodeIdentity;
+
+/// How long the controller may report heartbeats from this node's predecessor before this node gives up. It
+/// is well above the heartbeat timeout, so the predecessor has sent a heartbeat since this node started.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Marks the node as waiting, unless the cached registry has its disk.
+pub fn mark_if_unregistered(identity: &NodeIdentity, topology: &Topology) {
+    if !topology.current().is_registered(identity.node, identity.disk) {
+        topology.set_waiting_reason(Some("the node has not registered with the controller yet".to_owned()));
+    }
+}
 
 /// Registers the node, retrying with backoff, and registers it again whenever its record is overwritten.
 ///
@@ -29,33 +42,48 @@ pub async fn keep_registered(
     topology: Topology,
     random: Arc<dyn Random>,
 ) -> Result<(), NodeError> {
-    let NodeIdentity { cluster, node, disk, address } = identity;
+    let NodeIdentity { cluster, node, disk, address, .. } = identity;
     let register =
         Register { cluster: cluster.to_string(), node: node.get(), disk: disk.get(), address, zone };
     let mut topology_rx = topology.watch();
-    let mut backoff = BACKOFF;
+    let (mut backoff, mut first_refusal, mut logged) = (BACKOFF, None, None);
     loop {
         match controller.register(&register).await {
             Ok(response) if response.code() == Code::Ok => {
                 info!(node = register.node, revision = response.revision, "node registered");
+                topology.set_waiting_reason(None);
                 let superseded =
                     |cached: &TopologySnapshot| is_superseded(&cached.registry, &register, response.revision);
                 if topology_rx.wait_for(superseded).await.is_err() {
                     return Ok(());
                 }
+                first_refusal = None;
                 warn!(
                     node = register.node,
-                    "the registry has another disk id or address for this node; registering again"
+                    "the registry no longer has this node's disk id and address; registering again"
                 );
             }
-            // The cluster is not bootstrapped yet. The controller's first leader is about to do that.
-            Ok(response) if response.code() == Code::Refused => {
-                debug!(message = response.message, "registration refused; retrying")
-            }
             Ok(response) => {
-                return Err(NodeError::RegistrationRefused { message: response.message });
+                let should_retry = match response.code() {
+                    Code::Paused => true,
+                    Code::Refused => {
+                        first_refusal.get_or_insert_with(Instant::now).elapsed() < PREDECESSOR_TIMEOUT
+                    }
+                    _ => false,
+                };
+                if !should_retry {
+                    return Err(NodeError::RegistrationRefused { message: response.message });
+                }
+                topology.set_waiting_reason(Some(response.message));
             }
-            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+            // A node that has joined its cluster has the right ids. A name leads elsewhere for the moment.
+            Err(status) if is_misdirected(&status) && topology.current().registry.revision > 0 => {
+                debug!(message = status.message(), "the wrong node answered the registration; retrying")
+            }
+            // Which side of two bootstraps has to stop is for `fencing` to decide.
+            Err(status)
+                if status.code() == tonic::Code::FailedPrecondition && !is_other_bootstrap(&status) =>
+            {
                 let message = status.message().to_owned();
                 return Err(NodeError::RegistrationRefused { message });
             }
@@ -63,19 +91,20 @@ pub async fn keep_registered(
                 debug!(message = status.message(), "cannot reach the controller to register; retrying")
             }
         }
+        let reason = topology.waiting_reason();
+        if let Some(reason) = reason.as_ref().filter(|_| reason != logged) {
+            info!("waiting: {reason}");
+        }
+        logged = reason;
         sleep(backoff.next_delay(&*random)).await;
     }
 }
 
-/// Returns whether a registry newer than `revision` has another disk id at this node's address, or this
-/// node's disk id at another address.
-///
-/// If both differ, a new process on another host has taken over the node id, and this process must not take
-/// it back.
+/// Returns whether a registry newer than `revision` lacks this node's disk id and address.
 fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     let record = registry.node(own.node);
     registry.revision > revision
-        && record.is_some_and(|record| (record.address == own.address) != (record.disk == own.disk))
+        && record.is_none_or(|record| (record.disk, &record.address) != (own.disk, &own.address))
 }
 
 #[cfg(test)]
@@ -96,10 +125,8 @@ mod tests {
         assert!(is_superseded(&registry(6, 7, "b:1"), &own, 5), "same disk, other address");
         assert!(!is_superseded(&registry(6, 7, "a:1"), &own, 5), "the record matches");
         assert!(!is_superseded(&registry(5, 3, "a:1"), &own, 5), "the record predates the registration");
-        assert!(
-            !is_superseded(&registry(6, 3, "b:1"), &own, 5),
-            "another process has taken over the node id"
-        );
+        assert!(is_superseded(&registry(6, 3, "b:1"), &own, 5), "another process has the node id");
+        assert!(is_superseded(&Registry { revision: 6, ..Registry::default() }, &own, 5), "it was removed");
         assert!(!is_superseded(&Registry::default(), &own, 0));
     }
 }

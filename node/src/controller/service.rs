@@ -6,19 +6,21 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMoveRequest, ChangeReplicasRequest, Code, ConfigureRequest, DrainRequest,
     FinishReplicaChangeRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
     GetStatusResponse, JoinRequest, LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
     NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse,
-    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, ReportLoadsRequest,
-    ReportLoadsResponse, ReportRequest, ShardConfig, TransferLeaderRequest, TransferLocalLeaderRequest,
-    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
+    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
+    ReportLoadsResponse, ReportRequest, ResetClockRequest, ShardConfig, TransferLeaderRequest,
+    TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest,
+    WatchConfigResponse,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
 use flotilla_shardctrler::ShardCtrler;
-use flotilla_shardctrler::api::command::Kind;
+use flotilla_shardctrler::api::command::{Kind, ResetClock};
 use flotilla_shardctrler::api::{Command, ConfigLookup, ControllerStatus, Query, QueryResult};
 use flotilla_types::{ConfigNum, NodeId};
 use futures::{Stream, stream};
@@ -29,7 +31,7 @@ use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
 use crate::replica::group_client::GroupClient;
-use crate::scheduler::{Scheduler, admission, leader_transfer, rebalance};
+use crate::scheduler::{Scheduler, admission, leader_transfer, node_admission, rebalance};
 use crate::server::status::role_name;
 
 /// Implements `ShardCtrlerService`.
@@ -65,6 +67,20 @@ impl ControllerHandler {
         let (group, command) = self.leader_replica().zip(command)?;
         let response = check(&self.scheduler.liveness, &group, command)?;
         Some(Response::new(AdminResponse { leader: None, response: Some(response) }))
+    }
+
+    /// Confirms that this node leads the controller, and returns a registry with every committed change.
+    /// Afterwards the liveness table holds nothing from an earlier term.
+    async fn confirmed_registry(&self) -> Option<Arc<Registry>> {
+        let group = self.leader_replica()?;
+        group.read(Query::Status).await.ok()?;
+        let term = group.watch().borrow().term;
+        self.scheduler.liveness.enter_term(term);
+        Some(group.machine().registry().clone())
+    }
+
+    fn redirect(&self) -> Response<AdminResponse> {
+        Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None })
     }
 
     async fn propose_admin(
@@ -144,6 +160,10 @@ impl ControllerHandler {
     // Without a controller replica, serve stale reads from the topology cache and redirect all others.
     fn query_from_cache(&self, request: &QueryRequest) -> QueryResponse {
         let cached = self.topology.current();
+        if request.registry && self.topology.bootstrap().id() == 0 {
+            // An empty registry tells the client that the cluster may not be initialised.
+            return QueryResponse { registry: Some(Registry::default()), ..QueryResponse::default() };
+        }
         let is_cached =
             request.num.is_none_or(|num| num == cached.config.num) && cached.registry.revision > 0;
         if !request.stale || !is_cached {
@@ -153,6 +173,16 @@ impl ControllerHandler {
         let config = Some((*cached.config).clone());
         QueryResponse { leader: None, config, latest: cached.config.num, oldest: cached.config.num, registry }
     }
+}
+
+fn refusal_response(
+    registry: &Registry,
+    (code, message): node_admission::Refusal,
+) -> Response<AdminResponse> {
+    let revision = registry.revision;
+    let response =
+        flotilla_shardctrler::Response { code: code.into(), message, revision, ..Default::default() };
+    Response::new(AdminResponse { leader: None, response: Some(response) })
 }
 
 async fn read_replica(
@@ -242,14 +272,22 @@ impl ShardCtrlerService for ControllerHandler {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
-        let tolerance = request.into_inner().tolerance_percent;
-        let planned = rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
-        Ok(Response::new(planned))
+        let (quota, tolerance) = (ClientQuota::of(&request), request.into_inner().tolerance_percent);
+        let _turn = quota.turn(Work::Report).await;
+        let plan = || rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
+        Ok(Response::new(flotilla_raft_store::blocking(plan)))
     }
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
         let register = request.into_inner().register;
-        register.iter().for_each(|peer_registration| self.learn_peer_address(peer_registration));
+        if let Some(request) = &register {
+            self.learn_peer_address(request);
+            let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
+            let (liveness, client) = (&self.scheduler.liveness, &self.controller);
+            if let Err(refusal) = node_admission::check_register(liveness, client, &registry, request).await {
+                return Ok(refusal_response(&registry, refusal));
+            }
+        }
         let heartbeat = register.as_ref().map(|registration| NodeHeartbeat {
             node: registration.node,
             disk: registration.disk,
@@ -279,6 +317,18 @@ impl ShardCtrlerService for ControllerHandler {
         self.propose_admin(request.request_id, request.unlock.map(Kind::Unlock)).await
     }
 
+    async fn reset_clock(
+        &self,
+        request: Request<ResetClockRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        let reset = ResetClock { clock_ms: request.get_ref().clock_ms };
+        let response = self.propose_admin(0, Some(Kind::ResetClock(reset))).await?;
+        if let Some(reset) = response.get_ref().response.as_ref().filter(|reset| reset.count != 0) {
+            tracing::info!(ahead_ms = reset.count, "reset the controller's time to the clock");
+        }
+        Ok(response)
+    }
+
     async fn change_replicas(
         &self,
         request: Request<ChangeReplicasRequest>,
@@ -304,6 +354,22 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.drain.map(Kind::Drain)).await
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<RemoveNodeRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        let request = request.into_inner();
+        if let Some(remove) = request.remove {
+            let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
+            if let Err(refusal) =
+                node_admission::check_remove_node(&self.scheduler.liveness, &registry, remove)
+            {
+                return Ok(refusal_response(&registry, refusal));
+            }
+        }
+        self.propose_admin(request.request_id, request.remove.map(Kind::RemoveNode)).await
     }
 
     async fn transfer_leader(
@@ -367,6 +433,10 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
+        // The stream would outlast the check of the caller's bootstrap id.
+        if self.topology.bootstrap().id() == 0 {
+            return Err(Status::unavailable("this node is not initialised yet"));
+        }
         let position = request.into_inner();
         let topology_rx = self.topology.watch();
         let stop = self.replicas.shutdown_token().clone();
@@ -390,7 +460,12 @@ impl ShardCtrlerService for ControllerHandler {
         Ok(Response::new(Box::pin(updates)))
     }
 
-    async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
+    async fn get_status(
+        &self,
+        request: Request<GetStatusRequest>,
+    ) -> Result<Response<GetStatusResponse>, Status> {
+        let quota = ClientQuota::of(&request);
+        let _turn = quota.turn(Work::Report).await;
         let mut response = GetStatusResponse {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),

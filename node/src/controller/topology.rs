@@ -1,23 +1,25 @@
 //! The node's cache of the latest config and the registry of nodes and groups.
 //!
-//! The cache only accepts higher config numbers and revisions, so the source of an update does not
-//! matter. It is saved to a file, so that a restarted node finds its peers before any controller replies. The
-//! file is not fsynced, but it has a checksum, because its contents decide which replicas are opened and
-//! which are removed.
+//! The cache only accepts higher config numbers and revisions of the node's own bootstrap, so the source of
+//! an update does not matter. It is saved to a file, so that a restarted node finds its peers before any
+//! controller replies. The file is not fsynced, but it has a checksum, because its contents decide which
+//! replicas are opened and which are removed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig, WatchConfigResponse};
 use flotilla_raft_store::{Disk, OpenMode, blocking};
-use flotilla_types::NodeId;
+use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::controller::bootstrap_id::PinnedBootstrap;
 use crate::error::NodeError;
 
 /// The latest config and registry that this node knows.
@@ -30,6 +32,11 @@ pub struct TopologySnapshot {
 }
 
 impl TopologySnapshot {
+    /// Returns whether `node` is registered with `disk`.
+    pub fn is_registered(&self, node: NodeId, disk: DiskId) -> bool {
+        self.registry.node(node.get()).is_some_and(|record| record.disk == disk.get())
+    }
+
     /// Returns the advertised address of `node`, or `None` if it is not registered.
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.registry.node(node.get()).map(|record| record.address.as_str())
@@ -41,6 +48,9 @@ impl TopologySnapshot {
 pub struct Topology {
     sender: Arc<watch::Sender<TopologySnapshot>>,
     has_local_source: Arc<AtomicBool>,
+    bootstrap: PinnedBootstrap,
+    /// Why the node is not registered, while it is not.
+    waiting_reason: Arc<Mutex<Option<String>>>,
     disk: Arc<dyn Disk>,
     save_lock: Arc<Mutex<()>>,
     file: PathBuf,
@@ -57,17 +67,22 @@ impl Topology {
     /// empty and is refilled from the controller.
     ///
     /// # Errors
-    /// Returns [`NodeError::File`] if the file exists but cannot be read.
+    /// Returns [`NodeError::File`] if the file exists but cannot be read, and the errors of
+    /// [`PinnedBootstrap::open`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, NodeError> {
         let file = dir.join("topology");
+        let bootstrap = PinnedBootstrap::open(disk.clone(), dir)?;
+        let is_own = |cached: &TopologySnapshot| cached.registry.bootstrap == bootstrap.id();
         let cached = match disk.files().read(&file) {
-            Ok(bytes) => decode(bytes.into()).unwrap_or_default(),
+            Ok(bytes) => decode(bytes.into()).filter(is_own).unwrap_or_default(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => TopologySnapshot::default(),
             Err(source) => return Err(NodeError::File { operation: "read", path: file, source }),
         };
         Ok(Self {
             sender: Arc::new(watch::Sender::new(cached)),
             has_local_source: Arc::default(),
+            bootstrap,
+            waiting_reason: Arc::default(),
             save_lock: Arc::default(),
             disk,
             file,
@@ -77,6 +92,26 @@ impl Topology {
     /// Returns the cached topology.
     pub fn current(&self) -> TopologySnapshot {
         self.sender.borrow().clone()
+    }
+
+    /// Returns the bootstrap that this node, and so this topology, belongs to.
+    pub fn bootstrap(&self) -> &PinnedBootstrap {
+        &self.bootstrap
+    }
+
+    /// Returns why the node is not part of a cluster yet, or `None` if it is.
+    pub fn waiting_reason(&self) -> Option<String> {
+        if self.bootstrap.id() == 0 {
+            let reason = "the node is not initialised: run flotilla init if the cluster is new; otherwise it \
+                          joins as soon as a node in --controllers answers";
+            return Some(reason.to_owned());
+        }
+        self.waiting_reason.lock().clone()
+    }
+
+    /// Records why the node is not registered, or that it is.
+    pub fn set_waiting_reason(&self, reason: Option<String>) {
+        *self.waiting_reason.lock() = reason;
     }
 
     /// Returns the number of shards in the cluster, or 0 if it is not known yet.
@@ -100,8 +135,16 @@ impl Topology {
     }
 
     /// Stores `config` and `registry`, each only if it is newer than the cached one, and saves any change to
-    /// the file.
-    pub fn update(&self, config: Option<ShardConfig>, registry: Option<Registry>) {
+    /// the file. The first registry pins its bootstrap id on the disk.
+    ///
+    /// Returns `false`, and stores nothing, if the registry is of another bootstrap or cannot be pinned.
+    pub fn update(&self, config: Option<ShardConfig>, registry: Option<Registry>) -> bool {
+        if let Some(id) = registry.as_ref().map(|registry| registry.bootstrap)
+            && let Err(error) = self.bootstrap.pin(&Plan { id, ..Plan::default() })
+        {
+            warn!(%error, "ignoring a topology update");
+            return false;
+        }
         let changed = self.sender.send_if_modified(|cached| {
             let config = config.filter(|new| is_newer_config(&cached.config, new));
             let registry = registry.filter(|new| new.revision > cached.registry.revision);
@@ -121,6 +164,7 @@ impl Topology {
                 "failed to save the topology cache; continuing with the copy in memory"
             );
         }
+        true
     }
 
     fn save(&self) -> std::io::Result<()> {

@@ -102,7 +102,10 @@ impl TopologyWatcher {
             if self.faults.fires(failpoint::BROKEN_WATCH) {
                 return NextSource::Another;
             }
-            self.topology.update(update.config, update.registry);
+            // A later update may consist of a config alone, which does not name its bootstrap.
+            if !self.topology.update(update.config, update.registry) {
+                return NextSource::Another;
+            }
         }
     }
 

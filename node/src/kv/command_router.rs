@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::Failpoints;
+use flotilla_env::quota::ClientQuota;
+use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
@@ -12,7 +13,8 @@ use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
 use tokio::time::{Instant, timeout_at};
 
-use super::parked::{ParkState, ParkedRequests};
+use super::expiry::ExpiryPacer;
+use super::parked::{ParkState, ParkedRequests, ThawWaiters};
 use super::reply::{invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use crate::controller::topology::Topology;
@@ -32,10 +34,15 @@ pub struct CommandRouter {
     replicas: Replicas,
     topology: Topology,
     parked: ParkedRequests,
+    thaw_waiters: ThawWaiters,
     pub(super) loads: LoadTracker,
     pub(super) throttle: WriteThrottle,
     pub(super) cutovers: Cutovers,
     pub(super) hooks: TestHooks,
+    pub(super) expiry: ExpiryPacer,
+    pub(super) spawner: Spawner,
+    /// The quota of the connection that this clone serves; see [`CommandRouter::for_request`].
+    pub(super) quota: ClientQuota,
 }
 
 /// A valid command whose group has a replica on this node.
@@ -78,19 +85,51 @@ impl CommandRouter {
         loads: LoadTracker,
         throttle: WriteThrottle,
         cutovers: Cutovers,
-        faults: Failpoints,
+        env: &Environment,
     ) -> Self {
+        let (faults, spawner) = (env.failpoints.clone(), env.spawner.clone());
+        let (expiry, quota) = (ExpiryPacer::default(), ClientQuota::standalone());
         let (parked, hooks) = (ParkedRequests::default(), TestHooks { node, faults });
-        Self { node, replicas, topology, parked, loads, throttle, cutovers, hooks }
+        Self {
+            node,
+            replicas,
+            topology,
+            parked,
+            thaw_waiters: ThawWaiters::default(),
+            loads,
+            throttle,
+            cutovers,
+            hooks,
+            expiry,
+            spawner,
+            quota,
+        }
     }
 
-    /// Executes one command.
+    /// Returns a router that reports TTL writes to `expiry`.
+    pub fn with_expiry(self, expiry: ExpiryPacer) -> Self {
+        Self { expiry, ..self }
+    }
+
+    /// Returns a router that counts its work against the quota of the connection on which `request` arrived.
+    pub(super) fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
+        Self { quota: ClientQuota::of(request), ..self.clone() }
+    }
+
+    /// Executes one command of a unary RPC. A write waits for a short freeze to end.
     pub async fn command(&self, request: CommandRequest) -> Reply {
         let mut routed = match self.route(0, request) {
             Ok(routed) => routed,
             Err(refusal) => return refusal,
         };
-        self.execute(&mut routed).await
+        loop {
+            let reply = self.execute(&mut routed).await;
+            let should_wait = reply.code() == Code::ReadOnly && reply.retry_after_ms > 0;
+            let bytes = || prost::Message::encoded_len(&routed.op);
+            if !should_wait || !self.thaw_waiters.wait(&routed.group, bytes(), routed.deadline).await {
+                return reply;
+            }
+        }
     }
 
     /// Validates a command, finds its replica and shard, and counts it towards the shard's load.
@@ -152,6 +191,10 @@ impl CommandRouter {
         if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }
+        let _reservation = match super::quota::reserve_for_batch(&self.quota, gid, &routed.op).await {
+            Ok(reservation) => reservation,
+            Err(refusal) => return refusal,
+        };
         let mut state = ParkState::default();
         loop {
             let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {

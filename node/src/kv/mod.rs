@@ -16,9 +16,14 @@
 //!
 //! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
 //! that the state machine would give. `reply` converts Raft errors into replies.
+//!
+//! `quota` keeps one client's reads from taking the node's memory or CPU, and `expiry` does the same for the
+//! removal of expired keys.
 
 pub mod command_router;
+pub mod expiry;
 mod parked;
+mod quota;
 mod read;
 pub mod reply;
 pub mod service;

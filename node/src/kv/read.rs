@@ -20,6 +20,7 @@ pub(super) struct ScanParams {
     pub end: Bytes,
     pub rows_max: usize,
     pub keys_only: bool,
+    pub include_sealed: bool,
 }
 
 impl CommandRouter {
@@ -30,7 +31,7 @@ impl CommandRouter {
         key: &Bytes,
         consistency: Consistency,
     ) -> Reply {
-        match read(group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
+        match read(self, group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
             Ok(QueryResult::Reply(reply)) | Err(reply) => reply,
             Ok(_) => Reply::refused(Code::NotReady, "the read result is not ready: retry"),
         }
@@ -51,9 +52,10 @@ impl CommandRouter {
             end: scan.end.clone(),
             rows_max: scan.rows_max,
             keys_only: scan.keys_only,
+            include_sealed: scan.include_sealed && consistency == Consistency::Stale,
             now_ms,
         };
-        match timeout_at(deadline(timeout_ms), read(&group, query, consistency)).await {
+        match timeout_at(deadline(timeout_ms), read(self, &group, query, consistency)).await {
             Ok(Ok(QueryResult::Page(page))) => Ok(page),
             Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
             Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
@@ -68,6 +70,7 @@ impl CommandRouter {
 /// shard's replicated time, so that every later read sees the expiry too. One is enough, because that time
 /// never goes back.
 async fn read(
+    router: &CommandRouter,
     group: &Group<ShardKv>,
     query: impl Fn(u64) -> Query,
     consistency: Consistency,
@@ -76,8 +79,10 @@ async fn read(
     let stale = consistency == Consistency::Stale;
     let now_ms = if stale { 0 } else { group.command_timestamp().await };
     let run_query = || async {
-        let result = if stale { group.read_local(query(now_ms)) } else { group.read(query(now_ms)).await };
-        result.map_err(|error| read_refusal(gid, error))
+        if !stale {
+            group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
+        }
+        super::quota::read_local(&router.quota, &router.spawner, group, query(now_ms)).await
     };
     let shard = match run_query().await? {
         QueryResult::NeedsTick(shard) => shard,

@@ -4,14 +4,16 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_env::Spawner;
+use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
     Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
-    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse,
-    ListLeadersRequest, ListLeadersResponse, Op, Reply, ScanPage, ScanRequest, ScanResponse,
+    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
+    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
+    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse, Op,
+    Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX};
@@ -56,7 +58,7 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl ShardKvService for KvHandler {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let reply = self.commands.command(request.into_inner()).await;
+        let reply = self.commands.for_request(&request).command(request.into_inner()).await;
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
 
@@ -65,12 +67,12 @@ impl ShardKvService for KvHandler {
         request: Request<CommandBatchRequest>,
     ) -> Result<Response<CommandBatchResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let commands = request.into_inner().commands;
+        let (router, commands) = (self.commands.for_request(&request), request.into_inner().commands);
         if commands.len() > BATCH_OPS_MAX {
             return Err(super::stream::too_many_commands(commands.len()));
         }
         let budget = ReadBudget::default();
-        let replies = commands.into_iter().map(|command| self.execute_batch_item(command, &budget));
+        let replies = commands.into_iter().map(|command| execute_batch_item(&router, command, &budget));
         let replies = futures::future::join_all(replies).await;
         Ok(Response::new(CommandBatchResponse { replies }))
     }
@@ -82,7 +84,7 @@ impl ShardKvService for KvHandler {
         request: Request<Streaming<CommandStreamRequest>>,
     ) -> Result<Response<Self::CommandStreamStream>, Status> {
         let responses = super::stream::serve(
-            self.commands.clone(),
+            self.commands.for_request(&request),
             &self.replicas,
             &self.spawner,
             request.into_inner(),
@@ -93,12 +95,12 @@ impl ShardKvService for KvHandler {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let request = request.into_inner();
+        let (router, request) = (self.commands.for_request(&request), request.into_inner());
         let response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
                 let shard = scan.shard;
-                let page = self.commands.scan(gid, scan, request.consistency(), request.timeout_ms).await;
+                let page = router.scan(gid, scan, request.consistency(), request.timeout_ms).await;
                 page.map_or_else(refusal_response, |page| page_response(shard, page))
             }
             Err(reply) => refusal_response(reply),
@@ -141,6 +143,8 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
+        let quota = ClientQuota::of(&request);
+        let _turn = quota.turn(Work::Report).await;
         Ok(Response::new(self.status.full_report(request.get_ref().gid)))
     }
 
@@ -151,23 +155,37 @@ impl ShardKvService for KvHandler {
         Ok(Response::new(self.status.list_leaders()))
     }
 
+    async fn reset_clock(
+        &self,
+        request: Request<ResetClockRequest>,
+    ) -> Result<Response<ResetClockResponse>, Status> {
+        Ok(Response::new(match self.commands.group(GroupId(request.get_ref().gid)) {
+            Ok(group) => crate::clock::reset_shard(&group, request.into_inner()).await,
+            Err(refusal) => ResetClockResponse { refusal: Some(refusal), ahead_ms: 0 },
+        }))
+    }
+
+    async fn compact(&self, request: Request<CompactRequest>) -> Result<Response<CompactResponse>, Status> {
+        self.status.disk.compact(request.get_ref().gid.map(GroupId)).await.map(Response::new)
+    }
+
     async fn get_digest(
         &self,
         request: Request<GetDigestRequest>,
     ) -> Result<Response<GetDigestResponse>, Status> {
+        let quota = ClientQuota::of(&request);
+        let _turn = quota.turn(Work::Checksum).await;
         self.status.digest(GroupId(request.get_ref().gid)).map(Response::new)
     }
 }
 
-impl KvHandler {
-    // Writes have small replies, so they all run concurrently. Reads are limited by `budget`.
-    async fn execute_batch_item(&self, command: CommandRequest, budget: &ReadBudget) -> Reply {
-        let gid = command.gid;
-        if is_read_only(&command) {
-            budget.execute(gid, Box::pin(self.commands.command(command))).await
-        } else {
-            self.commands.command(command).await
-        }
+// Writes have small replies, so they all run concurrently. Reads are limited by `budget`.
+async fn execute_batch_item(router: &CommandRouter, command: CommandRequest, budget: &ReadBudget) -> Reply {
+    let gid = command.gid;
+    if is_read_only(&command) {
+        budget.execute(gid, Box::pin(router.command(command))).await
+    } else {
+        router.command(command).await
     }
 }
 
@@ -244,6 +262,7 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanParams, Reply> {
         end,
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
+        include_sealed: request.include_sealed,
     })
 }
 

@@ -61,12 +61,15 @@ impl CommandRouter {
         let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
         let (gid, now_ms) = (group.id().gid, group.command_timestamp().await);
         let mut commands = Vec::with_capacity(writes.len());
-        let machine = group.machine();
+        let (machine, disk_full) = (group.machine(), crate::disk::write_refusal(&group));
         for routed in writes.iter_mut() {
             let (shard, op) = (routed.shard.get(), Some(routed.op.clone()));
             let write = command::Write { shard, id: routed.id, op, now_ms };
             routed.reply = self.cutover_refusal(&machine, routed);
             routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
+            if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
+                routed.reply.clone_from(&disk_full);
+            }
             self.hooks.before_propose(routed);
             if routed.reply.is_none() {
                 commands.push(Command { kind: Some(command::Kind::Write(write)) });
@@ -82,6 +85,9 @@ impl CommandRouter {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
                     self.hooks.on_applied(routed, &reply);
+                    if reply.code() == Code::Ok {
+                        self.expiry.record_write(routed.shard, &routed.op);
+                    }
                     routed.reply = Some(reply);
                 }
             }
@@ -111,10 +117,18 @@ impl CommandRouter {
     }
 }
 
+/// Returns whether a write would add data to this group. A write to a shard that the group does not serve
+/// must get its redirect instead, because the shard's owner may have space.
+fn is_new_data(machine: &ShardKv, routed: &RoutedCommand) -> bool {
+    matches!(machine.phase(routed.shard), ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
+        && crate::disk::adds_data(&routed.op)
+}
+
 /// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
-/// applied the thaw yet, and redirects to the leader as usual.
+/// applied the thaw yet, and redirects to the leader as usual. The same holds for a leader that has lost its
+/// quorum, on which a write would otherwise wait for a thaw that it never learns of.
 fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Write) -> Option<Reply> {
-    if !machine.is_frozen() || !routed.group.is_leader() {
+    if !machine.is_frozen() || !routed.group.is_leader() || routed.group.leader().is_none() {
         return None;
     }
     match routed.group.read_local(Query::PrecheckWrite(write.clone())) {

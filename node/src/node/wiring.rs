@@ -24,15 +24,23 @@ use crate::cloud_migration::restore::{RestoreHandler, Restorer};
 use crate::cloud_migration::service::{MigrationHandler, PREFLIGHTS_MAX, WorkerStatusSource};
 use crate::cloud_migration::staging::StagingArea;
 use crate::cloud_migration::worker::MigrationWorker;
+use crate::controller::bootstrap::BootstrapHandler;
+use crate::controller::bootstrap_id::BootstrapNetwork;
 use crate::controller::client::ControllerClient;
+use crate::controller::fencing::FenceChecks;
+use crate::controller::register;
 use crate::controller::service::ControllerHandler;
 use crate::controller::topology::Topology;
 use crate::controller::topology_watch::TopologyWatcher;
-use crate::controller::{bootstrap, register};
+use crate::disk::DiskUpkeep;
 use crate::error::NodeError;
 use crate::kv::command_router::CommandRouter;
+use crate::kv::expiry::ExpiryPacer;
 use crate::kv::service::KvHandler;
+use crate::limits::{self, Budgets};
 use crate::options::{NodeIdentity, NodeOptions};
+use crate::recovery::driver::RecoveryDriver;
+use crate::recovery::service::RecoveryHandler;
 use crate::replica::Replicas;
 use crate::replica::group_client::GroupClient;
 use crate::replica::manager::{ExecutorFactory, ReplicaManager};
@@ -59,10 +67,12 @@ pub(super) struct Wiring {
     scheduler: Scheduler,
     loads: LoadTracker,
     moves: ShardMoves,
+    expiry: ExpiryPacer,
     jobs: JobCache,
     job_client: JobClient,
     staging: StagingArea,
     migration_metrics: MigrationMetrics,
+    recovery_blocker: Arc<parking_lot::Mutex<String>>,
 }
 
 impl Wiring {
@@ -73,10 +83,16 @@ impl Wiring {
         local_addr: SocketAddr,
     ) -> Result<Self, NodeError> {
         let address = options.advertise.clone().unwrap_or_else(|| local_addr.to_string());
+        let env = Environment { backup_dirs: options.settings.backup_dirs.clone().into(), ..env };
         let cluster = options.cluster;
-        let identity = NodeIdentity { cluster, node: options.node, disk: store.identity().disk, address };
+        let (disk, process) = (store.identity().disk, env.random.next_u64());
+        let identity = NodeIdentity { cluster, node: options.node, disk, process, address };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
+        register::mark_if_unregistered(&identity, &topology);
+        let network =
+            BootstrapNetwork { inner: env.network.clone(), bootstrap: topology.bootstrap().clone() };
+        let env = Environment { network: Arc::new(network), ..env };
         let controller = ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster);
         let staging =
             StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
@@ -88,23 +104,26 @@ impl Wiring {
         let move_limits = MoveLimits {
             moves_max: options.settings.moves_max,
             bytes_per_second: options.settings.move_bytes_per_second,
-            chunk_bytes: options.settings.chunk_bytes,
+            chunk_bytes: Budgets::new(&options.settings).chunk_bytes,
         };
         let moves = ShardMoves::new(topology.clone(), loads.clone(), move_limits);
         let status = NodeStatus {
             identity: identity.clone(),
             started: Instant::now(),
+            disk: DiskUpkeep::new(store.clone(), replicas.clone(), &options.settings),
             store: store.clone(),
             topology: topology.clone(),
             replicas: replicas.clone(),
             moves: moves.progress.clone(),
             write_throttle: moves.write_throttle.clone(),
             setting_fallbacks: options.settings.cluster_fallbacks(),
+            budgets: Arc::new(limits::by_name(&options.settings)),
         };
         Ok(Self {
             raft: RaftServer::new(cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
+            expiry: ExpiryPacer::default(),
             jobs: JobCache::default(),
             job_client: JobClient::new(
                 env.clone(),
@@ -114,6 +133,7 @@ impl Wiring {
                 replicas.clone(),
             ),
             migration_metrics: MigrationMetrics::default(),
+            recovery_blocker: Arc::default(),
             options,
             identity,
             env,
@@ -156,7 +176,6 @@ impl Wiring {
                 status: self.status.clone(),
                 moves: self.moves.progress.clone(),
                 metrics: self.migration_metrics.clone(),
-                dir: self.options.dir.clone(),
             },
             preflights: Semaphore::new(PREFLIGHTS_MAX),
         };
@@ -164,20 +183,25 @@ impl Wiring {
             standard: health::services(&self.replicas, &self.topology, &self.store, &self.env.spawner),
             kv,
             controller,
-            freeze: FreezeHandler { replicas: self.replicas.clone(), faults: self.env.failpoints.clone() },
+            freeze: FreezeHandler {
+                replicas: self.replicas.clone(),
+                jobs: self.jobs.clone(),
+                faults: self.env.failpoints.clone(),
+            },
             restore: RestoreHandler::new(self.restorer()),
+            recovery: RecoveryHandler::new(self.identity.clone(), self.store.clone(), self.recovery_driver()),
             migration,
             raft: self.raft.clone(),
+            bootstrap: self.bootstrap(),
         }
     }
 
-    /// Opens the replicas, bootstraps the cluster if asked to, and starts the background tasks.
-    pub async fn start(self, fatal: FatalErrorSender) -> Result<(), NodeError> {
+    /// Opens the replicas and starts the background tasks.
+    pub async fn start(self, local_addr: SocketAddr, fatal: FatalErrorSender) -> Result<(), NodeError> {
+        self.fence_checks().before_opening(local_addr).await?;
+        self.status.disk.start(&self.env.spawner, self.env.failpoints.clone());
         let manager = self.replica_manager();
         manager.open_existing().await?;
-        if self.options.bootstrap {
-            self.bootstrap(&manager).await?;
-        }
         if let Some(address) = self.options.http {
             let server = HttpServer {
                 env: self.env.clone(),
@@ -185,31 +209,50 @@ impl Wiring {
                 jobs: self.jobs.clone(),
                 migration_metrics: self.migration_metrics.clone(),
             };
-            http::serve(address, server, rest::routes(self.job_client.clone(), self.env.random.clone()))
-                .await?;
+            let api = rest::routes(self.job_client.clone(), self.env.random.clone());
+            self.spawn_essential("the HTTP server", &fatal, http::bind(address, server, api).await?);
         }
-        self.env.spawner.spawn(manager.run());
+        self.spawn_essential("the replica manager", &fatal, manager.run());
+        let clock_watch = crate::clock::watch(self.replicas.clone(), self.store.clone());
+        self.spawn_essential("the clock check", &fatal, clock_watch);
+        self.start_scheduler_tasks(&fatal);
+        self.start_migration_tasks(&fatal);
         self.start_controller_tasks(fatal);
-        self.start_scheduler_tasks();
-        self.start_migration_tasks();
         let NodeIdentity { node, address, cluster, .. } = self.identity;
         info!(%node, address, %cluster, "node started");
         Ok(())
     }
 
-    async fn bootstrap(&self, manager: &ReplicaManager) -> Result<(), NodeError> {
-        if self.replicas.controller().is_none() {
-            bootstrap::check_not_wiped(&self.options, self.identity.disk, &self.controller).await?;
+    pub fn bootstrap(&self) -> BootstrapHandler {
+        BootstrapHandler {
+            identity: self.identity.clone(),
+            controllers: self.options.controllers.clone().into(),
+            topology: self.topology.clone(),
+            replicas: self.replicas.clone(),
+            client: self.controller.clone(),
         }
-        manager.bootstrap(&self.options.controllers).await?;
-        if let Some(group) = self.replicas.controller() {
-            self.env.spawner.spawn(bootstrap::create_cluster(
-                group,
-                self.options.clone(),
-                self.env.clock.clone(),
-            ));
+    }
+
+    fn fence_checks(&self) -> FenceChecks {
+        FenceChecks {
+            identity: self.identity.clone(),
+            controllers: self.options.controllers.clone().into(),
+            topology: self.topology.clone(),
+            store: self.store.clone(),
+            client: self.controller.clone(),
         }
-        Ok(())
+    }
+
+    /// Spawns a task that must run until the node stops. If it ends earlier, it stops the node.
+    fn spawn_essential(
+        &self,
+        task: &'static str,
+        fatal: &FatalErrorSender,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let fatal = fatal.clone();
+        let report = move |()| drop(fatal.send_replace(Some(Arc::new(NodeError::TaskEnded { task }))));
+        self.env.spawner.spawn(futures::FutureExt::map(future, report));
     }
 
     fn start_controller_tasks(&self, fatal: FatalErrorSender) {
@@ -220,7 +263,7 @@ impl Wiring {
             address: self.identity.address.clone(),
             faults: self.env.failpoints.clone(),
         };
-        self.env.spawner.spawn(watcher.run());
+        self.spawn_essential("the topology watcher", &fatal, watcher.run());
         let registration = register::keep_registered(
             self.identity.clone(),
             self.options.zone.clone(),
@@ -228,36 +271,39 @@ impl Wiring {
             self.topology.clone(),
             self.env.random.clone(),
         );
+        let fence_checks = self.fence_checks().run();
         self.env.spawner.spawn(async move {
-            if let Err(error) = registration.await {
-                fatal.send_replace(Some(Arc::new(error)));
-            }
+            let error = tokio::select! {
+                Err(error) = registration => error,
+                error = fence_checks => error,
+            };
+            fatal.send_replace(Some(Arc::new(error)));
         });
     }
 
-    fn start_scheduler_tasks(&self) {
-        let (spawner, replicas, store) = (&self.env.spawner, &self.replicas, &self.store);
-        spawner.spawn(self.heartbeat().run(store.clone()));
-        spawner.spawn(report_loads(
-            self.loads.clone(),
-            replicas.clone(),
-            self.controller.clone(),
-            store.clone(),
-        ));
-        spawner.spawn(auto_rebalance::run(self.scheduler.clone(), replicas.clone()));
+    fn start_scheduler_tasks(&self, fatal: &FatalErrorSender) {
+        let (replicas, store) = (&self.replicas, &self.store);
+        self.spawn_essential("the heartbeat sender", fatal, self.heartbeat().run());
+        let loads =
+            report_loads(self.loads.clone(), replicas.clone(), self.controller.clone(), store.clone());
+        self.spawn_essential("the load reporter", fatal, loads);
+        let rebalancer = auto_rebalance::run(self.scheduler.clone(), replicas.clone());
+        self.spawn_essential("the shard rebalancer", fatal, rebalancer);
     }
 
-    fn start_migration_tasks(&self) {
+    fn start_migration_tasks(&self, fatal: &FatalErrorSender) {
         let (env, jobs, client, node) = (&self.env, &self.jobs, &self.job_client, self.identity.node);
         let address = self.identity.address.clone();
-        env.spawner.spawn(watch_jobs(jobs.clone(), self.replicas.clone(), client.clone(), address));
+        let watcher = watch_jobs(jobs.clone(), self.replicas.clone(), client.clone(), address);
+        self.spawn_essential("the cloud migration watcher", fatal, watcher);
         let dumper = Dumper {
+            store: self.store.clone(),
             replicas: self.replicas.clone(),
             staging: self.staging.clone(),
             metrics: self.migration_metrics.clone(),
         };
         let worker = MigrationWorker::new(node, env.clone(), jobs.clone(), client.clone(), dumper);
-        env.spawner.spawn(Arc::new(worker).run(self.store.clone()));
+        self.spawn_essential("the cloud migration worker", fatal, Arc::new(worker).run(self.store.clone()));
         let supervisor = OwnerSupervisor {
             node,
             env: env.clone(),
@@ -267,11 +313,14 @@ impl Wiring {
             job_client: client.clone(),
             metrics: self.migration_metrics.clone(),
         };
-        env.spawner.spawn(Arc::new(supervisor).run(self.store.clone()));
+        let supervisor = Arc::new(supervisor);
+        let schedule = crate::cloud_migration::schedule::run(supervisor.clone(), self.store.clone());
+        self.spawn_essential("the backup schedule", fatal, schedule);
+        self.spawn_essential("the cloud migration owner", fatal, supervisor.run(self.store.clone()));
     }
 
     fn replica_manager(&self) -> ReplicaManager {
-        let scheduler = self.scheduler.clone();
+        let (scheduler, recovery) = (self.scheduler.clone(), self.recovery_driver());
         ReplicaManager {
             identity: self.identity.clone(),
             settings: self.options.settings.clone(),
@@ -282,22 +331,36 @@ impl Wiring {
             topology: self.topology.clone(),
             controller: self.controller.clone(),
             executor: self.executor_factory(),
-            controller_task: Box::new(move |group| Box::pin(scheduler.clone().run(group))),
+            controller_task: Box::new(move |group| {
+                let (scheduler, recovery) =
+                    (scheduler.clone().run(group.clone()), recovery.clone().run(group));
+                Box::pin(async move {
+                    tokio::join!(biased; scheduler, recovery);
+                })
+            }),
         }
+    }
+
+    fn recovery_driver(&self) -> RecoveryDriver {
+        let (liveness, blocker) = (self.scheduler.liveness.clone(), self.recovery_blocker.clone());
+        RecoveryDriver { restorer: self.restorer(), liveness, blocker }
     }
 
     fn executor_factory(&self) -> ExecutorFactory {
         let (env, topology, peers) = (self.env.clone(), self.topology.clone(), self.peers.clone());
         let (moves, controller, jobs) = (self.moves.clone(), self.controller.clone(), self.jobs.clone());
+        let expiry = self.expiry.clone();
         Box::new(move |group| {
             let target =
                 MoveTarget::new(group.clone(), env.clone(), topology.clone(), peers.clone(), moves.clone());
-            Arc::new(ShardKvExecutor::new(group, topology.clone(), controller.clone(), jobs.clone(), target))
+            let (topology, controller, jobs) = (topology.clone(), controller.clone(), jobs.clone());
+            Arc::new(ShardKvExecutor::new(group, topology, controller, jobs, target, expiry.clone()))
         })
     }
 
     pub fn heartbeat(&self) -> HeartbeatSender {
         HeartbeatSender {
+            store: self.store.clone(),
             identity: self.identity.clone(),
             replicas: self.replicas.clone(),
             controller: self.controller.clone(),
@@ -313,8 +376,9 @@ impl Wiring {
             self.loads.clone(),
             self.moves.write_throttle.clone(),
             self.moves.cutovers.clone(),
-            self.env.failpoints.clone(),
+            &self.env,
         )
+        .with_expiry(self.expiry.clone())
     }
 
     pub fn restorer(&self) -> Restorer {
@@ -327,6 +391,7 @@ impl Wiring {
             job_client: self.job_client.clone(),
             address: self.identity.address.clone(),
             bulk_bytes_min: self.options.settings.bulk_bytes_min,
+            files_max: Budgets::new(&self.options.settings).restore_files,
         }
     }
 }

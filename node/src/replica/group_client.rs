@@ -20,6 +20,7 @@ use flotilla_proto::kv_v1::{
     Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
     GetShardsDataResponse, Hint, ScanRequest,
 };
+use flotilla_proto::recovery_v1::{self, recovery_service_client::RecoveryServiceClient};
 use flotilla_proto::restore_v1;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -91,6 +92,7 @@ pub struct NodeClient {
     kv: ShardKvServiceClient<GrpcService>,
     freeze_client: FreezeServiceClient<GrpcService>,
     restore_client: RestoreServiceClient<GrpcService>,
+    recovery_client: RecoveryServiceClient<GrpcService>,
     cluster: ClusterId,
 }
 
@@ -167,6 +169,20 @@ impl NodeClient {
             .map(tonic::Response::into_inner)
     }
 
+    /// Sends one step of a recovery from a lost quorum.
+    ///
+    /// # Errors
+    /// Fails if the RPC fails.
+    pub async fn recovery_step(
+        mut self,
+        request: recovery_v1::StepRequest,
+    ) -> Result<recovery_v1::StepResponse, Status> {
+        self.recovery_client
+            .step(with_identity(request, Some(self.cluster)))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
     /// Asks the node to restore one dump file. The stream carries keep-alive messages while it works.
     ///
     /// # Errors
@@ -213,6 +229,7 @@ impl GroupClient {
     pub fn connect(&self, address: &str) -> Result<NodeClient, ActionError> {
         let service = self.env.network.connect(address, ConnectionClass::Bulk);
         let service = service.map_err(|error| ActionError(error.to_string()))?;
+        let recovery_client = RecoveryServiceClient::new(service.clone());
         let freeze_client = FreezeServiceClient::new(service.clone());
         let restore_client = RestoreServiceClient::new(service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -220,7 +237,7 @@ impl GroupClient {
         let kv = ShardKvServiceClient::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(NodeClient { kv, freeze_client, restore_client, cluster: self.cluster })
+        Ok(NodeClient { kv, freeze_client, restore_client, recovery_client, cluster: self.cluster })
     }
 
     /// Returns whether a call to `gid` failed with a timeout within the last `ATTEMPT_TIMEOUT`.

@@ -5,6 +5,10 @@
 //!
 //! A replica is only opened if the registry, or this node's own log, names this disk. A wiped node has a new
 //! disk id, so it never starts an old replica under its old identity.
+//!
+//! This is the only place that destroys a replica, and it needs a decision that the controller has committed:
+//! a registry of this node's bootstrap that has this node with this disk, and in which the group is torn down
+//! or the member has left it. A node that was replaced or removed therefore keeps all its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +16,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Replica};
+use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, RecoveryPhase, Replica};
 use flotilla_raft_store::{
-    Group, GroupLimits, GroupOptions, Peer, RaftServer, RaftTimings, ReplicaId, Store, StoreError,
+    ForcedMembership, Group, GroupLimits, GroupOptions, Peer, RaftServer, RaftTimings, ReplicaId, Store,
+    StoreError,
 };
 use flotilla_shardctrler::ShardCtrler;
-use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, StepKind};
+use flotilla_shardkv::{ShardKv, api as kv};
 use flotilla_types::{ConfigNum, DiskId, GroupId, MemberId, NodeId, StateMachine};
 use futures::future::BoxFuture;
 use tokio::time::timeout;
@@ -25,9 +31,11 @@ use tracing::{error, info, warn};
 
 use super::reconciler::{ActionError, ActionExecutor, reconcile};
 use super::{HostedReplica, Replicas, RunningReplica, membership};
+use crate::controller::bootstrap::{commit_plan, initial_replicas};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::{Topology, TopologySnapshot};
 use crate::error::error_chain;
+use crate::limits::{self, Budgets};
 use crate::options::{NodeIdentity, NodeSettings};
 
 /// How often replicas that have stopped or failed to open are retried while the topology does not change.
@@ -64,32 +72,42 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Opens an initial replica of the controller, and initialises its Raft group with `controllers`.
-    ///
-    /// # Errors
-    /// Fails if the replica cannot be opened.
-    pub async fn bootstrap(&self, controllers: &[(NodeId, String)]) -> Result<(), StoreError> {
-        let member = MemberId(self.identity.node.get());
+    /// Opens this node's initial replica of the controller and initialises its Raft group, if the node has
+    /// accepted a plan from `flotilla init`.
+    async fn start_initial_controller(&self) {
+        let plan = self.topology.bootstrap().plan();
+        let members = initial_replicas(&plan).map(|(replica, address)| {
+            (MemberId(replica.member), Peer { node: NodeId(replica.node), address: address.to_owned() })
+        });
+        let members: BTreeMap<MemberId, Peer> = members.collect();
+        let Some((&member, _)) = members.iter().find(|(_, peer)| peer.node == self.identity.node) else {
+            return;
+        };
         let replica = ReplicaId { gid: GroupId::CONTROLLER, incarnation: ConfigNum(0), member };
-        if self.replicas.controller().is_none() {
-            self.try_open(replica).await?;
+        if self.replicas.controller().is_none() && !self.is_destroyed(replica) {
+            self.open(replica).await;
         }
-        let members = controllers
-            .iter()
-            .map(|(node, address)| (MemberId(node.get()), Peer { node: *node, address: address.clone() }));
-        if let Some(group) = self.replicas.controller() {
-            initialise(&group, members.collect()).await;
+        if let Some(group) = self.replicas.controller().filter(|group| group.id() == replica) {
+            initialise(&group, members).await;
         }
-        Ok(())
     }
 
     /// Keeps the open replicas in sync with the registry until the node stops.
     pub async fn run(self) {
-        let mut topology_rx = self.topology.watch();
+        let (mut topology_rx, mut plan_rx) = (self.topology.watch(), self.topology.bootstrap().watch());
         loop {
             let current = topology_rx.borrow_and_update().clone();
+            if current.registry.revision == 0 {
+                self.start_initial_controller().await;
+            }
             self.sync(&current).await;
-            if matches!(timeout(RETRY_INTERVAL, topology_rx.changed()).await, Ok(Err(_))) {
+            let changed = async {
+                tokio::select! {
+                    changed = topology_rx.changed() => changed,
+                    changed = plan_rx.changed() => changed,
+                }
+            };
+            if matches!(timeout(RETRY_INTERVAL, changed).await, Ok(Err(_))) {
                 return;
             }
         }
@@ -104,7 +122,12 @@ impl ReplicaManager {
         let nodes = cached.registry.nodes.iter();
         self.store.update_addresses(nodes.map(|record| (NodeId(record.node), record.address.clone())));
         for (replica, hosted) in self.replicas.all() {
-            if hosted.has_stopped() && !hosted.is_corrupt() {
+            if hosted.has_stopped() && !hosted.is_corrupt() && !hosted.needs_upgrade() {
+                self.reopen(replica).await;
+            } else if let (HostedReplica::Shards(group), Some(forced)) =
+                (&hosted, self.forced_membership(replica))
+                && group.forced_recovery() < forced.recovery
+            {
                 self.reopen(replica).await;
             }
         }
@@ -117,54 +140,25 @@ impl ReplicaManager {
         });
         for record in &cached.registry.groups {
             let is_torn_down = record.state() == GroupState::TornDown;
-            for replica in self.obsolete_replicas(&on_disk, record, cached) {
-                self.remove(replica).await;
+            if cached.is_registered(node, disk) {
+                for replica in obsolete_replicas(&on_disk, record, cached.registry.next_member) {
+                    self.remove(replica).await;
+                }
+            }
+            if is_torn_down {
+                continue;
             }
             for replica in filter_local(record.removing_replicas(), record, node, disk) {
-                if is_torn_down {
-                    self.remove(replica).await;
-                } else if self.should_reopen(replica, record) {
+                if self.should_reopen(replica, record) {
                     self.open(replica).await;
                 }
             }
             for replica in local_replicas(record, node, disk) {
-                if is_torn_down {
-                    self.remove(replica).await;
-                } else if !self.is_destroyed(replica) {
+                if !self.is_destroyed(replica) {
                     self.ensure_running(replica, record, cached).await;
                 }
             }
         }
-    }
-
-    /// Returns the replicas on this disk that have been removed from this incarnation of the group.
-    ///
-    /// A replica is obsolete if the registry has allocated its member id but no longer lists it. A higher
-    /// member id only means that the cached registry is stale.
-    fn obsolete_replicas(
-        &self,
-        on_disk: &BTreeSet<ReplicaId>,
-        record: &GroupRecord,
-        cached: &TopologySnapshot,
-    ) -> Vec<ReplicaId> {
-        let (node, disk) = (self.identity.node, self.identity.disk);
-        // An initial controller replica has no disk id until its node registers, and must not look obsolete.
-        if record.replicas.iter().any(|replica| replica.node == node.get() && replica.disk == 0) {
-            return Vec::new();
-        }
-        let mut retained = local_replicas(record, node, disk);
-        retained.extend(filter_local(record.removing_replicas(), record, node, disk));
-        let is_same_incarnation = |replica: &ReplicaId| {
-            (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
-        };
-        let is_allocated = |replica: &ReplicaId| replica.member.get() < cached.registry.next_member;
-        on_disk
-            .iter()
-            .copied()
-            .filter(is_same_incarnation)
-            .filter(is_allocated)
-            .filter(|replica| !retained.contains(replica))
-            .collect()
     }
 
     // Whether to open a replica that is being removed. It votes until the membership change commits, so it is
@@ -217,7 +211,7 @@ impl ReplicaManager {
             return;
         }
         let Some(running) = self.replicas.running.write().remove(&replica.gid) else { return };
-        warn!(%replica, "reopening a stopped replica");
+        warn!(%replica, "reopening the replica");
         running.stop().await;
         self.open(replica).await;
     }
@@ -232,15 +226,41 @@ impl ReplicaManager {
         }
     }
 
+    /// Checks that the limit on open files allows one more replica, and gives it a share of the entry caches.
+    fn make_room(&self, replica: ReplicaId) -> Result<(), StoreError> {
+        let replicas = self.replicas.running.read().len() + 1;
+        limits::check_open_files(self.settings.open_files_limit, replicas).map_err(|error| {
+            StoreError::Io { what: format!("open replica {replica}"), source: std::io::Error::other(error) }
+        })?;
+        let budgets = Budgets::new(&self.settings);
+        self.store.set_log_memory_limits(budgets.log_queue_bytes, budgets.entry_cache_bytes / replicas);
+        Ok(())
+    }
+
     async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
+        self.make_room(replica)?;
         let hosted = if replica.gid == GroupId::CONTROLLER {
-            let group =
-                self.open_group::<ShardCtrler>(replica, flotilla_shardctrler::Options::default()).await?;
+            let group = self
+                .open_group::<ShardCtrler>(replica, flotilla_shardctrler::Options::default(), None)
+                .await?;
             let running =
                 self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
+            if self.topology.current().registry.revision == 0 {
+                let (plan, clock) = (self.topology.bootstrap().plan(), self.env.clock.clone());
+                running.tasks.spawn(commit_plan(group.clone(), self.identity.cluster, plan, clock));
+            }
             running.tasks.spawn((self.controller_task)(group));
             running
         } else {
+            // A power failure can empty the topology cache, and the controller may never have a leader again.
+            if self.topology.shard_count() == 0
+                && let Some(machine) = self.replicas.controller().map(|group| group.machine())
+                && machine.is_bootstrapped()
+            {
+                let (config, registry) =
+                    ((**machine.latest_config()).clone(), (**machine.registry()).clone());
+                self.topology.update(Some(config), Some(registry));
+            }
             let (ReplicaId { gid, incarnation, .. }, shards) = (replica, self.topology.shard_count());
             if shards == 0 {
                 warn!(
@@ -251,7 +271,7 @@ impl ReplicaManager {
             }
             let options =
                 flotilla_shardkv::Options { gid, incarnation, shards, limits: self.settings.kv_limits };
-            let group = self.open_group::<ShardKv>(replica, options).await?;
+            let group = self.open_group::<ShardKv>(replica, options, self.forced_membership(replica)).await?;
             self.start_tasks(replica, &group, (self.executor)(group.clone()), HostedReplica::Shards)
         };
         info!(%replica, "replica opened");
@@ -259,13 +279,29 @@ impl ReplicaManager {
         Ok(())
     }
 
+    /// Returns the membership to force on a shard group's replica, if a recovery has made it the survivor.
+    fn forced_membership(&self, replica: ReplicaId) -> Option<ForcedMembership<kv::Command>> {
+        let registry = self.topology.current().registry;
+        let recovery = registry.active_recovery().filter(|it| it.phase() == RecoveryPhase::Pausing)?;
+        let survivor = recovery.group(replica.gid.get(), replica.incarnation.get())?.survivor?;
+        let kind = Some(StepKind::Pause(Pause { lost_quorum: true }));
+        let step = RecoveryStep { recovery: recovery.id, now_ms: 0, kind };
+        (survivor.member == replica.member.get()).then(|| ForcedMembership {
+            recovery: recovery.id,
+            first_new_member: MemberId(recovery.first_new_member),
+            peer: Peer { node: self.identity.node, address: self.identity.address.clone() },
+            command: kv::Command { kind: Some(kv::command::Kind::Recovery(step)) },
+        })
+    }
+
     async fn open_group<M: StateMachine>(
         &self,
         replica: ReplicaId,
         machine: M::Options,
+        forced: Option<ForcedMembership<M::Command>>,
     ) -> Result<Group<M>, StoreError> {
         let options: GroupOptions<M> = group_options(&self.settings, replica, machine);
-        let group = Group::open(options, &self.store, &self.env).await?;
+        let group = Group::open(GroupOptions { forced, ..options }, &self.store, &self.env).await?;
         // Clear the error before `start_tasks` watches the replica, which may stop again at once.
         self.replicas.clear_error(replica.gid);
         self.raft.register(&group);
@@ -326,6 +362,27 @@ impl ReplicaManager {
     }
 }
 
+/// Returns the replicas on this disk that have been removed from this incarnation of the group.
+///
+/// A replica is obsolete if the group is torn down, or if the registry has allocated its member id but no
+/// longer lists it on any disk. A member id from `next_member` up only means that the cached registry is
+/// stale.
+fn obsolete_replicas(
+    on_disk: &BTreeSet<ReplicaId>,
+    record: &GroupRecord,
+    next_member: u64,
+) -> Vec<ReplicaId> {
+    let is_obsolete = |replica: &ReplicaId| {
+        let member = replica.member.get();
+        let is_listed =
+            || record.replicas.iter().chain(record.removing_replicas()).any(|it| it.member == member);
+        (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
+            && member < next_member
+            && (record.state() == GroupState::TornDown || !is_listed())
+    };
+    on_disk.iter().copied().filter(is_obsolete).collect()
+}
+
 async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {
     if let Err(error) = group.initialize(members).await {
         warn!(replica = %group.id(), %error, "failed to initialise the Raft group");
@@ -352,6 +409,7 @@ fn group_options<M: StateMachine>(
         snapshot_entries: settings.snapshot_log_entries,
         snapshot_log_bytes: settings.snapshot_log_bytes,
         sideload_bytes_min: settings.bulk_bytes_min,
+        queue_bytes_max: Budgets::new(settings).proposal_queue_bytes,
         keep_entries: GroupLimits::default().keep_entries.min(settings.snapshot_log_entries / 10),
         ..GroupLimits::default()
     };

@@ -73,6 +73,10 @@ async fn reconcile_once<M: StateMachine>(
     controller: &ControllerClient,
 ) {
     let cached = topology.current();
+    // A registry from before the recovery that forced this replica would add the lost members again.
+    if group.forced_recovery() > cached.registry.recoveries.last().map_or(0, |last| last.id) {
+        return;
+    }
     let id = group.id();
     let is_same_incarnation =
         |record: &&GroupRecord| (record.gid, record.incarnation) == (id.gid.get(), id.incarnation.get());

@@ -127,6 +127,14 @@ impl HostedReplica {
         }
     }
 
+    /// Returns whether the replica stopped at a command from newer software. Reopening it would not help.
+    pub fn needs_upgrade(&self) -> bool {
+        match self {
+            Self::Controller(group) => group.needs_upgrade(),
+            Self::Shards(group) => group.needs_upgrade(),
+        }
+    }
+
     /// Returns whether the replica stopped because its data is corrupt. Reopening it would not help.
     pub fn is_corrupt(&self) -> bool {
         match self {

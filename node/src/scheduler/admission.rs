@@ -13,6 +13,7 @@ use flotilla_proto::ctrl_v1::{
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::api::{ChangeCause, ConfigLookup, Query, QueryResult};
 use flotilla_shardctrler::{ShardCtrler, placement, rebalance};
+use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use super::liveness::Liveness;
@@ -57,6 +58,10 @@ pub type AdmissionCheck<W> = fn(&Liveness, &Group<ShardCtrler>, &W) -> Option<Re
 ///
 /// If the nodes of such a new group never came back, the group could neither change its members nor leave.
 pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
+    // The state machine refuses such a request before it does any work for it.
+    if join.groups.len() > GROUPS_MAX || join.groups.iter().any(|group| group.nodes.len() > REPLICAS_MAX) {
+        return None;
+    }
     let machine = controller.machine();
     let registry = machine.registry();
     let is_new = |group: &&NewGroup| {
@@ -224,6 +229,14 @@ pub fn check_change_replicas(
         let message = format!(
             "add: {}; bring that node back, or choose another node",
             describe_down_node(liveness, add)
+        );
+        return Some(refused(&machine, message));
+    }
+    let is_rollback = group.removing_replicas().iter().any(|replica| replica.node == add);
+    if !group.has_replica_on(add) && !is_rollback && liveness.is_disk_low(add) {
+        let message = format!(
+            "add: the disk of node {add} is low on space (see flotilla status); free some, or choose another \
+             node"
         );
         return Some(refused(&machine, message));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, node_heartbeat};
-use flotilla_raft_store::{Group, ReplicaId, Store};
+use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store};
 use flotilla_types::StateMachine;
 use tokio::time::sleep_until;
 use tracing::debug;
@@ -20,6 +20,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct HeartbeatSender {
     pub identity: NodeIdentity,
+    pub store: Arc<Store>,
     pub replicas: Replicas,
     pub controller: ControllerClient,
     /// Receives the heartbeat directly while this node leads the controller.
@@ -27,11 +28,11 @@ pub struct HeartbeatSender {
 }
 
 impl HeartbeatSender {
-    /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-    pub async fn run(self, store: Arc<Store>) {
+    /// Runs until the node stops.
+    pub async fn run(self) {
         loop {
             self.send().await;
-            sleep_until(store.aligned_deadline(HEARTBEAT_INTERVAL)).await;
+            sleep_until(self.store.aligned_deadline(HEARTBEAT_INTERVAL)).await;
         }
     }
 
@@ -56,6 +57,7 @@ impl HeartbeatSender {
             disk: self.identity.disk.get(),
             groups: groups.collect(),
             stopping: replicas.is_shutting_down(),
+            disk_low: self.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
         }
     }

@@ -32,6 +32,8 @@ pub struct Liveness(Arc<Mutex<LivenessState>>);
 
 #[derive(Default)]
 struct LivenessState {
+    /// The Raft term in which the heartbeats were received.
+    term: u64,
     /// The time at which this node became the controller's leader.
     leader_since: Option<Instant>,
     nodes: BTreeMap<u64, (Instant, NodeHeartbeat)>,
@@ -80,9 +82,12 @@ fn leader_claims(heartbeat: &NodeHeartbeat) -> impl Iterator<Item = (u64, u64, u
 }
 
 impl Liveness {
-    /// Clears the table. Called when this node becomes the controller's leader.
-    pub fn reset(&self) {
-        *self.0.lock() = LivenessState { leader_since: Some(Instant::now()), ..LivenessState::default() };
+    /// Clears the table if this node has become the controller's leader in a later `term`.
+    pub fn enter_term(&self, term: u64) {
+        let mut state = self.0.lock();
+        if state.term < term {
+            *state = LivenessState { term, leader_since: Some(Instant::now()), ..LivenessState::default() };
+        }
     }
 
     /// Stores a node's heartbeat in place of its previous one.
@@ -95,6 +100,13 @@ impl Liveness {
         }
         state.leader_claims.extend(leader_claims(&heartbeat));
         state.nodes.insert(heartbeat.node, (Instant::now(), heartbeat));
+    }
+
+    /// Forgets the heartbeats of the nodes that are not in `registry`.
+    pub fn retain_registered(&self, registry: &flotilla_proto::ctrl_v1::Registry) {
+        let mut state = self.0.lock();
+        state.nodes.retain(|node, _| registry.node(*node).is_some());
+        state.leader_claims.retain(|(_, _, node, _)| registry.node(*node).is_some());
     }
 
     /// Returns whether the node has sent a heartbeat within `HEARTBEAT_TIMEOUT`.
@@ -135,6 +147,11 @@ impl Liveness {
             downtime if !lost_after.is_zero() && downtime >= lost_after => Health::Lost,
             _ => Health::Suspect,
         }
+    }
+
+    /// Returns whether the node reports that its disk is low on space.
+    pub fn is_disk_low(&self, node: u64) -> bool {
+        self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_low)
     }
 
     /// Returns whether the node has announced a graceful shutdown.
@@ -293,7 +310,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn warm_up_ends_when_all_nodes_report_or_time_out() {
         let liveness = Liveness::default();
-        liveness.reset();
+        liveness.enter_term(1);
         liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
         assert!(!liveness.is_warming_up(1..=1) && liveness.is_warming_up(1..=2));
         tokio::time::advance(2 * HEARTBEAT_TIMEOUT).await;
@@ -303,7 +320,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn controller_leader_is_pinned_while_it_tracks_pins_or_down_nodes() {
         let liveness = Liveness::default();
-        liveness.reset();
+        liveness.enter_term(1);
         assert_eq!(liveness.groups_with_pinned_leader(1..=2), BTreeSet::new());
         liveness.pin_leader(7);
         assert_eq!(liveness.groups_with_pinned_leader(1..=2), [0, 7].into());

@@ -26,6 +26,7 @@ pub mod heartbeat;
 pub mod leader_transfer;
 pub mod liveness;
 pub mod load;
+pub mod node_admission;
 mod reachability;
 pub mod rebalance;
 mod stopped_replicas;
@@ -192,9 +193,10 @@ impl SchedulerLoop {
             // Liveness data from an earlier term is stale: heartbeats went to another leader in between.
             (self.term, self.leaders_unbalanced_since, self.replicas_unbalanced_since) = (term, None, None);
             self.stopped_replicas = StoppedReplicas::default();
-            self.scheduler.liveness.reset();
+            self.scheduler.liveness.enter_term(term);
         }
         let machine = self.group.machine();
+        self.scheduler.liveness.retain_registered(machine.registry());
         let nodes = machine.registry().nodes.iter().map(|record| record.node);
         if !self.scheduler.liveness.is_warming_up(nodes) {
             self.schedule_replicas(&machine).await;
@@ -211,8 +213,9 @@ impl SchedulerLoop {
         let registry = machine.registry();
         let policy = SchedulerPolicy::resolve(registry, &self.scheduler.settings);
         let health = self.scheduler.health(registry);
-        let stopped =
+        let mut stopped =
             self.stopped_replicas.update(registry, &self.scheduler.liveness, policy.node_lost_after);
+        placement::exclude_targets(registry, &mut stopped, |node| self.scheduler.liveness.is_disk_low(node));
         let blocker = |change: &ChangeReplicas| migration_blocker(machine, change);
         let mut plan = placement::plan(registry, &health, &stopped, policy.replica_changes_max, blocker);
         plan.blockers.extend(unreachable);

@@ -82,6 +82,9 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 /// Returns why the node is not ready, or `None` if it is. A rolling restart should wait for readiness before
 /// it stops the next node.
 pub fn not_ready_reason(replicas: &Replicas, topology: &Topology) -> Option<String> {
+    if let Some(reason) = topology.waiting_reason() {
+        return Some(reason);
+    }
     if topology.current().registry.revision == 0 {
         return Some("the node has not received the cluster topology yet".to_owned());
     }

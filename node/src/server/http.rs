@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, Extension, State};
 use axum::http::StatusCode;
 use axum::http::header::CONNECTION;
 use axum::middleware::map_response;
@@ -16,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_env::Environment;
 use flotilla_env::net::{NetworkError, serve_http};
+use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::kv_v1::{GetStatusResponse, MoveProgress, ReplicaStatus, ShardPhase};
 use tokio::net::TcpListener;
 
@@ -27,6 +29,9 @@ use crate::cloud_migration::metrics::MigrationMetrics;
 /// The largest request body. A request holds a URL, a path and a few numbers.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
+/// The number of log lines that this process could not write. Whoever installs the logger counts them.
+pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
+
 /// The sources of the readiness and metrics pages.
 #[derive(Clone)]
 pub struct HttpServer {
@@ -36,14 +41,17 @@ pub struct HttpServer {
     pub migration_metrics: MigrationMetrics,
 }
 
-/// Binds `address`, and serves the built-in pages and `api` in the background until the node stops.
+/// Binds `address`, and returns the task that serves the built-in pages and `api`. It ends only if it fails.
 ///
 /// # Errors
 /// Returns [`NetworkError::Listen`] if the address cannot be bound.
-pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Result<(), NetworkError> {
+pub async fn bind(
+    address: SocketAddr,
+    server: HttpServer,
+    api: Router,
+) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
-    let spawner = server.env.spawner.clone();
     let routes = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -52,16 +60,11 @@ pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Resu
         .merge(api)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(map_response(add_connection_close));
-    spawner.spawn(async move {
+    Ok(async move {
         if let Err(error) = serve_http(listener, routes.into()).await {
-            tracing::error!(
-                %error,
-                "the HTTP server failed; health checks, metrics and the REST API are unavailable until the \
-                 node restarts"
-            );
+            tracing::error!(%error, "the HTTP server failed");
         }
-    });
-    Ok(())
+    })
 }
 
 // Disable keep-alive. The server limits the lifetime of a connection, and might close a reused one in the
@@ -79,8 +82,11 @@ async fn readyz(State(server): State<HttpServer>) -> (StatusCode, String) {
     }
 }
 
-async fn metrics(State(server): State<HttpServer>) -> String {
+async fn metrics(State(server): State<HttpServer>, Extension(quota): Extension<ClientQuota>) -> String {
+    let _turn = quota.turn(Work::Report).await;
     let mut page = render(&server.status.full_report(None));
+    let dropped = [(String::new(), DROPPED_LOG_LINES.load(Ordering::Relaxed))];
+    page.metric("node_dropped_log_lines", "counter", "Log lines that could not be written.", dropped);
     for (name, kind, help, samples) in
         server.migration_metrics.samples(&server.jobs.current(), server.env.clock.now_ms())
     {
@@ -187,6 +193,21 @@ fn render(node: &GetStatusResponse) -> MetricsPage {
         unlabeled(node.memory_bytes),
     );
     page.metric("node_storage_bytes", "gauge", "Size of the data directory.", unlabeled(node.storage_bytes));
+    if let Some(disk) = &node.disk_status {
+        let (is_full, is_corrupt) =
+            (disk.state == "full", disk.scrub.as_ref().is_some_and(|scrub| scrub.corrupt));
+        for (name, help, value) in [
+            ("node_disk_free_bytes", "Free space on the data directory's file system.", disk.free_bytes),
+            ("node_disk_full", "1 if writes that add data are refused for lack of space.", is_full.into()),
+            (
+                "node_scrub_corrupt",
+                "1 if the scrub found corruption that it did not stop.",
+                is_corrupt.into(),
+            ),
+        ] {
+            page.metric(name, "gauge", help, unlabeled(value));
+        }
+    }
     page.metric(
         "node_uptime_milliseconds",
         "counter",

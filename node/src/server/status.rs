@@ -25,12 +25,15 @@ pub struct NodeStatus {
     pub identity: NodeIdentity,
     pub started: Instant,
     pub store: Arc<Store>,
+    pub disk: crate::disk::DiskUpkeep,
     pub topology: Topology,
     pub replicas: Replicas,
     pub moves: MoveTracker,
     pub write_throttle: WriteThrottle,
     /// The node settings that apply where the cluster settings are unset.
     pub setting_fallbacks: ClusterSettings,
+    /// The limits on memory and open files, and the budgets derived from them.
+    pub budgets: Arc<std::collections::BTreeMap<String, u64>>,
 }
 
 impl NodeStatus {
@@ -38,6 +41,7 @@ impl NodeStatus {
     pub fn full_report(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
             memory_bytes: memory_bytes(),
+            budgets: (*self.budgets).clone(),
             storage_bytes: self.store.directory_bytes(),
             setting_fallbacks: SETTINGS
                 .iter()
@@ -75,9 +79,13 @@ impl NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk: self.identity.disk.get(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            clock_ms: self.store.clock_ms(),
             replicas: statuses,
+            disk_status: Some(self.disk.status()),
             config: cached.config.num,
             revision: cached.registry.revision,
+            bootstrap: self.topology.bootstrap().id(),
+            waiting_reason: self.topology.waiting_reason().unwrap_or_default(),
             ..GetStatusResponse::default()
         }
     }
@@ -120,7 +128,9 @@ impl NodeStatus {
 
     fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, error: String) -> ReplicaStatus {
         let mut status = match hosted {
-            HostedReplica::Controller(group) => raft_status(group, id),
+            HostedReplica::Controller(group) => {
+                ReplicaStatus { controller_time_ms: group.machine().time_ms(), ..raft_status(group, id) }
+            }
             HostedReplica::Shards(group) => {
                 let shards = group.read_local(Query::Status);
                 let group_status: Option<GroupStatus> = match shards {

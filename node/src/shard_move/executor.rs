@@ -18,6 +18,7 @@ use super::MoveTarget;
 use crate::cloud_migration::job_cache::JobCache;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
+use crate::kv::expiry::ExpiryPacer;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
 /// How long to wait for the topology watch to deliver the next config before querying the controller.
@@ -42,6 +43,7 @@ struct Inner {
     controller: ControllerClient,
     jobs: JobCache,
     target: MoveTarget,
+    expiry: ExpiryPacer,
 }
 
 impl ShardKvExecutor {
@@ -52,8 +54,9 @@ impl ShardKvExecutor {
         controller: ControllerClient,
         jobs: JobCache,
         target: MoveTarget,
+        expiry: ExpiryPacer,
     ) -> Self {
-        Self(Arc::new(Inner { replica: group.id(), group, topology, controller, jobs, target }))
+        Self(Arc::new(Inner { replica: group.id(), group, topology, controller, jobs, target, expiry }))
     }
 }
 
@@ -70,7 +73,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                     inner.target.delete_at_source(shard, config, from).await
                 }
                 Action::Report { settled } => inner.report(settled).await,
-                Action::Expire { .. } => Ok(Outcome::Now(inner.group.command_timestamp().await)),
+                Action::Expire { shard } => inner.expiry.expire(&inner.group, shard).await,
                 Action::AwaitFreezeExpiry { lease_ms, .. } => {
                     sleep(Duration::from_millis(lease_ms)).await;
                     Ok(Outcome::LeaseExpired)
@@ -117,8 +120,11 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
     }
 
     fn on_proposed(&self, action: &Action) -> Option<Box<dyn Send>> {
-        let Action::Pull { shard, .. } = action else { return None };
-        Some(Box::new(self.0.target.begin_cutover(*shard)?))
+        match *action {
+            Action::Pull { shard, .. } => Some(Box::new(self.0.target.begin_cutover(shard)?)),
+            Action::Expire { shard } => Some(Box::new(self.0.expiry.on_proposed(shard)?)),
+            _ => None,
+        }
     }
 
     fn on_committed(&self, action: &Action) {
@@ -199,6 +205,13 @@ impl Inner {
     // incarnation, or both would serve the same shards. `registry` is at least as new as `config`, so it
     // knows which incarnation the config refers to.
     fn check_incarnation(&self, config: ShardConfig, registry: &Registry) -> Result<Outcome, ActionError> {
+        // A recovered controller may have a config that differs from the one that other groups have adopted.
+        if registry
+            .active_recovery()
+            .is_some_and(|it| it.phase() == flotilla_proto::ctrl_v1::RecoveryPhase::Pausing)
+        {
+            return Err(ActionError("a recovery is pausing all shard moves".to_owned()));
+        }
         // A group starts from the config before its Join, in which it owns no shards.
         let own_incarnation = self.replica.incarnation.get();
         let record = registry.group_at(self.replica.gid.get(), config.num.max(own_incarnation));

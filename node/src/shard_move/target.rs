@@ -64,6 +64,11 @@ impl PullState {
     }
 }
 
+/// Returns whether `config` is later than the move and returns its shard to the source, `from`.
+fn is_rolled_back(config: &ShardConfig, key: MoveKey, from: GroupId) -> bool {
+    config.number() > key.config && config.owner(key.shard) == from
+}
+
 impl MoveTarget {
     /// Creates the target side for the replica `group`. It reaches source groups through `peers`.
     pub fn new(
@@ -97,10 +102,25 @@ impl MoveTarget {
         self.fail_if_unreachable(from, seal)?;
         // The source is torn down only after it has settled its moves. If it is gone while this group is
         // still pulling, the move must have been rolled back.
-        if self.topology.current().registry.has_departed(from.get(), config.previous().get()) {
+        let registry = self.topology.current().registry;
+        if registry.has_departed(from.get(), config.previous().get()) {
+            // A recovery also tears down a source that has no survivor. This copy may then be the only one.
+            if registry.blocking_recovery().is_some() {
+                return Err(ActionError(
+                    "the source group is gone, and a recovery is in progress".to_owned(),
+                ));
+            }
             return Ok(Outcome::Transfer(TransferReply::OutDated));
         }
         let key = self.key(shard, config);
+        // A seal request brings little data and ends the move. A rollback is learnt from the source.
+        if !seal
+            && let Some(refusal) = crate::disk::bulk_refusal(&self.group)
+            && !is_rolled_back(&self.topology.current().config, key, from)
+        {
+            drop(self.moves.limiter.take_slot(key));
+            return Err(ActionError(refusal.message));
+        }
         let slot = self.acquire_slot(key, from, &cursor, seal).await;
         // The wait for the slot may have been long.
         self.fail_if_unreachable(from, seal)?;
@@ -228,9 +248,8 @@ impl MoveTarget {
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let mut topology_rx = self.topology.watch();
-        let is_rolled_back =
-            |config: &ShardConfig| config.number() > key.config && config.owner(key.shard) == from;
-        let rolled_back = async { drop(topology_rx.wait_for(|cached| is_rolled_back(&cached.config)).await) };
+        let rolled_back =
+            async { drop(topology_rx.wait_for(|cached| is_rolled_back(&cached.config, key, from)).await) };
         tokio::select! {
             biased;
             done = future => Some(done),

@@ -58,7 +58,7 @@ async fn each_write_of_a_batch_gets_its_own_reply() {
     assert_eq!(codes(&redirected), [Code::WrongLeader; 2]);
 
     // A frozen group rejects new writes before it proposes, and still answers a retry.
-    cluster.freeze_all(FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000 }).await;
+    cluster.freeze_all(FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000, writes_wait: false }).await;
     let mixed = send(&cluster, true, vec![write(5), two, write(6), one]).await;
     assert_eq!(codes(&mixed), [Code::ReadOnly, Code::Ok, Code::ReadOnly, Code::Ok]);
     assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));

@@ -42,7 +42,7 @@ fn free_addresses(count: usize) -> Vec<SocketAddr> {
     (0..count).map(|_| SocketAddr::from(([127, 0, 0, 1], flotilla_test_support::ports::allocate()))).collect()
 }
 
-async fn start_nodes(dirs: &[TempDir], shards: u32) -> Vec<Node> {
+async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
     let addresses = free_addresses(dirs.len());
     let controllers: Vec<_> =
         addresses.iter().zip(1..).map(|(address, id)| (NodeId(id), address.to_string())).collect();
@@ -55,8 +55,6 @@ async fn start_nodes(dirs: &[TempDir], shards: u32) -> Vec<Node> {
             advertise: None,
             http: None,
             controllers: controllers.clone(),
-            bootstrap: true,
-            shards,
             zone: String::new(),
             settings: settings(),
         };
@@ -81,7 +79,14 @@ impl TestCluster {
     pub async fn start(groups: u64, shards: u32) -> Self {
         let dirs: Vec<_> =
             (0..3).map(|_| tempfile::tempdir().expect("create a temporary directory")).collect();
-        let nodes = start_nodes(&dirs, shards).await;
+        let nodes = start_nodes(&dirs).await;
+        wait_until("the cluster is initialised", || async {
+            nodes[0]
+                .init(shards)
+                .await
+                .map_or_else(|status| status.code() == tonic::Code::AlreadyExists, |_| true)
+        })
+        .await;
         let groups: Vec<_> = (1..=groups).map(GroupId).collect();
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
         let staging_areas = dirs.iter().map(|dir| {
@@ -96,7 +101,7 @@ impl TestCluster {
     /// Stops all nodes, and starts them at other addresses.
     pub async fn restart_at_new_addresses(&mut self) {
         join_all(std::mem::take(&mut self.nodes).into_iter().map(Node::stop)).await;
-        self.nodes = start_nodes(&self.dirs, self.shards).await;
+        self.nodes = start_nodes(&self.dirs).await;
     }
 
     async fn join_groups(&self) {
@@ -141,7 +146,8 @@ impl TestCluster {
 
     pub fn dumper(&self, node: usize) -> Dumper {
         let (replicas, staging) = (self.nodes[node].replicas().clone(), self.staging(node).clone());
-        Dumper { replicas, staging, metrics: Default::default() }
+        let store = replicas.controller().expect("every node hosts the controller").store().clone();
+        Dumper { store, replicas, staging, metrics: Default::default() }
     }
 
     pub fn peers(&self, node: usize) -> &GroupClient {

@@ -17,7 +17,7 @@ use super::dump::{dump_on_node, keys_in};
 use crate::cloud_migration::dumper::DumpError;
 use crate::cloud_migration::freeze::{self, FreezeSpec};
 
-const SPEC: FreezeSpec = FreezeSpec { freeze: 3, migration: 9, lease_ms: 30_000 };
+const SPEC: FreezeSpec = FreezeSpec { freeze: 3, migration: 9, lease_ms: 30_000, writes_wait: false };
 
 /// Returns one write of each kind.
 fn writes(key: &str) -> Vec<op::Kind> {

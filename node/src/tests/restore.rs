@@ -14,7 +14,7 @@ use super::dump::{Dump, dump_on_node};
 use crate::cloud_migration::freeze::FreezeSpec;
 use crate::cloud_migration::restore::{DumpItemSource, RestoreError, RestoreRun};
 
-const SPEC: FreezeSpec = FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000 };
+const SPEC: FreezeSpec = FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000, writes_wait: false };
 const KEYS: usize = 300;
 
 /// A dump file in memory. Reading it fails after `fail_after` items.

@@ -103,7 +103,7 @@ fn replies_match_proto() {
     assert_matches_proto("flotilla.kv.v1.Reply", &reply);
     assert_matches_proto(
         "flotilla.kv.v1.ScanRow",
-        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1 },
+        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1, expires_at_ms: 2 },
     );
     let cursor = kv::TransferCursor {
         phase: 2,
@@ -131,6 +131,8 @@ fn status_messages_match_proto() {
         sessions: 6,
         version: 7,
         moving: Some(moving),
+        time_ms: 8,
+        id_time_ms: 9,
     };
     assert_matches_proto("flotilla.kv.v1.ShardStatus", &shard);
     let freeze = kv::FreezeProof {
@@ -158,7 +160,8 @@ fn status_messages_match_proto() {
 
 #[test]
 fn freeze_commands_match_proto() {
-    let freeze = kv::freeze::Freeze { freeze: 1, migration: 2, config: 3, lease_ms: 4, now_ms: 5 };
+    let freeze =
+        kv::freeze::Freeze { freeze: 1, migration: 2, config: 3, lease_ms: 4, now_ms: 5, writes_wait: true };
     assert_matches_proto("flotilla.kv.v1.Freeze", &freeze);
     assert_matches_proto("flotilla.kv.v1.Thaw", &kv::freeze::Thaw { freeze: 1 });
     assert_matches_proto("flotilla.kv.v1.RenewFreeze", &kv::freeze::RenewFreeze { freeze: 1 });
@@ -217,6 +220,7 @@ fn controller_messages_match_proto() {
     let finish = ctrl::FinishReplicaChange { gid: 1, incarnation: 2, revision: 3, members: vec![4, 5] };
     assert_matches_proto("flotilla.ctrl.v1.FinishReplicaChange", &finish);
     assert_matches_proto("flotilla.ctrl.v1.Drain", &ctrl::Drain { node: 1, undo: true });
+    assert_matches_proto("flotilla.ctrl.v1.RemoveNode", &ctrl::RemoveNode { node: 1 });
     let response = ctrl::Response {
         code: 1,
         message: "m".to_owned(),
@@ -271,16 +275,48 @@ fn registry_matches_proto() {
         balance_replicas_after_ms: Some(9),
     };
     assert_matches_proto("flotilla.ctrl.v1.ClusterSettings", &settings);
+    let removed = ctrl::RemovedDisk { node: 1, disk: 2, replaced: true };
+    assert_matches_proto("flotilla.ctrl.v1.RemovedDisk", &removed);
     let registry = ctrl::Registry {
+        bootstrap: 4,
+        removed_disks: vec![removed],
         revision: 1,
         cluster,
         shards: 2,
         groups: vec![group],
         nodes: vec![node],
         next_member: 3,
+        recoveries: vec![ctrl::Recovery::default()],
         settings: Some(settings),
     };
     assert_matches_proto("flotilla.ctrl.v1.Registry", &registry);
+}
+
+#[test]
+fn recovery_record_matches_proto() {
+    let survivor = Some(ctrl::Replica { node: 1, member: 2, disk: 3 });
+    let group = ctrl::RecoveredGroup { gid: 1, incarnation: 2, action: 1, survivor, replicas_wanted: 3 };
+    assert_matches_proto("flotilla.ctrl.v1.RecoveredGroup", &group);
+    let losses = ctrl::ShardLosses { stale: vec![1], partial: vec![2], missing: vec![3] };
+    assert_matches_proto("flotilla.ctrl.v1.ShardLosses", &losses);
+    let text = || "t".to_owned();
+    let refill = ctrl::RefillSource { url: text(), credentials_file: text(), external_id: text() };
+    assert_matches_proto("flotilla.ctrl.v1.RefillSource", &refill);
+    let recovery = ctrl::Recovery {
+        id: 1,
+        plan: 2,
+        phase: 3,
+        started_ms: 4,
+        lost_nodes: vec![5],
+        groups: vec![group],
+        first_new_member: 6,
+        refill: Some(refill),
+        losses: Some(losses),
+        version_floor: 7,
+    };
+    assert_matches_proto("flotilla.ctrl.v1.Recovery", &recovery);
+    assert_enum_matches_proto::<ctrl::RecoveryPhase>("flotilla.ctrl.v1.Recovery.RecoveryPhase");
+    assert_enum_matches_proto::<ctrl::RecoveryAction>("flotilla.ctrl.v1.RecoveredGroup.RecoveryAction");
 }
 
 fn job() -> migration::Job {
@@ -366,6 +402,29 @@ fn options() -> migration::JobOptions {
         keep_objects: true,
         keep_files: true,
     }
+}
+
+#[test]
+fn backup_schedule_matches_proto() {
+    let migration::Job { target, options, error, .. } = job();
+    let schedule = migration::BackupSchedule { target, options, interval_ms: 1, offset_ms: 2, keep: 3 };
+    assert_matches_proto("flotilla.migration.v1.BackupSchedule", &schedule);
+    let (url, directory) = ("u".to_owned(), "d".to_owned());
+    let record = migration::BackupRecord { job: 1, url, directory, taken_ms: 2, bytes: 3 };
+    assert_matches_proto("flotilla.migration.v1.BackupRecord", &record);
+    let backups = migration::Backups {
+        last_good: Some(record.clone()),
+        schedule: Some(schedule),
+        due_ms: 1,
+        retry_ms: 2,
+        running: 3,
+        failures: 4,
+        last_failure: error,
+        kept: vec![record.clone()],
+        expired: vec![record],
+        delete_error: "e".to_owned(),
+    };
+    assert_matches_proto("flotilla.migration.v1.Backups", &backups);
 }
 
 #[test]

@@ -17,15 +17,15 @@
 //!
 //! * Startup: [`options`], [`open`].
 //! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`].
-//! * Log compaction: [`log_compaction`], [`retention`].
+//! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`ticks`], [`fast_failover`].
-//! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`].
+//! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`]. From a lost quorum: [`force`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Spawner;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::{Clock, Spawner};
 use flotilla_types::StateMachine;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -37,14 +37,18 @@ use crate::error::{LeaderInfo, ProposeError, ReadError, StoreError, error_chain}
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
+use crate::state::meter::MeteredReader;
 use crate::state::view::Replica;
 use crate::store::{ReplicaClaim, Store};
 use crate::transport::clock_skew::{PeerClocks, SkewStatus};
 use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
+mod commit_index;
 mod corrupt_snapshot;
+pub(crate) mod disk_space;
 mod fast_failover;
+pub mod force;
 pub(crate) mod heartbeat;
 mod linger;
 mod log_compaction;
@@ -95,9 +99,8 @@ pub(crate) struct GroupInner<M: StateMachine> {
     peers: PeerClients,
     limits: GroupLimits,
     proposals: ProposalQueue<M>,
-    reads: ReadQueue<M>,
+    reads: ReadQueue,
     handler: Arc<GroupHandler>,
-    clock: Arc<dyn Clock>,
     clocks: Arc<PeerClocks>,
     raft_state: watch::Receiver<RaftState>,
     stop_reason: watch::Receiver<Option<String>>,
@@ -105,6 +108,7 @@ pub(crate) struct GroupInner<M: StateMachine> {
     faults: Failpoints,
     store: Arc<Store>,
     claim: Mutex<Option<ReplicaClaim>>,
+    dead_data: Mutex<disk_space::DeadDataEstimator>,
 }
 
 /// A point-in-time status report of one replica.
@@ -157,16 +161,25 @@ impl<M: StateMachine> Group<M> {
     /// - [`ReadError::NotLeader`] if this replica is not the leader.
     /// - [`ReadError::NoQuorum`] if the read is not confirmed in time.
     /// - [`ReadError::Overloaded`] if the read queue is full.
-    /// - [`ReadError::Failed`] if storage fails or the query panics.
+    /// - [`ReadError::Failed`] if storage fails.
     /// - [`ReadError::Stopped`] if the replica has stopped.
     pub async fn read(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
-        self.inner.reads.read(query).await
+        self.read_barrier().await?;
+        self.read_local(query)
+    }
+
+    /// The first half of [`Group::read`]. A local read after this call returns is linearizable.
+    ///
+    /// # Errors
+    /// The same as [`Group::read`].
+    pub async fn read_barrier(&self) -> Result<(), ReadError> {
+        self.inner.reads.barrier().await
     }
 
     /// Reads this replica's applied state without contacting other members. The result may be stale.
     ///
     /// # Errors
-    /// [`ReadError::Failed`] if the query panics or storage fails. A storage failure also stops the replica.
+    /// [`ReadError::Failed`] if storage fails, which also stops the replica.
     pub fn read_local(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
         self.read_local_at(query).map(|(_, result)| result)
     }
@@ -177,19 +190,34 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// The same as [`Group::read_local`].
     pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::QueryResult), ReadError> {
+        self.query(query).map(|(applied, result, _)| (applied, result))
+    }
+
+    /// Like [`Group::read_local`], but also returns how many bytes the query read from storage, which may be
+    /// far more than its result holds.
+    ///
+    /// # Errors
+    /// The same as [`Group::read_local`].
+    pub fn read_local_metered(&self, query: M::Query) -> Result<(M::QueryResult, usize), ReadError> {
+        self.query(query).map(|(_, result, bytes)| (result, bytes))
+    }
+
+    /// Returns the applied index, the result and the bytes read. Only a point read runs on an async worker
+    /// thread. The query is classified and run against the same state.
+    fn query(&self, query: M::Query) -> Result<(u64, M::QueryResult, usize), ReadError> {
         let replica = &self.inner.replica;
-        let query = match read::try_point_read(replica, query) {
-            Ok((applied, result)) => return Ok((applied, result?)),
-            Err(query) => query,
+        let run = |applied: u64, machine: &M, reader: &dyn flotilla_types::Reader, query: M::Query| {
+            let reader = MeteredReader::new(reader, false);
+            read::run_query(replica, machine, &reader, query).map(|result| (applied, result, reader.bytes()))
         };
-        let is_bulk_scan = M::is_bulk_scan(&query);
-        let run_query = |applied, machine: &M, reader: &dyn flotilla_types::Reader| {
-            read::run_query(replica, machine, reader, query).map(|result| (applied, result))
-        };
-        match is_bulk_scan {
-            true => blocking(|| replica.read_at(true, run_query)),
-            false => replica.read_at(false, run_query),
-        }
+        let point_read = replica.read_point(|applied, machine, reader| match machine.is_point_read(&query) {
+            true => Ok(run(applied, machine, reader, query)),
+            false => Err(query),
+        });
+        point_read.unwrap_or_else(|query| {
+            let is_bulk = M::is_bulk_scan(&query);
+            blocking(|| replica.read_at(is_bulk, |applied, machine, rows| run(applied, machine, rows, query)))
+        })
     }
 
     /// Calls `read` with the state machine and a read snapshot of its data, both at the same applied index.
@@ -217,12 +245,13 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the timestamp for a new command: this node's wall clock, in milliseconds since the Unix epoch.
     ///
-    /// Returns 0, which does not advance replicated time, if this replica is not the leader or no quorum's
-    /// clocks agree with its own. A new leader waits up to `election_ms_max` for the first clock samples from
-    /// its followers. That adds little, since the command cannot commit without their replies either.
+    /// Returns 0, which does not advance replicated time, if this replica is not the leader, its clock has
+    /// just jumped forward, or no quorum's clocks agree with it. A new leader waits up to `election_ms_max`
+    /// for the first clock samples from its followers. That adds little, since the command cannot commit
+    /// without their replies either.
     pub async fn command_timestamp(&self) -> u64 {
         let try_timestamp = || {
-            let now_ms = self.inner.clock.now_ms();
+            let Some(now_ms) = self.inner.store.trusted_clock_ms() else { return Some(0) };
             match self.skew_status(now_ms) {
                 SkewStatus::InSync => Some(now_ms),
                 SkewStatus::Skewed => Some(0),
@@ -370,8 +399,12 @@ impl<M: StateMachine> Group<M> {
         reason.ok().flatten().unwrap_or_else(|| "the replica's tasks have exited".to_owned())
     }
 
-    /// Returns whether the replica stopped for a reason that reopening it does not fix: corrupt data, a panic
-    /// in apply, or a command that this build does not know.
+    /// Returns whether the replica stopped at a command that this build does not know. Its data is intact.
+    pub fn needs_upgrade(&self) -> bool {
+        self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.needs_upgrade())
+    }
+
+    /// Returns whether the replica stopped because its data is corrupt.
     pub fn is_corrupt(&self) -> bool {
         self.inner.replica.failure.borrow().as_ref().is_some_and(|failure| failure.corrupt)
     }

@@ -11,6 +11,7 @@ use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::disk_space::DeadDataEstimator;
 use super::log_compaction::{LogCompactor, stagger_phase};
 use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::propose::ProposalQueue;
@@ -23,7 +24,6 @@ use crate::ids::ReplicaId;
 use crate::log::replica_log::{ReplicaLog, next_index, read_log_record};
 use crate::log::store::LogStore;
 use crate::raft_types::{C, Raft, Runtime};
-use crate::state::apply::UNKNOWN_COMMAND_ERROR;
 use crate::state::dir::ReplicaDir;
 use crate::state::erased::ErasedReplica;
 use crate::state::range_gc::run_range_gc;
@@ -50,11 +50,14 @@ impl<M: StateMachine> Group<M> {
         store: &Arc<Store>,
         env: &Environment,
     ) -> Result<Self, StoreError> {
-        let GroupOptions { replica: id, machine_options, timings, limits } = options;
+        let GroupOptions { replica: id, machine_options, timings, limits, forced } = options;
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
         let (claim, faults) = (store.claim(id)?, env.failpoints.clone());
         let (log, replica) =
             open_storage::<M>(id, machine_options, store, limits.entry_cache_bytes_max, &faults).await?;
+        if let Some(forced) = forced {
+            super::force::force_membership(id, &log, forced).await?;
+        }
         let peers = new_peer_clients(id, store, env, &timings);
         let (clocks, read_index_acks) = (peers.clocks.clone(), peers.read_index_acks.clone());
         let raft =
@@ -78,6 +81,7 @@ impl<M: StateMachine> Group<M> {
             limits: limits.clone(),
             peers: peers.clone(),
         };
+        spawner.spawn(super::commit_index::persist_when_idle(log.clone(), raft_state.clone()));
         spawner.spawn(compactor.run(id.member, raft_state.clone(), replica.space_freed.subscribe()));
         let handler = Arc::new(GroupHandler {
             raft: raft.clone(),
@@ -85,7 +89,9 @@ impl<M: StateMachine> Group<M> {
             clock: env.clock.clone(),
             random: env.random.clone(),
             stop: spawner.token().child_token(),
+            first_member: log.fence().first_new_member.into(),
             stager: SstStager::default(),
+            space: store.space.clone(),
             snapshot_permit: tokio::sync::Semaphore::new(1),
             chunk_timeout: Duration::from_millis(timings.snapshot_chunk_ms_max),
             leader_contact: LastContact::default(),
@@ -95,6 +101,7 @@ impl<M: StateMachine> Group<M> {
         spawn_peer_tasks(&handler, &log, &peers, &spawner);
         let (store, claim) = (store.clone(), Mutex::new(Some(claim)));
         let inner = GroupInner {
+            dead_data: Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())),
             raft,
             replica,
             log,
@@ -104,7 +111,6 @@ impl<M: StateMachine> Group<M> {
             proposals,
             reads,
             handler,
-            clock: env.clock.clone(),
             clocks,
             raft_state,
             stop_reason,
@@ -145,6 +151,7 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
         heartbeat_senders: store.heartbeat_senders.clone(),
         spawner: env.spawner.clone(),
         clocks: Arc::default(),
+        disks: Arc::default(),
         read_index_acks: Arc::default(),
         snapshot_progress: Arc::default(),
         faults: env.failpoints.clone(),
@@ -200,7 +207,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
         && let Some(failure) = failure
     {
         let advice = match failure.corrupt {
-            true if failure.reason.contains(UNKNOWN_COMMAND_ERROR) => {
+            _ if failure.needs_upgrade() => {
                 "upgrade this node to the version that the other nodes run; its disk is intact"
             }
             true => {

@@ -3,6 +3,7 @@
 use flotilla_types::StateMachine;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 
+use super::force::ForcedMembership;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
 
@@ -17,12 +18,16 @@ pub struct GroupOptions<M: StateMachine> {
     pub timings: RaftTimings,
     /// Size limits of entries, queues and the log.
     pub limits: GroupLimits,
+    /// Makes the replica the only voter of a group that has lost its quorum. This can lose acknowledged
+    /// writes.
+    pub forced: Option<ForcedMembership<M::Command>>,
 }
 
 impl<M: StateMachine> GroupOptions<M> {
     /// Returns options with the default timings and limits.
     pub fn new(replica: ReplicaId, machine_options: M::Options) -> Self {
-        Self { replica, machine_options, timings: RaftTimings::default(), limits: GroupLimits::default() }
+        let (timings, limits) = (RaftTimings::default(), GroupLimits::default());
+        Self { replica, machine_options, timings, limits, forced: None }
     }
 }
 

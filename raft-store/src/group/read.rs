@@ -4,12 +4,12 @@
 //! 2. It gets a read index from openraft, and waits until a quorum has acknowledged a heartbeat or append
 //!    that was sent after the batch was taken.
 //! 3. It waits until the state machine has applied the read index.
-//! 4. The queries run against the applied state.
+//! 4. Each caller runs its query against the applied state. It may do so at any later time, because that
+//!    state only moves forward. A read therefore takes no memory for its result until its caller wants it.
 //!
 //! A read never joins a round that is already in flight. That round's acknowledgements may predate the read,
 //! and a new leader may have committed writes in between.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,25 +31,21 @@ use crate::state::view::Replica;
 use crate::transport::read_index_acks::{ReadIndexAcks, has_quorum};
 
 const RETRY_AFTER_MS: u64 = 20;
-/// The maximum number of reads that share one read snapshot.
-const READS_PER_SNAPSHOT_MAX: usize = 256;
 
 type ReadResult<M> = Result<<M as StateMachine>::QueryResult, ReadError>;
 
-struct PendingRead<M: StateMachine> {
-    query: M::Query,
-    reply: oneshot::Sender<ReadResult<M>>,
-}
+/// A caller that waits for its read index to be confirmed and applied.
+type PendingRead = oneshot::Sender<Result<(), ReadError>>;
 
 /// The sending side of a group's bounded read queue.
-pub(crate) struct ReadQueue<M: StateMachine> {
-    queue: mpsc::Sender<PendingRead<M>>,
+pub(crate) struct ReadQueue {
+    queue: mpsc::Sender<PendingRead>,
     pub leadership: Arc<LeadershipCheck>,
 }
 
-impl<M: StateMachine> ReadQueue<M> {
+impl ReadQueue {
     /// Returns the queue and its read task, which the caller must spawn.
-    pub fn new(
+    pub fn new<M: StateMachine>(
         leadership: Arc<LeadershipCheck>,
         replica: Arc<Replica<M>>,
         limits: &GroupLimits,
@@ -59,10 +55,11 @@ impl<M: StateMachine> ReadQueue<M> {
         let (queue, receiver) = mpsc::channel(limits.queue_reads_max.max(1));
         let timeout = Duration::from_millis(timings.read_ms_max);
         let executor = ReadExecutor { leadership: leadership.clone(), replica, timeout };
-        (Self { queue, leadership }, run(Arc::new(executor), receiver, spawner))
+        (Self { queue, leadership }, run(executor, receiver, spawner))
     }
 
-    pub async fn read(&self, query: M::Query) -> ReadResult<M> {
+    /// Waits until the applied state includes every write that was committed before the call.
+    pub async fn barrier(&self) -> Result<(), ReadError> {
         {
             let raft_state = self.leadership.raft_state.borrow();
             match raft_state.role {
@@ -72,7 +69,7 @@ impl<M: StateMachine> ReadQueue<M> {
             }
         }
         let (reply, reply_receiver) = oneshot::channel();
-        match self.queue.try_send(PendingRead { query, reply }) {
+        match self.queue.try_send(reply) {
             Ok(()) => reply_receiver.await.unwrap_or(Err(ReadError::Stopped)),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err(ReadError::Overloaded { retry_after_ms: RETRY_AFTER_MS })
@@ -82,11 +79,10 @@ impl<M: StateMachine> ReadQueue<M> {
     }
 }
 
-/// Runs one ReadIndex round at a time. Reads that arrive during a round wait for the next. A batch's queries
-/// run in a separate task, so that the next round does not wait for them.
+/// Runs one ReadIndex round at a time. Reads that arrive during a round wait for the next.
 async fn run<M: StateMachine>(
-    executor: Arc<ReadExecutor<M>>,
-    mut receiver: mpsc::Receiver<PendingRead<M>>,
+    executor: ReadExecutor<M>,
+    mut receiver: mpsc::Receiver<PendingRead>,
     spawner: Spawner,
 ) {
     let (mut batch, mut lease) = (Vec::new(), None);
@@ -95,22 +91,12 @@ async fn run<M: StateMachine>(
             true => executor.mutant_confirm_by_lease(&mut lease).await,
             false => executor.confirm().await,
         };
-        let reads = std::mem::take(&mut batch);
-        match confirmed {
-            Ok(()) => {
-                let executor = executor.clone();
-                spawner.spawn(async move {
-                    executor.execute(reads);
-                    if mutants::is_injected(Mutant::ReadTasksLeak) {
-                        std::future::pending::<()>().await;
-                    }
-                });
-            }
-            Err(error) => {
-                for read in reads {
-                    let _ = read.reply.send(Err(error.clone()));
-                }
-            }
+        if mutants::is_injected(Mutant::ReadTasksLeak) {
+            spawner.spawn(std::future::pending());
+        }
+        for read in std::mem::take(&mut batch) {
+            // The caller may have cancelled.
+            let _ = read.send(confirmed.clone());
         }
     }
 }
@@ -230,62 +216,19 @@ impl<M: StateMachine> ReadExecutor<M> {
         }
         Ok(())
     }
-
-    fn execute(&self, reads: Vec<PendingRead<M>>) {
-        let mut reads = reads.into_iter().peekable();
-        while reads.peek().is_some() {
-            let batch = reads.by_ref().take(READS_PER_SNAPSHOT_MAX).collect();
-            execute_batch(&self.replica, batch);
-        }
-    }
 }
 
-fn execute_batch<M: StateMachine>(replica: &Replica<M>, reads: Vec<PendingRead<M>>) {
-    let mut scans = Vec::new();
-    for read in reads {
-        match try_point_read(replica, read.query) {
-            // The caller may have cancelled.
-            Ok((_, result)) => drop(read.reply.send(result)),
-            Err(query) => scans.push(PendingRead { query, ..read }),
-        }
-    }
-    if scans.is_empty() {
-        return;
-    }
-    replica.read(|machine, reader| {
-        for read in scans {
-            let result = run_query(replica, machine, reader, read.query);
-            let _ = read.reply.send(result);
-        }
-    });
-}
-
-/// Runs `query` if it is a point read, and returns the applied index and the result. Any other query is
-/// handed back as `Err`. The query is classified and run against the same state.
-pub(crate) fn try_point_read<M: StateMachine>(
-    replica: &Replica<M>,
-    query: M::Query,
-) -> Result<(u64, ReadResult<M>), M::Query> {
-    replica.read_point(|applied, machine, reader| match machine.is_point_read(&query) {
-        true => Ok((applied, run_query(replica, machine, reader, query))),
-        false => Err(query),
-    })
-}
-
-/// Runs one query. A panic fails only the query. A storage error also stops the replica.
+/// Runs one query. A storage error also stops the replica.
 pub(crate) fn run_query<M: StateMachine>(
     replica: &Replica<M>,
     machine: &M,
     reader: &dyn flotilla_types::Reader,
     query: M::Query,
 ) -> ReadResult<M> {
-    match catch_unwind(AssertUnwindSafe(|| machine.query(reader, query))) {
-        Ok(result) => result.map_err(|error| {
-            replica.fail(&error);
-            ReadError::Failed(error_chain(&error))
-        }),
-        Err(_) => Err(ReadError::Failed("the query panicked".to_owned())),
-    }
+    machine.query(reader, query).map_err(|error| {
+        replica.fail(&error);
+        ReadError::Failed(error_chain(&error))
+    })
 }
 
 fn read_error(error: RaftError<C, LinearizableReadError<C>>) -> ReadError {

@@ -33,4 +33,14 @@ pub trait LogEngine: Send + Sync + 'static {
 
     /// Returns the approximate size on disk.
     fn size_bytes(&self) -> u64;
+
+    /// Gives back the space of deleted keys: with `force` always, and otherwise if it is worthwhile.
+    /// `has_room` returns whether that many more bytes may be written. Blocks on the disk, and must not run
+    /// concurrently with itself.
+    ///
+    /// # Errors
+    /// Fails if the disk fails or has no room.
+    fn compact(&self, _force: bool, _has_room: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -32,7 +32,7 @@
 //! - [`engine`]: the interface of the underlying store. [`rocks`] implements it, and keeps SST payloads in
 //!   separate files ([`sideload`]).
 //! - [`writer`]: group commit. [`sync_marker`] and [`wal_corruption`] distinguish lost fsynced data from a
-//!   torn tail.
+//!   torn tail. [`removal`] notices that the log's files were removed under the running node.
 //! - [`replica_log`]: one replica's part of the log, with its [`entry_cache`]. [`store`] adapts it to
 //!   openraft.
 
@@ -40,6 +40,7 @@ pub(crate) mod engine;
 mod entry_cache;
 pub(crate) mod keys;
 pub(crate) mod record;
+mod removal;
 pub(crate) mod replica_log;
 pub(crate) mod rocks;
 pub(crate) mod sideload;

@@ -38,6 +38,20 @@ pub(crate) struct ReplicaLogRecord {
     /// The last entry of the log. Equals `purged` if all entries are purged.
     #[prost(message, optional, tag = "4")]
     pub last: Option<pb::LogId>,
+    /// The latest recovery that forced this replica's membership, if any.
+    #[prost(message, optional, tag = "10")]
+    pub fence: Option<RecoveryFence>,
+}
+
+/// What a replica remembers of the recovery that forced its membership.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct RecoveryFence {
+    /// The recovery id.
+    #[prost(uint64, tag = "1")]
+    pub recovery: u64,
+    /// The lowest member id whose Raft messages the replica accepts.
+    #[prost(uint64, tag = "2")]
+    pub first_new_member: u64,
 }
 
 /// The empty record that marks a replica as destroyed.

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use super::engine::LogEngine;
 use super::entry_cache::EntryCache;
 use super::keys::LogKey;
-use super::record::{ReplicaLogRecord, decode_record, encode_record};
+use super::record::{RecoveryFence, ReplicaLogRecord, decode_record, encode_record};
 use super::writer::{Completion, LogOp, LogWriter};
 use crate::convert;
 use crate::error::StoreError;
@@ -57,10 +57,13 @@ pub(crate) struct ReplicaLog {
 
 #[derive(Default)]
 struct ReplicaLogState {
+    /// Whether `committed` has changed since the last queued operation.
+    is_commit_unsaved: bool,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
+    fence: Option<RecoveryFence>,
     entry_cache: EntryCache,
     /// The first index, if the log does not start right after `purged`. Raft never leaves such a gap, but
     /// openraft's storage test suite does.
@@ -71,6 +74,8 @@ struct ReplicaLogState {
     generation: u64,
     /// Bytes appended since the last snapshot or restart.
     appended_bytes: u64,
+    /// Bytes appended since the last [`ReplicaLog::take_recent_bytes`], with SSTs at their full size.
+    recent_bytes: u64,
     /// The earlier snapshot intervals that are not fully purged. Each is the index after the interval's last
     /// entry, and the interval's `appended_bytes`.
     snapshot_spans: VecDeque<(u64, u64)>,
@@ -107,6 +112,7 @@ impl ReplicaLog {
             committed: stored.committed.as_ref().map(convert::log_id_from_pb),
             purged: stored.purged.as_ref().map(convert::log_id_from_pb),
             last: stored.last.as_ref().map(convert::log_id_from_pb),
+            fence: stored.fence,
             ..ReplicaLogState::default()
         };
         let (state, durable_sequence, faults) = (state.into(), Arc::default(), Failpoints::none());
@@ -176,9 +182,26 @@ impl ReplicaLog {
         receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 
-    /// Updates the commit index in memory. It is persisted with the replica's next write.
+    /// Updates the commit index in memory. It is persisted with the replica's next write, or by
+    /// [`Self::persist_committed_after`].
     pub fn save_committed(&self, committed: Option<LogId>) {
-        self.state.lock().committed = committed;
+        let mut state = self.state.lock();
+        state.is_commit_unsaved |= state.committed != committed;
+        state.committed = committed;
+    }
+
+    /// Returns once the commit index has been queued for the disk. Queues it itself if no other write does so
+    /// for the time `idle`.
+    pub async fn persist_committed_after(&self, idle: std::time::Duration) {
+        let unsaved_at = |state: &ReplicaLogState| state.is_commit_unsaved.then_some(state.op_sequence);
+        loop {
+            let Some(sequence) = unsaved_at(&self.state.lock()) else { return };
+            tokio::time::sleep(idle).await;
+            let mut state = self.state.lock();
+            if state.op_sequence == sequence {
+                self.submit(&mut state, Vec::new(), Completion::None);
+            }
+        }
     }
 
     /// Appends `entries`, which are readable immediately. Completes `done` once they are durable.
@@ -213,10 +236,32 @@ impl ReplicaLog {
         for (entry, bytes, sst_bytes) in cached {
             state.ssts.extend((sst_bytes > 0).then_some((entry.log_id.index, sst_bytes as u64)));
             state.last = Some(entry.log_id);
+            state.recent_bytes += bytes as u64;
             state.entry_cache.push(entry, bytes, op_sequence);
         }
         self.submit(&mut state, ops, done);
-        state.entry_cache.evict(self.entry_cache_bytes_max, self.durable_sequence.load(Ordering::Acquire));
+        state.entry_cache.evict(self.entry_cache_limit(), self.durable_sequence.load(Ordering::Acquire));
+    }
+
+    /// Returns the fence of the latest forced membership. It is all zeros if there was none.
+    pub fn fence(&self) -> RecoveryFence {
+        self.state.lock().fence.unwrap_or_default()
+    }
+
+    /// Appends `entries`, and saves `vote` and `fence` in the same atomic write. Raft must not be running.
+    pub async fn append_forced(
+        &self,
+        entries: Vec<Entry>,
+        vote: Vote,
+        fence: RecoveryFence,
+    ) -> io::Result<()> {
+        {
+            let mut state = self.state.lock();
+            (state.vote, state.fence) = (Some(vote), Some(fence));
+        }
+        let (done, receiver) = tokio::sync::oneshot::channel();
+        self.append(entries, Completion::Signal(done));
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 
     /// Waits until the appended entry at `index` is durable. An empty write serves as a barrier in the queue.
@@ -280,6 +325,7 @@ impl ReplicaLog {
     /// lock.
     fn submit(&self, state: &mut ReplicaLogState, mut ops: Vec<WriteOp>, done: Completion) {
         state.op_sequence += 1;
+        state.is_commit_unsaved = false;
         ops.push(state.to_write_op(self.id));
         self.writer.submit(LogOp {
             writes: ops,
@@ -373,6 +419,11 @@ impl ReplicaLog {
         self.state.lock().appended_bytes
     }
 
+    /// Returns the bytes appended since the previous call.
+    pub fn take_recent_bytes(&self) -> u64 {
+        std::mem::take(&mut self.state.lock().recent_bytes)
+    }
+
     /// Starts a new snapshot interval.
     pub fn reset_appended_bytes(&self) {
         let mut state = self.state.lock();
@@ -395,6 +446,11 @@ impl ReplicaLog {
         self.bytes_after(0) + sst_bytes
     }
 
+    /// Returns the lower of this replica's and the node's limit on the entry cache.
+    fn entry_cache_limit(&self) -> usize {
+        self.entry_cache_bytes_max.min(self.writer.entry_cache_bytes_max())
+    }
+
     /// Returns the index up to which to purge so that at most `count` entries and about `bytes` remain.
     /// Returns `None` if the whole log is within those limits.
     pub fn purge_limit(&self, count: u64, bytes: usize) -> Option<u64> {
@@ -403,7 +459,7 @@ impl ReplicaLog {
         // Only cached entries have a known size, so a byte limit as large as the cache would never apply.
         state
             .entry_cache
-            .suffix_start(bytes.min(self.entry_cache_bytes_max / 2))
+            .suffix_start(bytes.min(self.entry_cache_limit() / 2))
             .unwrap_or(0)
             .max(by_count)
             .checked_sub(1)
@@ -418,6 +474,7 @@ impl ReplicaLogState {
             committed: self.committed.as_ref().map(convert::log_id_to_pb),
             purged: self.purged.as_ref().map(convert::log_id_to_pb),
             last: self.last.as_ref().map(convert::log_id_to_pb),
+            fence: self.fence,
         };
         let value = encode_record(&key, &state);
         WriteOp::Put { key: key.into(), value }

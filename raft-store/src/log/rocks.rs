@@ -3,24 +3,28 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotilla_types::WriteBatch;
+use flotilla_types::{WriteBatch, WriteOp};
+use parking_lot::Mutex;
 use rocksdb::{
     DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions, WriteOptions,
 };
 
 use super::engine::{LogEngine, ScanVisitor};
 use super::keys::LogKey;
+use super::removal::RemovalCheck;
 use super::sideload::{SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal_corruption;
+use crate::files::{FileSystem, OpenMode, OsFileSystem};
+use crate::open_files::OpenFilesShare;
 use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
 
-/// The mean memtable size. It is small because RocksDB recycles a WAL file only after a memtable switch, and
-/// an fsync is twice as fast when overwriting a recycled file as when growing a new one.
+/// The mean memtable size, if the memory budget allows it. It is small because RocksDB recycles a WAL file
+/// only after a memtable switch, and an fsync is twice as fast when overwriting a recycled file as when
+/// growing a new one.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// The maximum random deviation of a node's memtable size from the mean.
-const WRITE_BUFFER_JITTER_BYTES: u64 = 4 * 1024 * 1024;
 /// A memtable grows in arena blocks, so its effective size is a multiple of this. RocksDB's default of 1 MiB
 /// left only eight distinct sizes, so in a third of all three-node clusters two nodes flushed at the same
 /// time.
@@ -36,26 +40,45 @@ const WRITE_BUFFERS_TO_MERGE: i32 = 4;
 const L0_COMPACTION_TRIGGER: i32 = 8;
 /// Large enough that the size of L0 alone never triggers a compaction.
 const LEVEL_BASE_BYTES: u64 = 8 * 1024 * 1024 * 1024;
+/// A log directory smaller than this is compacted only on request.
+const COMPACTION_DIR_BYTES_MIN: u64 = 8 * 1024 * 1024;
+/// The most that a requested flush is assumed to write. It follows a purge, which leaves few entries.
+const PURGED_FLUSH_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// A node's log database.
 pub(crate) struct RocksLog {
     /// Declared before `db` so that it is dropped while the database's file lock is still held.
     ssts: SideloadedSsts,
     db: DB,
+    removal: Mutex<RemovalCheck>,
     fsync: bool,
+    /// Held during a write, which may switch to a recycled WAL file.
+    writing: Mutex<()>,
+    /// Whether entries may have been purged since the last [`LogEngine::compact`].
+    has_purged: AtomicBool,
+    _open_files: OpenFilesShare,
 }
 
 impl RocksLog {
     /// Opens or creates the log database in `dir`. Without `fsync`, a power loss can lose acknowledged
-    /// writes.
-    pub fn open(dir: &Path, fsync: bool, sideload_dir: &SideloadDir) -> io::Result<Self> {
+    /// writes. All memtables together take at most about `memtable_bytes`.
+    pub fn open(
+        dir: &Path,
+        fsync: bool,
+        sideload_dir: &SideloadDir,
+        memtable_bytes: usize,
+        open_files: OpenFilesShare,
+    ) -> io::Result<Self> {
+        OsFileSystem.create_private_dir(dir)?;
         // Without fsync, pages may reach the disk in any order, so a hole in the WAL does not prove
         // corruption.
         if fsync {
             wal_corruption::check(dir)?;
         }
-        let db = open_with_retry(|| DB::open(&options(jittered_write_buffer_bytes()), dir))
-            .map_err(rocks_error_to_io)?;
+        let mean = (memtable_bytes / WRITE_BUFFERS_MAX as usize).clamp(ARENA_BLOCK_BYTES, WRITE_BUFFER_BYTES);
+        let mut options = options(jittered_write_buffer_bytes(mean));
+        open_files.apply(&mut options);
+        let db = open_with_retry(|| DB::open(&options, dir)).map_err(rocks_error_to_io)?;
         let has_entry = |sst_key: &[u8]| match LogKey::decode(sst_key) {
             Some(LogKey::Sst(replica, index, _)) => {
                 let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_error_to_io)?;
@@ -64,15 +87,42 @@ impl RocksLog {
             _ => Ok(false),
         };
         let ssts = SideloadedSsts::open(dir, fsync, sideload_dir, has_entry)?;
-        Ok(Self { ssts, db, fsync })
+        let removal = Mutex::new(RemovalCheck::new(dir)?);
+        let (writing, has_purged) = (Mutex::default(), AtomicBool::new(true));
+        Ok(Self { ssts, db, removal, fsync, writing, has_purged, _open_files: open_files })
+    }
+
+    fn property(&self, name: &str) -> u64 {
+        self.db.property_int_value(name).ok().flatten().unwrap_or(0)
+    }
+
+    /// Empties the flushed WAL files that RocksDB keeps for recycling. It has no way to drop them, and
+    /// expects them to exist, but it never reads them.
+    fn truncate_recycled_wals(&self) -> io::Result<()> {
+        let oldest_needed = self.property("rocksdb.min-log-number-to-keep");
+        for entry in OsFileSystem.list(self.db.path())? {
+            let path = self.db.path().join(entry.name);
+            if entry.bytes == 0 || wal_corruption::wal_number(&path).is_none_or(|wal| wal >= oldest_needed) {
+                continue;
+            }
+            // Recycling renames the file. Only a write, a flush, or the recovery from an error does that.
+            let _writing = self.writing.lock();
+            if self.property("rocksdb.background-errors") > 0 {
+                break;
+            }
+            match OsFileSystem.open(&path, OpenMode::Update) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => file?.set_len(0)?,
+            }
+        }
+        Ok(())
     }
 }
 
-/// Returns a random memtable size. The replicas of a group write the same entries, so with equal sizes they
-/// would all flush at once, which slows a whole quorum and raises commit latency.
-fn jittered_write_buffer_bytes() -> usize {
-    let random = RandomState::new().hash_one(()) % (2 * WRITE_BUFFER_JITTER_BYTES);
-    WRITE_BUFFER_BYTES - WRITE_BUFFER_JITTER_BYTES as usize + random as usize
+/// Returns a random memtable size within a quarter of `mean`. The replicas of a group write the same entries,
+/// so with equal sizes they would all flush at once, which slows a whole quorum and raises commit latency.
+fn jittered_write_buffer_bytes(mean: usize) -> usize {
+    mean - mean / 4 + RandomState::new().hash_one(()) as usize % (mean / 2)
 }
 
 fn options(write_buffer_bytes: usize) -> Options {
@@ -106,6 +156,8 @@ impl LogEngine for RocksLog {
     fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_upper_bound(end);
+        // Entries are scanned once, and a cached block would hide a corrupt one from the scrub.
+        bounds.fill_cache(false);
         for pair in self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds) {
             let (key, value) = pair.map_err(rocks_error_to_io)?;
             if !visit(&key, &value)? {
@@ -116,16 +168,38 @@ impl LogEngine for RocksLog {
     }
 
     fn write(&self, mut batch: WriteBatch) -> io::Result<()> {
+        let purges = batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. }));
         let obsolete = self.ssts.write_from_batch(&mut batch)?;
         let mut options = WriteOptions::default();
         options.set_sync(self.fsync);
+        let writing = self.writing.lock();
         self.db.write_opt(to_rocks_batch(&batch), &options).map_err(rocks_error_to_io)?;
+        drop(writing);
+        self.has_purged.fetch_or(purges, Ordering::Relaxed);
+        self.removal.lock().check()?;
         self.ssts.remove(obsolete);
         Ok(())
     }
 
     fn size_bytes(&self) -> u64 {
         crate::rocks::size_bytes(&self.db) + self.ssts.bytes()
+    }
+
+    fn compact(&self, force: bool, has_room: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        let has_purged = self.has_purged.swap(false, Ordering::Relaxed);
+        if !force && (!has_purged || OsFileSystem.tree_bytes(self.db.path()) < COMPACTION_DIR_BYTES_MIN) {
+            return Ok(());
+        }
+        self.truncate_recycled_wals()?;
+        // A flush that fails makes all later writes fail.
+        if !has_room(self.property("rocksdb.cur-size-all-mem-tables").min(PURGED_FLUSH_BYTES_MAX)) {
+            self.has_purged.store(true, Ordering::Relaxed);
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.db.flush().map_err(rocks_error_to_io)?;
+        self.truncate_recycled_wals()?;
+        self.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &crate::rocks::full_compaction_options());
+        Ok(())
     }
 }
 

@@ -145,7 +145,9 @@ impl SideloadedSsts {
         let mut bytes = BTreeMap::new();
         for file in fs::read_dir(&dir)? {
             let file = file?;
-            match key_from_file_name(&file.file_name().to_string_lossy()) {
+            let name = file.file_name().to_string_lossy().into_owned();
+            match key_from_file_name(&name) {
+                None if name != TEMP_FILE_NAME && !name.starts_with(STAGED_PREFIX) => {}
                 Some(key) if has_entry(&key)? => drop(bytes.insert(key, file.metadata()?.len())),
                 _ => fs::remove_file(file.path())?,
             }

@@ -50,7 +50,7 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the log number in a WAL file's name, or `None` if `path` is not a WAL file.
-fn wal_number(path: &Path) -> Option<u64> {
+pub(super) fn wal_number(path: &Path) -> Option<u64> {
     path.file_name().and_then(OsStr::to_str)?.strip_suffix(".log")?.parse().ok()
 }
 

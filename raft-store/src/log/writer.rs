@@ -38,7 +38,7 @@ use crate::raft_types::C;
 
 /// A batch takes no more operations once it has reached this size.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Leaders refuse new proposals while the queue holds more than this.
+/// Leaders refuse new proposals while the queue holds more than this, unless the node sets a lower limit.
 const QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// How the Raft log writer runs.
@@ -95,12 +95,17 @@ impl LogOp {
 pub(crate) struct LogWriter {
     shared: Arc<WriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    queue_bytes_max: AtomicUsize,
+    /// The node's limit on each replica's entry cache. It changes with the number of replicas.
+    entry_cache_bytes_max: AtomicUsize,
 }
 
 struct WriterShared {
     queue: Mutex<OpQueue>,
     /// The total size of the operations in `queue`.
     queued_bytes: AtomicUsize,
+    /// Incremented before and after each batch is written, so it is odd while a write is in flight.
+    write_steps: Arc<AtomicU64>,
     /// Wakes the writer in thread mode. `wake_task` does the same in task mode.
     wake_thread: Condvar,
     wake_task: Notify,
@@ -149,6 +154,7 @@ impl LogWriter {
         let shared = Arc::new(WriterShared {
             queue: Mutex::default(),
             queued_bytes: AtomicUsize::new(0),
+            write_steps: Arc::default(),
             wake_thread: Condvar::new(),
             wake_task: Notify::new(),
             batch_writer,
@@ -168,7 +174,19 @@ impl LogWriter {
                 None
             }
         };
-        Ok(Self { shared, thread: Mutex::new(thread) })
+        let (queue_bytes_max, entry_cache_bytes_max) = (QUEUE_BYTES_MAX.into(), usize::MAX.into());
+        Ok(Self { shared, thread: Mutex::new(thread), queue_bytes_max, entry_cache_bytes_max })
+    }
+
+    /// See [`crate::Store::set_log_memory_limits`].
+    pub fn set_memory_limits(&self, queue_bytes: usize, entry_cache_bytes: usize) {
+        self.queue_bytes_max.store(queue_bytes, Ordering::Relaxed);
+        self.entry_cache_bytes_max.store(entry_cache_bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the node's limit on each replica's entry cache.
+    pub fn entry_cache_bytes_max(&self) -> usize {
+        self.entry_cache_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Queues an operation. If the writer is closed, completes the operation with an error instead.
@@ -200,9 +218,15 @@ impl LogWriter {
         receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 
-    /// Returns whether the queue exceeds [`QUEUE_BYTES_MAX`], so that leaders must refuse proposals.
+    /// Returns whether the queue exceeds its limit, so that leaders must refuse proposals.
     pub fn is_full(&self) -> bool {
-        self.shared.queued_bytes.load(Ordering::Relaxed) > QUEUE_BYTES_MAX
+        self.shared.queued_bytes.load(Ordering::Relaxed) > self.queue_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// See [`crate::Store::log_write_in_flight`].
+    pub fn write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
+        let steps = self.shared.write_steps.clone();
+        move || Some(steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
     }
 
     /// Returns whether a write has failed, after which all writes fail.
@@ -320,7 +344,9 @@ impl WriterShared {
     }
 
     fn write_batch(&self, batch_writer: &mut BatchWriter, ops: Vec<LogOp>) {
+        self.write_steps.fetch_add(1, Ordering::Relaxed);
         batch_writer.write(ops);
+        self.write_steps.fetch_add(1, Ordering::Relaxed);
         let Some((_, reason)) = &batch_writer.poison else { return };
         self.poisoned.send_if_modified(|current| {
             let is_first = current.is_none();

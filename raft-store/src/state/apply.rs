@@ -1,17 +1,24 @@
 //! Applies committed entries in batches. Each batch becomes one engine write and one new version of the state
 //! machine, which readers see together.
+//!
+//! Apply must not stall the async worker threads, which also send the heartbeats of all groups. A batch with
+//! few bytes starts *inline*, on the worker thread, because most such batches are cheap. If it turns out to
+//! be expensive ([`super::meter`]), the attempt is dropped and the batch starts again off that thread.
+//! Dropping it is safe: until its end, a batch changes only a clone of the state machine and a write buffer.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{EngineError, StateMachine, Txn, Wire};
-use openraft::storage::{ApplyResponder, EntryResponder};
+use openraft::storage::EntryResponder;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::engine::closed_error;
+use super::meter::MeteredReader;
 use super::view::{AppliedPosition, AppliedView, Replica, STATE_MACHINE_KEYS, StateMachineReader};
 use crate::blocking::blocking;
 use crate::invariants;
@@ -28,6 +35,12 @@ const INLINE_BYTES_MAX: usize = 256 * 1024;
 /// A batch with a command larger than this is never applied inline. Such a command may write many keys or
 /// large values, and reads the old value of each.
 const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
+/// After a small batch has turned out to be expensive, no batch starts inline for this long. Each failed
+/// attempt may read one large value on the worker thread.
+const INLINE_PAUSE: Duration = Duration::from_secs(1);
+/// A batch is written once its work has reached this many bytes, and its remaining entries form another. That
+/// bounds the write buffer, which holds every value that the batch has changed.
+const BATCH_WORK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The estimated writes per command, used to preallocate: the client's key, its session, and occasionally one
 /// more.
 const WRITES_PER_COMMAND: usize = 3;
@@ -67,8 +80,8 @@ impl ApplyBatch {
         self.entries.last().filter(|_| self.ends_with_sst).map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Returns whether the batch is cheap enough to apply on an async worker thread.
-    pub fn is_small(&self) -> bool {
+    /// Returns whether the batch may be cheap enough to apply on an async worker thread.
+    fn is_small(&self) -> bool {
         // Ingesting an SST involves file I/O.
         self.bytes <= INLINE_BYTES_MAX && !self.ends_with_sst && !self.has_large_command
     }
@@ -80,42 +93,63 @@ fn has_large_command(batch: &Bytes) -> bool {
         && pb::CommandBatch::decode(batch.clone()).is_ok_and(|decoded| decoded.commands.iter().any(is_large))
 }
 
-type PendingResponses = Vec<(ApplyResponder<C>, Responses)>;
-
 impl<M: StateMachine> Replica<M> {
     /// Applies a batch and sends the responses to its proposers.
     ///
     /// # Errors
-    /// Fails if the engine fails, an entry is out of order or does not decode, the state machine fails or
-    /// panics, or the replica is closed. The new state is not published then, and the replica must stop.
+    /// Fails if the engine fails, an entry is out of order or does not decode, the state machine fails,
+    /// or the replica is closed. The new state is not published then, and the replica must stop.
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
-        // An uncaught panic in openraft's task would leave a replica that still claims to be the leader but
-        // fails every write.
-        let applied = catch_unwind(AssertUnwindSafe(|| self.apply_batch(pending)));
-        let replies = applied.unwrap_or_else(|panic| Err(panic_to_error(&*panic)));
-        let replies = replies.inspect_err(|error| self.fail(error))?;
-        for (responder, responses) in replies {
-            responder.send(responses);
+        let (is_small, mut entries) = (pending.is_small(), pending.entries);
+        if is_small && self.expensive_apply_at.lock().is_none_or(|at| at.elapsed() >= INLINE_PAUSE) {
+            self.apply_some(&mut entries, is_small, true)?;
+        }
+        while !entries.is_empty() {
+            blocking(|| self.apply_some(&mut entries, is_small, false))?;
         }
         Ok(())
     }
 
-    fn apply_batch(&self, pending: ApplyBatch) -> Result<PendingResponses, EngineError> {
+    /// Applies and removes the first of `entries`: at least one, unless an inline attempt is interrupted.
+    fn apply_some(
+        &self,
+        entries: &mut Vec<EntryResponder<C>>,
+        is_small: bool,
+        is_inline: bool,
+    ) -> Result<(), EngineError> {
+        let responses =
+            self.apply_batch(entries, is_small, is_inline).inspect_err(|error| self.fail(error))?;
+        for ((_, responder), responses) in entries.drain(..responses.len()).zip(responses) {
+            if let Some(responder) = responder {
+                responder.send(responses);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the responses of the entries that were applied.
+    fn apply_batch(
+        &self,
+        entries: &[EntryResponder<C>],
+        is_small: bool,
+        is_inline: bool,
+    ) -> Result<Vec<Responses>, EngineError> {
         let before = self.view.read().clone();
         let mut machine = M::clone(&before.machine);
         let applied_before = before.applied.last;
         let mut applied = before.applied;
-        let mut replies = PendingResponses::with_capacity(pending.entries.len());
+        let mut replies = Vec::with_capacity(entries.len());
         let reader = StateMachineReader(before.db.engine.latest_reader());
-        let mut txn = Txn::new(&reader);
+        let meter = MeteredReader::new(&reader, is_inline);
+        let mut txn = Txn::new(&meter);
         let mut sst = None;
-        for (entry, responder) in pending.entries {
+        for (entry, _) in entries.iter().take_while(|_| meter.bytes() < BATCH_WORK_BYTES_MAX) {
             if !self.allows_gaps {
                 check_order(&applied, entry.log_id.index)?;
                 debug_assert_eq!(invariants::entries_follow(applied.last, [entry.log_id]), Ok(()));
             }
             debug_assert!(sst.is_none(), "an entry with an SST must end its apply batch");
-            let responses = match entry.payload {
+            let responses = match entry.payload.clone() {
                 Payload::Blank => Responses::default(),
                 Payload::Membership(members) => {
                     applied.membership = StoredMembership::new(Some(entry.log_id), members);
@@ -125,16 +159,22 @@ impl<M: StateMachine> Replica<M> {
                     if !entry_sst.is_empty() {
                         txn.offer_sideloaded();
                     }
-                    let responses = apply_commands(&mut machine, &mut txn, batch)?;
+                    let responses = apply_commands(&mut machine, &mut txn, &meter, batch);
+                    if is_small && meter.is_expensive() {
+                        *self.expensive_apply_at.lock() = Some(Instant::now());
+                    }
+                    if meter.is_interrupted() {
+                        return Ok(Vec::new());
+                    }
                     if let Some(prefix) = txn.accepted_sideload_prefix() {
                         let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
                         sst = Some((entry_sst, prefix.clone(), LogKey::Sst(self.id, index, term).encode()));
                     }
-                    responses
+                    responses?
                 }
             };
             applied.last = Some(entry.log_id);
-            replies.extend(responder.map(|responder| (responder, responses)));
+            replies.push(responses);
         }
         machine.finish_batch(&mut txn);
         let mut batch = txn.into_batch();
@@ -184,18 +224,23 @@ fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError>
 fn apply_commands<M: StateMachine>(
     machine: &mut M,
     txn: &mut Txn<'_>,
+    meter: &MeteredReader<'_>,
     batch: Bytes,
 ) -> Result<Responses, EngineError> {
     let failed = |error| EngineError::new("decode a log entry", error);
     let batch = pb::CommandBatch::decode(batch).map_err(failed)?;
+    txn.begin_entry();
     txn.reserve(WRITES_PER_COMMAND * batch.commands.len());
     let mut responses = Vec::with_capacity(batch.commands.len());
     for command in batch.commands {
         let command = decode_strict(command)?;
+        let charged = txn.entry_bytes();
         responses.push(match M::may_block(&command) {
-            true => blocking(|| machine.apply(txn, command))?,
+            true => meter.run_blocking(|| machine.apply(txn, command))?,
             false => machine.apply(txn, command)?,
         });
+        // The meter does not see the values that a command finds in the write buffer.
+        meter.add(txn.entry_bytes() - charged)?;
     }
     Ok(Responses::new(responses))
 }
@@ -210,7 +255,7 @@ fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
     let command = T::decode_from(stored)?;
     match command.bytes_len() == len {
         true => Ok(command),
-        false => Err(EngineError::corrupt(UNKNOWN_COMMAND_ERROR)),
+        false => Err(EngineError::new("apply a log entry", UNKNOWN_COMMAND_ERROR)),
     }
 }
 
@@ -229,12 +274,6 @@ fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
     }
 }
 
-fn panic_to_error(panic: &(dyn std::any::Any + Send)) -> EngineError {
-    let message = panic.downcast_ref::<&str>().copied().map(str::to_owned);
-    let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
-    EngineError::corrupt(format!("apply panicked: {}", message.unwrap_or_default()))
-}
-
 #[cfg(test)]
 mod tests {
     use flotilla_types::engine::MemEngine;
@@ -245,7 +284,8 @@ mod tests {
     fn apply(command: Bytes) -> Result<u64, EngineError> {
         let (mut machine, reader) = (TestKv::default(), MemEngine::default().view());
         let batch = pb::CommandBatch { commands: vec![command] };
-        apply_commands(&mut machine, &mut Txn::new(&reader), batch.encode_to_vec().into())?;
+        let meter = MeteredReader::new(&reader, false);
+        apply_commands(&mut machine, &mut Txn::new(&meter), &meter, batch.encode_to_vec().into())?;
         Ok(machine.applied())
     }
 
@@ -263,10 +303,8 @@ mod tests {
         nested.extend([0x7a, 1, 9]);
         for newer in [newer, nested] {
             let error = apply(newer.clone().into()).expect_err("apply rejects unknown fields");
-            assert!(
-                error.context.contains("software is older") && crate::error::is_corrupt(&error),
-                "{error}"
-            );
+            let failure = crate::state::view::StorageFailure::from_error(&error);
+            assert!(failure.needs_upgrade() && !failure.corrupt, "{failure:?}");
             // A node that receives this command from a client proposes only the fields that it knows.
             let proposed = Command::decode_from(newer.into()).expect("decoding skips unknown fields");
             assert_eq!(proposed, known);

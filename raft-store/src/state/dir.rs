@@ -135,11 +135,12 @@ impl ReplicaDir {
         // rename durable before deleting the old database, or a power loss could restore a `CURRENT` that
         // points to it.
         files.sync_dir(&path).map_err(failed("sync"))?;
+        // Check before cleaning up, because another database may then be the only copy of the data.
+        if let Some(number) = current.filter(|number| !files.is_dir(&dir.db_path(*number))) {
+            return Err(StoreError::corrupt(path.display(), format!("db-{number} is missing")));
+        }
         dir.remove_leftovers().map_err(failed("clean"))?;
         let db = match current {
-            Some(number) if !files.is_dir(&dir.db_path(number)) => {
-                return Err(StoreError::corrupt(path.display(), format!("db-{number} is missing")));
-            }
             Some(number) => dir.open_db(number)?,
             None => {
                 let db = dir.open_db(1)?;
@@ -221,7 +222,8 @@ impl ReplicaDir {
         let live = format!("db-{}", self.current.load(Ordering::Acquire));
         for entry in self.files().list(&self.path)? {
             let name = entry.name;
-            if name.starts_with(TEMP_PREFIX) || (name.starts_with("db-") && name != live) {
+            let is_database = name.strip_prefix("db-").is_some_and(|number| number.parse::<u64>().is_ok());
+            if name.starts_with(TEMP_PREFIX) || (is_database && name != live) {
                 self.files().remove_dir_all(&self.path.join(name))?;
             }
         }

@@ -5,6 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use flotilla_types::engine::{KvPair, KvPairs};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
+use futures::future::BoxFuture;
 use prost::Message;
 
 /// A replica's data database.
@@ -97,6 +98,12 @@ pub trait EngineHints: Engine {
 
     /// Compacts fully deleted `ranges` in the background if that frees enough space, then calls `on_freed`.
     fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _on_freed: Box<dyn Fn() + Send>) {}
+
+    /// Compacts a bounded part of the database in the background, beginning at key `start`. Resolves to the
+    /// key at which to continue, or to `None` at the end. Closing the database makes it fail.
+    fn compact_slice(&self, _start: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, EngineError>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
 }
 
 /// The default SST encoding, for engines without a file format of their own: a protobuf list of pairs.

@@ -1,5 +1,6 @@
-//! Manual compactions, for two cases in which RocksDB would never start one.
+//! Manual compactions, for three cases in which RocksDB would never start one.
 //!
+//! - Deleted keys anywhere in an idle database, which `group::disk_space` has compacted slice by slice.
 //! - Deleted ranges. An idle node runs no compactions, so it would never reclaim their space. Of a large
 //!   range, only the SSTs at its edges are left by then (see [`super::delete_files_in_range`]).
 //! - Many small SSTs in the last level, where ingestion puts them. Each costs a file descriptor, and a hard
@@ -16,12 +17,17 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_types::EngineError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, Range};
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::oneshot;
 
 use super::shared_resources::SharedResources;
+use crate::rocks::full_compaction_options;
 
+/// A slice covers about this much of the last level.
+pub(crate) const SLICE_BYTES: u64 = 256 * 1024 * 1024;
 /// Deleted ranges accumulate until compacting them would reclaim at least this much.
 const RECLAIMABLE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The number of ingested SSTs after which a check for small SSTs is due.
@@ -46,6 +52,8 @@ const SMALL_SST_BYTES: usize = 16 * 1024 * 1024;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Ranges = Vec<(Bytes, Bytes)>;
+/// The start of the next slice, if there is one.
+type SliceResult = Result<Option<Bytes>, EngineError>;
 
 /// Runs the manual compactions of one database, on a thread that exists only while there is work.
 pub(crate) struct ManualCompactor {
@@ -69,6 +77,8 @@ struct PendingWork {
     /// The size of the SSTs already dropped from `ranges`. It counts as reclaimable, because the current
     /// snapshot may still link those files until `on_freed` causes a new one.
     deleted_sst_bytes: u64,
+    /// The start of a slice to compact, and the recipient of the next slice's start.
+    slice: Option<(Bytes, oneshot::Sender<SliceResult>)>,
     /// Called after each round of compactions. Set by the first range GC pass.
     on_freed: Option<Box<dyn Fn() + Send>>,
     /// Whether the thread is running and will check for work again before it exits.
@@ -110,6 +120,16 @@ impl ManualCompactor {
         }
     }
 
+    /// Starts the compaction of the slice that begins at `start`. The channel receives the start of the next
+    /// slice, if there is one.
+    pub fn add_slice(self: &Arc<Self>, start: Bytes) -> oneshot::Receiver<SliceResult> {
+        let (sender, receiver) = oneshot::channel();
+        let mut work = self.work.lock();
+        work.slice = Some((start, sender));
+        self.start(work);
+        receiver
+    }
+
     fn start(self: &Arc<Self>, mut work: MutexGuard<'_, PendingWork>) {
         self.changed.notify_all();
         if work.running || self.is_closing() {
@@ -123,6 +143,7 @@ impl ManualCompactor {
         match std::thread::Builder::new().name("flotilla-compact".to_owned()).spawn(run) {
             Ok(thread) => (work.running, work.thread) = (true, Some(thread)),
             Err(error) => {
+                work.slice = None;
                 tracing::warn!(
                     %error,
                     "cannot start the manual compaction thread; the next range GC will retry"
@@ -134,6 +155,14 @@ impl ManualCompactor {
     fn run(&self) {
         while let Some((ranges, small_runs)) = self.next_ranges() {
             let Some(guard) = self.acquire_compaction_lock() else { return };
+            let slice = self.work.lock().slice.take();
+            if let Some((start, done)) = slice {
+                // The caller may have been cancelled.
+                let _ = done.send(self.compact_slice(&start));
+            }
+            if ranges.is_empty() && small_runs.is_empty() {
+                continue;
+            }
             let ranges = ranges.iter().map(|range| (range, BottommostLevelCompaction::Skip));
             let small_runs = small_runs.iter().map(|range| (range, BottommostLevelCompaction::Force));
             for ((start, end), bottommost) in ranges.chain(small_runs) {
@@ -150,6 +179,23 @@ impl ManualCompactor {
                 on_freed();
             }
         }
+    }
+
+    fn compact_slice(&self, start: &[u8]) -> SliceResult {
+        let files = || self.db.live_files().unwrap_or_default();
+        let names = || files().into_iter().map(|file| file.name).collect::<Vec<_>>();
+        let errors = || self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
+        let (names_before, errors_before) = (names(), errors());
+        let end = slice_end(files(), start, SLICE_BYTES);
+        self.db.compact_range_opt(Some(start), end.as_ref(), &full_compaction_options());
+        // The call reports no errors. After an earlier one, RocksDB may also skip the compaction.
+        let was_skipped = errors_before > 0 && !names_before.is_empty() && names() == names_before;
+        if errors() > errors_before || was_skipped || self.is_closing() {
+            let cause = format!("it failed or was cancelled; see {}/LOG", self.db.path().display());
+            return Err(EngineError::new("run a compaction", cause));
+        }
+        // The end is inclusive.
+        Ok(end.map(|end| [&end[..], &[0]].concat().into()))
     }
 
     /// Returns the next ranges to compact: the deleted ranges, and the runs of small SSTs. May first wait for
@@ -172,7 +218,7 @@ impl ManualCompactor {
                 work.deleted_sst_bytes = 0;
                 return Some((std::mem::take(&mut work.ranges), small_runs));
             }
-            if !small_runs.is_empty() {
+            if !small_runs.is_empty() || work.slice.is_some() {
                 return Some((Ranges::new(), small_runs));
             }
             if !is_check_due || is_idle {
@@ -231,6 +277,21 @@ fn small_sst_threshold(open_databases: usize) -> usize {
     share.clamp(*SMALL_SST_THRESHOLD_RANGE.start(), *SMALL_SST_THRESHOLD_RANGE.end())
 }
 
+/// Returns the last key of the slice that begins at `start` and covers `bytes` of the last level, or `None`
+/// if that slice reaches the end of the database.
+fn slice_end(mut files: Vec<LiveFile>, start: &[u8], bytes: u64) -> Option<Vec<u8>> {
+    let last = files.iter().map(|file| file.level).max().unwrap_or_default();
+    files.retain(|file| file.level == last && last > 0 && file.end_key.as_deref() >= Some(start));
+    files.sort_unstable_by(|file, other| file.end_key.cmp(&other.end_key));
+    files.pop();
+    let mut covered = 0;
+    let end = files.into_iter().find(|file| {
+        covered += file.size as u64;
+        covered >= bytes
+    });
+    end?.end_key
+}
+
 /// Returns the key range of each run of at least `threshold` adjacent small SSTs in the last level.
 fn small_sst_runs(mut files: Vec<LiveFile>, threshold: usize) -> Ranges {
     let last = files.iter().map(|file| file.level).max().unwrap_or_default();
@@ -279,6 +340,32 @@ mod tests {
         drop(guard);
         let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open again");
         assert_eq!(data.snapshot().scan(b"", b"").count(), 400);
+    }
+
+    #[test]
+    fn slices_cover_the_last_level_and_the_final_one_is_unbounded() {
+        let file = |level, end: u8| rocksdb::LiveFile {
+            column_family_name: String::new(),
+            name: String::new(),
+            size: 10,
+            level,
+            start_key: Some(vec![end]),
+            end_key: Some(vec![end]),
+            num_entries: 1,
+            num_deletions: 0,
+        };
+        let files = vec![
+            file(6, 6),
+            file(0, 9),
+            file(6, 2),
+            file(5, 1),
+            file(6, 1),
+            file(6, 4),
+            file(6, 3),
+            file(6, 5),
+        ];
+        let end = |start: &[u8]| super::slice_end(files.clone(), start, 20);
+        assert_eq!([end(&[]), end(&[2, 0]), end(&[4, 0])], [Some(vec![2]), Some(vec![4]), None]);
     }
 
     #[test]

@@ -46,6 +46,7 @@ pub(crate) mod erased;
 pub(crate) mod export_checkpoint;
 mod ingest_queue;
 pub(crate) mod manual_compaction;
+pub(crate) mod meter;
 pub(crate) mod range_gc;
 pub(crate) mod rocks;
 pub(crate) mod shared_resources;

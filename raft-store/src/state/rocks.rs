@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::engine::{KvPair, KvPairs};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
@@ -25,6 +26,7 @@ use super::view::StorageFailure;
 use super::write_cache::{Generation, WriteCache};
 use crate::blocking::blocking;
 use crate::log::sideload::SideloadDir;
+use crate::open_files::OpenFilesShare;
 use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
 
 /// The write cache limit during a bulk load. Bulk-loaded keys are not overwritten soon, so caching more of
@@ -33,9 +35,6 @@ const BULK_LOAD_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// How often a waiting writer checks whether a write stall has ended.
 const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// RocksDB's `max_open_files` for a checkpoint that is opened read-only.
-const READ_ONLY_OPEN_FILES_MAX: i32 = 256;
 
 /// A replica's data database on RocksDB.
 pub(crate) struct RocksDataEngine {
@@ -48,6 +47,7 @@ pub(crate) struct RocksDataEngine {
     sideload_dir: SideloadDir,
     /// Whether the state machine is bulk loading data that no client can read yet.
     bulk_loading: AtomicBool,
+    _open_files: OpenFilesShare,
 }
 
 /// The database and its buffered writes, shared with the write-back thread.
@@ -68,23 +68,31 @@ impl RocksDataEngine {
         shared: &SharedResources,
         sideload_dir: &SideloadDir,
     ) -> Result<Self, EngineError> {
-        let db = open_with_retry(|| DB::open(&shared.options(), dir));
+        let (mut options, open_files) = (shared.options(), shared.open_files.take());
+        open_files.apply(&mut options);
+        let db = open_with_retry(|| DB::open(&options, dir));
         let db = db.map_err(rocks_error_context("open a data database"))?;
         IngestQueue::remove_leftovers(dir)
             .map_err(|error| EngineError::new("open a data database", error))?;
-        Ok(Self::new(db, shared, sideload_dir.clone(), true))
+        Ok(Self::new(db, shared, sideload_dir.clone(), open_files, true))
     }
 
     pub fn open_read_only(dir: &Path, shared: &SharedResources) -> Result<Self, EngineError> {
-        let mut options = shared.options();
-        // By default RocksDB would open and validate every SST up front.
-        options.set_max_open_files(READ_ONLY_OPEN_FILES_MAX);
+        let (mut options, open_files) = (shared.options(), shared.open_files.take());
+        // With a limit, RocksDB also does not open and validate every SST up front.
+        open_files.apply(&mut options);
         let db = DB::open_for_read_only(&options, dir, false);
         let db = db.map_err(rocks_error_context("open a checkpoint read-only"))?;
-        Ok(Self::new(db, shared, SideloadDir::default(), false))
+        Ok(Self::new(db, shared, SideloadDir::default(), open_files, false))
     }
 
-    fn new(db: DB, shared: &SharedResources, sideload_dir: SideloadDir, is_live: bool) -> Self {
+    fn new(
+        db: DB,
+        shared: &SharedResources,
+        sideload_dir: SideloadDir,
+        open_files: OpenFilesShare,
+        is_live: bool,
+    ) -> Self {
         shared.open_databases.fetch_add(1, Ordering::Relaxed);
         let db = Arc::new(db);
         let compactor = ManualCompactor::new(db.clone(), shared);
@@ -99,6 +107,7 @@ impl RocksDataEngine {
             compactor,
             sideload_dir,
             bulk_loading,
+            _open_files: open_files,
         }
     }
 
@@ -380,6 +389,11 @@ impl EngineHints for RocksDataEngine {
 
     fn compact_deleted(&self, ranges: Vec<(Bytes, Bytes)>, on_freed: Box<dyn Fn() + Send>) {
         self.compactor.add_deleted_ranges(ranges, on_freed);
+    }
+
+    fn compact_slice(&self, start: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, EngineError>> {
+        let compacted = self.compactor.add_slice(start);
+        Box::pin(async move { compacted.await.unwrap_or_else(|_| Err(super::engine::closed_error())) })
     }
 }
 

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use rocksdb::{Cache, WriteBufferManager};
 
 use super::tuning;
+use crate::open_files::OpenFiles;
 
 /// The resources shared by all data databases of a node. Clones refer to the same resources.
 #[derive(Clone)]
@@ -15,6 +16,10 @@ pub(crate) struct SharedResources {
     write_buffer_manager: WriteBufferManager,
     /// The total budget of all write caches.
     write_cache_bytes: usize,
+    /// The size of one memtable.
+    memtable_bytes: usize,
+    /// The budget of open files, which the log database shares too.
+    pub open_files: OpenFiles,
     /// The number of open data databases, which divide the write cache budget equally.
     pub(super) open_databases: Arc<AtomicUsize>,
     /// Held during a manual compaction. The databases share a disk, so only one runs such a compaction at a
@@ -35,11 +40,28 @@ impl SharedResources {
         let write_buffer_manager =
             WriteBufferManager::new_write_buffer_manager(buffer_bytes - write_cache_bytes, false);
         let (open_databases, compaction_lock) = Default::default();
-        Self { block_cache, write_buffer_manager, write_cache_bytes, open_databases, compaction_lock }
+        let memtable_bytes = tuning::WRITE_BUFFER_BYTES.min(buffer_bytes / 2);
+        let open_files = OpenFiles::new(u32::MAX);
+        Self {
+            block_cache,
+            write_buffer_manager,
+            write_cache_bytes,
+            memtable_bytes,
+            open_files,
+            open_databases,
+            compaction_lock,
+        }
+    }
+
+    /// Returns the same resources with a new block cache, which is just large enough for a few index blocks.
+    pub fn with_own_block_cache(&self) -> Self {
+        Self { block_cache: Cache::new_lru_cache(4 * 1024 * 1024), ..self.clone() }
     }
 
     pub(super) fn options(&self) -> rocksdb::Options {
-        tuning::options(&self.block_cache, &self.write_buffer_manager)
+        let mut options = tuning::options(&self.block_cache, &self.write_buffer_manager);
+        options.set_write_buffer_size(self.memtable_bytes);
+        options
     }
 
     /// Returns one database's share of the write cache budget: the size at which it starts a write-back.

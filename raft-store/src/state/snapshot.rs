@@ -1,8 +1,9 @@
 //! Raft snapshots, stored as checkpoints of the data database.
 //!
 //! A snapshot is built or received in a temporary directory, gets a `META` file, and is then renamed to
-//! `snapshot-INDEX-TERM`. Installing one copies it to a new database (hard-linking the SSTs) and switches
-//! `CURRENT` to that copy, so the snapshot itself stays unchanged and can be sent to other members.
+//! `snapshot-INDEX-TERM`, with a further number if it is a rebuild. Installing one copies it to a new
+//! database (hard-linking the SSTs) and switches `CURRENT` to that copy, so the snapshot itself stays
+//! unchanged and can be sent to other members.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -63,7 +64,9 @@ impl StoredSnapshot {
         let mut found: Option<SnapshotHandle> = None;
         let files = dir.disk().files();
         let entries = files.list(dir.path()).map_err(failed)?.into_iter();
-        for entry in entries.filter(|entry| entry.name.starts_with(DIR_PREFIX)) {
+        // An operator's copy, such as `snapshot-5-1.bak`, is not a snapshot.
+        let is_id = |id: &str| id == "empty" || id.split('-').all(|number| number.parse::<u64>().is_ok());
+        for entry in entries.filter(|entry| entry.name.strip_prefix(DIR_PREFIX).is_some_and(is_id)) {
             let path = dir.path().join(entry.name);
             let meta = match read_meta(files, &path) {
                 Ok(meta) => meta,
@@ -85,11 +88,11 @@ impl StoredSnapshot {
 
     /// Turns the complete database in `from` into a snapshot: writes `META`, then durably renames the
     /// directory.
-    fn persist(dir: &ReplicaDir, from: &Path, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
+    fn persist(dir: &ReplicaDir, from: &Path, meta: SnapshotMeta, name: &str) -> io::Result<SnapshotHandle> {
         let encoded = encode_record(META_FILE.as_bytes(), &convert::snapshot_meta_to_pb(&meta));
         let files = dir.disk().files();
         write_durably(files, &from.join(META_FILE), &encoded)?;
-        let path = dir.path().join(Self::dir_name(&meta));
+        let path = dir.path().join(name);
         if files.is_dir(&path) {
             remove_dir_atomically(files, &path)?;
         }
@@ -115,6 +118,22 @@ fn read_meta(files: &dyn FileSystem, path: &Path) -> io::Result<SnapshotMeta> {
 impl<M: StateMachine> Replica<M> {
     /// Builds a snapshot at some applied index between the call and its return. Apply continues meanwhile.
     pub fn build_snapshot(&self) -> io::Result<SnapshotHandle> {
+        self.checkpoint_as_snapshot(false)
+    }
+
+    /// Replaces the current snapshot, if there is one, even if nothing was applied since it was built. The
+    /// new one does not link the SSTs that compactions have deleted. Calls must not overlap.
+    ///
+    /// openraft is not told. It fetches the current snapshot whenever it needs one, and a later one than it
+    /// expects does no harm.
+    pub fn rebuild_snapshot(&self) -> io::Result<()> {
+        if self.snapshot.lock().is_none() {
+            return Ok(());
+        }
+        self.checkpoint_as_snapshot(true).map(drop)
+    }
+
+    fn checkpoint_as_snapshot(&self, is_rebuild: bool) -> io::Result<SnapshotHandle> {
         let freed = *self.space_freed.borrow();
         let db = self.view.read().db.clone();
         let path = self.dir.temp_path();
@@ -124,10 +143,16 @@ impl<M: StateMachine> Replica<M> {
         // Apply runs concurrently, so read the applied position from the checkpoint itself.
         let applied = self.read_applied_position(&path).map_err(crate::error::engine_error_to_io)?;
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
-        if let Some(existing) = self.snapshot_matching(&meta) {
+        let mut name = StoredSnapshot::dir_name(&meta);
+        if is_rebuild {
+            // An earlier snapshot at the same index keeps its directory for as long as it is being sent.
+            let is_unused = |name: &String| !self.dir.disk().files().is_dir(&self.dir.path().join(name));
+            let unused = (1..u32::MAX).map(|number| format!("{name}-{number}")).find(is_unused);
+            name = unused.ok_or(io::ErrorKind::AlreadyExists)?;
+        } else if let Some(existing) = self.snapshot_matching(&meta) {
             return Ok(existing);
         }
-        let snapshot = StoredSnapshot::persist(&self.dir, &path, meta)?;
+        let snapshot = StoredSnapshot::persist(&self.dir, &path, meta, &name)?;
         temp_dir.keep();
         self.faults.hit(probe::SNAPSHOT_BUILT);
         let snapshot = self.set_current_snapshot(snapshot);
@@ -256,7 +281,7 @@ impl<M: StateMachine> Replica<M> {
             true => data.path().to_owned(),
             false => self.copy_to_temp(data.path())?,
         };
-        StoredSnapshot::persist(&self.dir, &from, meta.clone())
+        StoredSnapshot::persist(&self.dir, &from, meta.clone(), &StoredSnapshot::dir_name(meta))
     }
 
     fn copy_to_temp(&self, from: &Path) -> io::Result<PathBuf> {

@@ -51,12 +51,12 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             if let Some(index) = batch.sst_index() {
                 self.log.wait_durable(index).await?;
             }
-            let replica = &self.replica;
-            let applied = match batch.is_small() {
-                true => replica.apply(batch),
-                false => blocking(|| replica.apply(batch)),
-            };
-            applied.map_err(engine_error_to_io)?;
+            let is_full = batch.is_full();
+            self.replica.apply(batch).map_err(engine_error_to_io)?;
+            // While a replica catches up, the next batch is always ready.
+            if is_full {
+                tokio::task::yield_now().await;
+            }
         }
     }
 

@@ -8,7 +8,8 @@ use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBuf
 
 use crate::rocks::common_options;
 
-const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
+/// The size of a memtable, if the node's budget allows it.
+pub(super) const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 /// RocksDB stops writes when this many memtables are full. With four or more it would first throttle writes,
 /// to 16 MB/s and then progressively less, which costs more time than waiting for the flush that ends a stop.
 const WRITE_BUFFERS_MAX: i32 = 3;
@@ -63,7 +64,6 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     let mut options = common_options();
     options.set_block_based_table_factory(&block_based);
     options.set_write_buffer_manager(buffers);
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
     options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER);

@@ -109,13 +109,18 @@ const PREPARE_ATTEMPTS_MAX: usize = 3;
 #[derive(Clone, Debug)]
 pub(crate) struct StorageFailure {
     pub reason: String,
-    /// Whether reopening the same files would not help: the data is corrupt, or an entry cannot be applied.
+    /// Whether the stored data is corrupt, so that reopening the same files would not help.
     pub corrupt: bool,
 }
 
 impl StorageFailure {
     pub fn from_error(error: &EngineError) -> Self {
         Self { reason: error_chain(error), corrupt: is_corrupt(error) }
+    }
+
+    /// Returns whether the log holds a command that only newer software can apply.
+    pub fn needs_upgrade(&self) -> bool {
+        self.reason.contains(super::apply::UNKNOWN_COMMAND_ERROR)
     }
 
     /// Converts the failure back to an error. `what` names the operation that it now fails.
@@ -147,6 +152,8 @@ pub(crate) struct Replica<M: StateMachine> {
     /// Whether apply accepts gaps between entries. Raft never leaves any, but openraft's storage test suite
     /// does.
     pub allows_gaps: bool,
+    /// When a small apply batch last turned out to be expensive.
+    pub expensive_apply_at: Mutex<Option<tokio::time::Instant>>,
     pub faults: Failpoints,
     /// The first storage failure, set by [`Replica::fail`]. Setting it stops the replica.
     pub failure: watch::Sender<Option<StorageFailure>>,
@@ -181,6 +188,7 @@ impl<M: StateMachine> Replica<M> {
             gc_trigger: watch::Sender::new((0, gc_epoch)),
             space_freed: watch::Sender::new(0),
             allows_gaps: false,
+            expensive_apply_at: Mutex::new(None),
             faults: Failpoints::none(),
             failure: watch::Sender::default(),
             closed: AtomicBool::new(false),
@@ -192,18 +200,13 @@ impl<M: StateMachine> Replica<M> {
         self.view.read().machine.clone()
     }
 
-    /// Calls `read` with the state machine and a read snapshot of its data at the same applied index.
-    pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
-        self.read_at(false, |_, machine, reader| read(machine, reader))
-    }
-
-    /// Like [`Replica::read`], for a large one-time scan that should not fill the block cache.
+    /// Like [`Replica::read_at`], for a large one-time scan that should not fill the block cache.
     pub fn read_no_fill_cache<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
         self.read_at(true, |_, machine, reader| read(machine, reader))
     }
 
-    /// Like [`Replica::read`], but also passes the last applied index (0 if there is none). A bulk scan does
-    /// not fill the block cache.
+    /// Calls `read` with the last applied index (0 if there is none), and with the state machine and a read
+    /// snapshot of its data at that index. A bulk scan does not fill the block cache.
     pub fn read_at<T>(&self, is_bulk_scan: bool, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.lock_for_read_snapshot();
         let (machine, db) = (view.machine.clone(), view.db.clone());

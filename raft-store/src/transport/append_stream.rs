@@ -21,7 +21,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::RPCTypes;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, Timeout};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -123,6 +123,7 @@ where
         timeout,
         timeout_error,
         backoff: &mut peer_client.backoff,
+        acknowledged: &mut peer_client.acknowledged,
         _cancel_on_drop,
     };
     Ok(stream::unfold(Some(replies), next_reply).boxed())
@@ -230,6 +231,7 @@ struct ReplyStream<'s> {
     timeout: Duration,
     timeout_error: Timeout<C>,
     backoff: &'s mut Duration,
+    acknowledged: &'s mut Option<LogId>,
     /// Ends the request stream when the reply stream is dropped.
     _cancel_on_drop: DropGuard,
 }
@@ -279,6 +281,7 @@ impl ReplyStream<'_> {
             Ok(Some(reply)) => {
                 *self.backoff = Duration::ZERO;
                 let clock_ms = reply.clock_ms;
+                self.peers.disks.record(self.member, reply.disk_pressure());
                 let result = convert::append_reply_from_pb(reply).map_err(network_error);
                 if let Some(sent) = sent {
                     self.peers.clocks.record(self.member, clock_ms, sent.at);
@@ -292,10 +295,26 @@ impl ReplyStream<'_> {
                         self.peers.read_index_acks.record(self.member, sent.term, sequence);
                     }
                 }
-                Some(result)
+                Some(self.hide_log_reversion(result))
             }
             Err(status) => Some(Err(rpc_error(&status))),
         }
+    }
+
+    /// Turns a conflict at an entry that the member has acknowledged into a failure of the stream. openraft
+    /// asserts that there is no such conflict, and `group::log_reversion` removes the member.
+    fn hide_log_reversion(&mut self, result: AppendResult) -> AppendResult {
+        match &result {
+            Ok(Ok(matched)) => *self.acknowledged = (*self.acknowledged).max(*matched),
+            Ok(Err(StreamAppendError::Conflict(at)))
+                if self.acknowledged.is_some_and(|acknowledged| at.index <= acknowledged.index) =>
+            {
+                *self.backoff = BACKOFF_MAX;
+                return Err(network_error("the member has lost entries that it acknowledged"));
+            }
+            _ => {}
+        }
+        result
     }
 }
 

@@ -21,9 +21,13 @@ use crate::blocking::blocking;
 use crate::convert;
 use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Raft, Runtime};
+use crate::space::DiskSpace;
 use crate::state::erased::ErasedReplica;
 use crate::transport::read_index_acks::accepts_leader;
 use crate::transport::sst_staging::SstStager;
+
+/// How long the refusal of a snapshot that does not fit is delayed. The leader would retry it at once.
+const SNAPSHOT_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves the Raft RPCs of one replica.
 pub(crate) struct GroupHandler {
@@ -35,7 +39,11 @@ pub(crate) struct GroupHandler {
     pub random: Arc<dyn Random>,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
+    /// The lowest member id whose requests are accepted. A recovery has fenced the members below it.
+    pub first_member: flotilla_types::MemberId,
     pub stager: SstStager,
+    /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
+    pub space: Arc<DiskSpace>,
     /// A single permit, held while a snapshot is being received and installed.
     pub snapshot_permit: tokio::sync::Semaphore,
     pub chunk_timeout: Duration,
@@ -129,11 +137,13 @@ impl GroupHandler {
         let replies = stream::once(Runtime::scope(self.random.next_u64(), open)).flatten();
         let (leader_contact, clock, close_guard) =
             (self.leader_contact.clone(), self.clock.clone(), StreamCloseGuard(self.closed_streams.clone()));
+        let space = self.space.clone();
         let replies = replies.map(move |reply| {
             let _close_guard = &close_guard;
             let result = reply.map_err(stopped_status)?;
             leader_contact.record_append(&result);
-            Ok(convert::append_reply_to_pb(&result, clock.now_ms()))
+            let disk_pressure = space.pressure().into();
+            Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, clock.now_ms()) })
         });
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
     }
@@ -151,7 +161,8 @@ impl GroupHandler {
         let response = self.raft.append_entries(request).await.map_err(stopped_status)?;
         let result = response.into_stream_result(previous, last);
         self.leader_contact.record_append(&result);
-        Ok(convert::append_reply_to_pb(&result, self.clock.now_ms()))
+        let disk_pressure = self.space.pressure().into();
+        Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, self.clock.now_ms()) })
     }
 
     /// Records that a coalesced heartbeat stream which served this replica has closed.
@@ -202,6 +213,11 @@ impl GroupHandler {
         };
         let vote = begin.vote.as_ref().map(convert::vote_from_pb);
         let vote = vote.ok_or_else(|| Status::invalid_argument("the leader's vote is missing"))?;
+        let bytes = begin.files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
+        if !blocking(|| self.space.admit_snapshot(bytes, self.replica.db().engine.size_bytes())) {
+            tokio::time::sleep(SNAPSHOT_REFUSAL_DELAY).await;
+            return Err(Status::unavailable(format!("the disk has no room for a snapshot of {bytes} bytes")));
+        }
         let guard = self.replica.dir().guard(self.replica.dir().temp_path());
         let receive =
             crate::transport::snapshot::recv::receive(guard, &begin, &mut frames, self.chunk_timeout);

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Spawner;
+use flotilla_env::connections::{NODE_METADATA, with_metadata};
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network};
+use flotilla_proto::identity::CLUSTER_METADATA;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
 use flotilla_types::{ClusterId, MemberId, NodeId};
@@ -28,6 +30,7 @@ use super::clock_skew::PeerClocks;
 use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
 use crate::convert::{self, Route};
+use crate::group::disk_space::PeerDisks;
 use crate::group::options::RaftTimings;
 use crate::ids::{Peer, ReplicaId};
 use crate::raft_types::{C, LogId, Vote};
@@ -63,6 +66,7 @@ pub(crate) struct PeerClients {
     pub heartbeat_senders: Arc<HeartbeatSenders>,
     pub spawner: Spawner,
     pub clocks: Arc<PeerClocks>,
+    pub disks: Arc<PeerDisks>,
     pub read_index_acks: Arc<ReadIndexAcks>,
     pub snapshot_progress: Arc<SnapshotProgress>,
     pub faults: Failpoints,
@@ -70,7 +74,8 @@ pub(crate) struct PeerClients {
 
 impl PeerClients {
     pub fn client_for(&self, target: MemberId, peer: &Peer, is_heartbeat: bool) -> PeerClient {
-        PeerClient { peers: self.clone(), target, peer: peer.clone(), is_heartbeat, backoff: Duration::ZERO }
+        let (peers, peer) = (self.clone(), peer.clone());
+        PeerClient { peers, target, peer, is_heartbeat, backoff: Duration::ZERO, acknowledged: None }
     }
 }
 
@@ -98,6 +103,9 @@ pub(crate) struct PeerClient {
     /// openraft's own backoff does not cover this: it delays the first request, but opening a stream to a
     /// dead peer fails before that.
     pub backoff: Duration,
+    /// The last entry that the member has acknowledged on this client's append streams. openraft creates a
+    /// new client for each term, and when the member is added again.
+    pub acknowledged: Option<LogId>,
 }
 
 impl PeerClient {
@@ -114,6 +122,9 @@ impl PeerClient {
     pub fn client_at(&self, address: &str, class: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
         let service = self.peers.network.connect(address, class);
         let service = service.map_err(|error| Unreachable::new(&error))?;
+        // The wrong node must refuse a stream when it is opened, or the stream would stay on that node.
+        let service = with_metadata(service, NODE_METADATA, &self.peer.node.to_string());
+        let service = with_metadata(service, CLUSTER_METADATA, &self.peers.cluster.to_string());
         let client = RaftServiceClient::new(service);
         Ok(client
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
@@ -226,6 +237,7 @@ impl RaftNetworkV2<C> for PeerClient {
         let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| timeout_error)?;
         let reply = reply.map_err(|status| rpc_error(&status))?;
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
+        self.peers.disks.record(self.target, reply.disk_pressure());
         let result = convert::append_reply_from_pb(reply).map_err(network_error)?;
         if accepts_leader(&result) {
             self.peers.read_index_acks.record(self.target, term, sequence);
@@ -233,7 +245,9 @@ impl RaftNetworkV2<C> for PeerClient {
         Ok(match result {
             Ok(matched) if matched == last => AppendEntriesResponse::Success,
             Ok(matched) => AppendEntriesResponse::PartialSuccess(matched),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
+            // A heartbeat names an entry that the member has acknowledged, so this is a log reversion. It
+            // is left to `group::log_reversion`, because openraft asserts that there is none.
+            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::PartialSuccess(None),
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
         })
     }

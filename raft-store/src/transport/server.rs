@@ -83,7 +83,12 @@ impl RaftServer {
         }
         let handler = self.groups.read().get(&route.to).cloned();
         let unknown = || Status::failed_precondition(format!("replica {} is not on this node", route.to));
-        Ok((handler.ok_or_else(unknown)?, route.from))
+        let handler = handler.ok_or_else(unknown)?;
+        if route.from < handler.first_member {
+            let message = format!("a recovery has removed member {} from the group", route.from);
+            return Err(Status::failed_precondition(message));
+        }
+        Ok((handler, route.from))
     }
 
     /// Validates and decodes a heartbeat, and finds its recipient.

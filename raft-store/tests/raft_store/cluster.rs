@@ -36,7 +36,6 @@ async fn writes_are_readable_and_followers_return_leader_hint() {
     let batch = vec![command(APPEND, "b", "1"), command(APPEND, "b", "2"), command(APPEND, "b", "3")];
     let responses = leader.group.propose_many(batch).await.expect("a batch");
     assert_eq!(responses.iter().map(|response| response.bytes).collect::<Vec<_>>(), [1, 2, 3]);
-    assert_eq!(leader.group.read(Query::Panic).await, Err(ReadError::Failed("the query panicked".into())));
     assert_eq!(leader.group.read(Query::Get("b")).await, Ok(value(b"123")));
     cluster.stop().await;
 }

@@ -63,6 +63,8 @@ async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
         reconcile_members(&cluster).await;
         sleep(Duration::from_millis(20)).await;
     }
+    let stopped = futures::FutureExt::now_or_never(cluster.nodes[&leader].group.stopped());
+    assert!(stopped.is_none(), "the reverted member stopped its leader: {stopped:?}");
     cluster.propose(command(APPEND, "a", "3")).await;
     cluster.stop().await;
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_env::Environment;
-use flotilla_raft_store::test_machine::{APPEND, FAIL, PANIC, PUT, Query, QueryResponse, TestKv, command};
+use flotilla_raft_store::test_machine::{APPEND, FAIL, PUT, Query, QueryResponse, TestKv, command};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReadError, ReplicaId, RocksDisk,
     RocksOptions, Role, Store, StoreError, StoreOptions,
@@ -31,6 +31,17 @@ async fn populated_dir() -> tempfile::TempDir {
     }
     node.stop().await;
     dir
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_whose_live_database_is_missing_keeps_its_other_database() {
+    let dir = populated_dir().await;
+    let replica_dir = dir.path().join("data").join(replica(1).to_string());
+    std::fs::rename(replica_dir.join("db-1"), replica_dir.join("db-2")).expect("rename");
+    let (store, options) = (open(dir.path()).expect("open"), GroupOptions::<TestKv>::new(replica(1), ()));
+    let error = Group::open(options, &store, &Environment::real()).await.expect_err("the replica is corrupt");
+    assert!(error.to_string().contains("db-1 is missing"), "{error}");
+    assert!(replica_dir.join("db-2/CURRENT").exists(), "the only copy of the data was deleted");
 }
 
 /// Returns the newest non-empty WAL file of the log database.
@@ -291,19 +302,17 @@ async fn groups_sharing_a_log_are_isolated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn apply_panic_or_error_stops_replica_with_reason() {
-    for (op, expected) in [(PANIC, "told to panic"), (FAIL, "told to fail")] {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-        node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
-        let result = node.group.propose(command(op, "a", "")).await;
-        assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
-        let reason = node.group.stopped().await;
-        assert!(reason.contains(expected), "{reason}");
-        assert_eq!(node.group.watch().borrow().role, Role::Stopped);
-        assert_eq!(node.group.propose(command(APPEND, "a", "2")).await, Err(ProposeError::Stopped));
-        node.stop().await;
-    }
+async fn apply_error_stops_replica_with_reason() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
+    node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
+    let result = node.group.propose(command(FAIL, "a", "")).await;
+    assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
+    let reason = node.group.stopped().await;
+    assert!(reason.contains("told to fail"), "{reason}");
+    assert_eq!(node.group.watch().borrow().role, Role::Stopped);
+    assert_eq!(node.group.propose(command(APPEND, "a", "2")).await, Err(ProposeError::Stopped));
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ pub struct Command {
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
     /// The command. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 22")]
+    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 20, 21, 22, 25, 40")]
     pub kind: Option<Kind>,
 }
 
@@ -55,6 +55,9 @@ pub enum Kind {
     /// Changes a cluster setting.
     #[prost(message, tag = "14")]
     Configure(Configure),
+    /// Undoes the effects of a clock excursion on the controller.
+    #[prost(message, tag = "18")]
+    ResetClock(ResetClock),
     /// Starts a change of a group's replicas.
     #[prost(message, tag = "20")]
     ChangeReplicas(ChangeReplicas),
@@ -64,6 +67,12 @@ pub enum Kind {
     /// Drains a node, or undoes that.
     #[prost(message, tag = "22")]
     Drain(Drain),
+    /// Begins or advances a recovery from a lost quorum.
+    #[prost(message, tag = "40")]
+    Recover(super::recovery::Recover),
+    /// Removes a node from the registry.
+    #[prost(message, tag = "25")]
+    RemoveNode(RemoveNode),
 }
 
 /// Creates the cluster.
@@ -75,10 +84,20 @@ pub struct Bootstrap {
     /// The number of shards, from 1 to 16384. It can never change.
     #[prost(uint32, tag = "2")]
     pub shards: u32,
-    /// The controller's initial replicas. A disk id of 0 means unknown, and is filled in when the node first
-    /// registers.
+    /// The controller's initial replicas.
     #[prost(message, repeated, tag = "3")]
     pub controllers: Vec<super::Replica>,
+    /// The bootstrap id, which distinguishes clusters that share a cluster id.
+    #[prost(fixed64, tag = "4")]
+    pub id: u64,
+}
+
+/// Removes a node that hosts no replicas from the registry, and fences its disk. Idempotent.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct RemoveNode {
+    /// The node to remove.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
 }
 
 /// Adds a node to the registry, or updates its record. Idempotent.
@@ -213,6 +232,15 @@ pub struct Lock {
     /// request id, so that a delayed first attempt cannot acquire the lock later.
     #[prost(bool, tag = "4")]
     pub maybe_duplicate: bool,
+}
+
+/// Sets the controller's time back to the leader's clock if it is an excursion ahead. Idempotent. The
+/// response's `count` is the excursion in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ResetClock {
+    /// The requester's Unix time in milliseconds. The command is refused unless it confirms the leader's.
+    #[prost(uint64, tag = "1")]
+    pub clock_ms: u64,
 }
 
 /// Releases a lock.

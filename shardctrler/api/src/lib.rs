@@ -11,12 +11,16 @@
 
 pub mod command;
 mod query;
+pub mod recovery;
 mod registry;
 mod response;
 pub mod settings;
 
 pub use command::Command;
 pub use query::{ConfigLookup, ControllerStatus, Query, QueryResult};
-pub use registry::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Replica, ReplicaChange};
+pub use recovery::{RecoveredGroup, Recovery, RecoveryAction, RecoveryPhase, RefillSource, ShardLosses};
+pub use registry::{
+    ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk, Replica, ReplicaChange,
+};
 pub use response::{Code, Response};
 pub use settings::ClusterSettings;

@@ -175,6 +175,30 @@ pub struct Registry {
     /// been removed permanently.
     #[prost(uint64, tag = "20")]
     pub next_member: u64,
+    /// The recoveries from a lost quorum, oldest first.
+    #[prost(message, repeated, tag = "40")]
+    pub recoveries: Vec<super::Recovery>,
+    /// The bootstrap id, which `flotilla init` generated. It distinguishes clusters that share a cluster id.
+    #[prost(fixed64, tag = "30")]
+    pub bootstrap: u64,
+    /// The latest 1024 disks that have left the cluster, oldest first.
+    #[prost(message, repeated, tag = "31")]
+    pub removed_disks: Vec<RemovedDisk>,
+}
+
+/// A disk that has left the cluster. A node that starts on it exits and keeps its data.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
+pub struct RemovedDisk {
+    /// The node that the disk belonged to.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The disk id.
+    #[prost(fixed64, tag = "2")]
+    pub disk: u64,
+    /// Whether the node has registered another disk, as opposed to having been removed. A replaced disk may
+    /// return while a group still lists a replica on it.
+    #[prost(bool, tag = "3")]
+    pub replaced: bool,
 }
 
 impl Registry {

@@ -29,6 +29,8 @@ pub enum Code {
     Fenced = 9,
     /// The migration is in a terminal state and cannot change.
     Terminal = 10,
+    /// The controller has answered a different request with this request id. Do not retry with this id.
+    RequestIdReused = 15,
 }
 
 /// The response to a controller command.

@@ -75,7 +75,7 @@ fn check_same_bootstrap(existing: &Bootstrap, request: &Bootstrap) -> Result<(),
         let message = format!("cluster: this cluster's id is {}, not {}", existing.cluster, request.cluster);
         return Err(Refusal::new(Code::WrongCluster, message));
     }
-    if existing.shards != request.shards || existing.controllers != request.controllers {
+    if existing != request {
         return Err(Refusal::refused(format!(
             "cluster {} is already bootstrapped with {} shards; the shard count and the initial \
              controllers cannot be changed",

@@ -5,14 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
-    ApplyResult, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
+    ApplyResult, Backups, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
     RefusalKind, RestoreRecord, UploadedPart,
 };
 use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::Code;
+use crate::apply::recovery::check_not_recovering;
 use crate::gc::min_settled_config;
 use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::RowKey;
@@ -25,6 +27,11 @@ pub(crate) fn apply(
     request: &Command,
     now_ms: u64,
 ) -> Result<CommandResult, EngineError> {
+    if let Some(Kind::Create(_) | Kind::Retry(_) | Kind::Restore(_)) = &request.kind
+        && let Err(refusal) = check_not_recovering(txn)
+    {
+        return Ok(Err(Refusal { code: Code::Refused, ..refusal }));
+    }
     match flotilla_cloud_migration::apply(txn, request, now_ms) {
         Ok(ApplyResult { id, token, count }) => {
             Ok(Ok(CommandOutput { token, migration: id, count, ..CommandOutput::default() }))
@@ -34,16 +41,16 @@ pub(crate) fn apply(
     }
 }
 
-/// Refuses with [`Code::Paused`] while a migration or an open restore has paused config changes.
+/// Refuses with [`Code::Paused`] while a migration, an open restore or a recovery has paused config changes.
 pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
+    check_not_recovering(state)?;
     if let Some(open) = state.latest_restore.as_ref().filter(|restore| restore.is_open()) {
-        let message =
-            format!("config changes are paused by a restore from {}; retry when it has finished", open.url);
+        let message = format!("config changes are paused by a restore from {} until it ends", open.url);
         return Err(Refusal::new(Code::Paused, message));
     }
     let Some(pausing_job) = state.migrations.values().find(|job| job.pauses_moves) else { return Ok(()) };
     let message = format!(
-        "config changes are paused by migration {} ({}); retry later, or cancel the migration",
+        "config changes are paused by migration {} ({}) until its freeze ends",
         pausing_job.id,
         pausing_job.state()
     );
@@ -104,6 +111,18 @@ impl JobStore for CtrlerTxn<'_, '_, '_> {
     fn next_freeze_id(&mut self) -> u64 {
         self.counters_mut().last_freeze_id += 1;
         self.counters.last_freeze_id
+    }
+
+    fn skip_freeze_ids(&mut self, id: u64) {
+        self.counters_mut().last_freeze_id = self.counters.last_freeze_id.max(id);
+    }
+
+    fn backups(&self) -> Backups {
+        (*self.backups).clone()
+    }
+
+    fn set_backups(&mut self, backups: Backups) {
+        self.put_backups(backups);
     }
 
     fn latest_restore(&self) -> Option<&RestoreRecord> {

@@ -4,16 +4,18 @@
 //! guarantees that a refused command changes nothing.
 
 mod bootstrap;
+mod clock;
 mod groups;
 mod locks;
 mod migrations;
 mod moves;
 mod nodes;
+pub(crate) mod recovery;
 mod replicas;
 mod reports;
 mod settings;
 
-use flotilla_types::{EngineError, Txn};
+use flotilla_types::{EngineError, Txn, Wire};
 
 use crate::api::command::{Command, Kind};
 use crate::api::{Code, Response};
@@ -28,7 +30,7 @@ pub(crate) fn apply(
     rows: &mut Txn<'_>,
     command: &Command,
 ) -> Result<Response, EngineError> {
-    if let Some(reply) = cached_response(state, rows, command.request_id)? {
+    if let Some(reply) = cached_response(state, rows, command)? {
         return Ok(reply);
     }
     let mut txn = CtrlerTxn::new(state, rows);
@@ -37,7 +39,7 @@ pub(crate) fn apply(
     let reply = response(result, txn.counters.config, txn.counters.revision);
     // Nothing is stored before bootstrap, not even a cached refusal.
     if command.request_id != 0 && txn.is_bootstrapped() && !is_transient_refusal(command, reply.code()) {
-        txn.cache_response(command.request_id, &reply)?;
+        txn.cache_response(command.request_id, fingerprint(command), &reply)?;
     }
     txn.finish();
     Ok(reply)
@@ -54,16 +56,35 @@ fn is_transient_refusal(command: &Command, code: Code) -> bool {
     code == Code::Paused || (is_first_lock_attempt && code != Code::Ok)
 }
 
-/// Returns the cached response for `request_id`, if any. Refusals are cached too, because a duplicate must
-/// not succeed after the original request was refused.
+/// Returns a checksum of the fields that are the same in every attempt of a request.
+fn fingerprint(command: &Command) -> u32 {
+    let mut kind = command.kind.clone();
+    if let Some(Kind::Lock(lock)) = &mut kind {
+        lock.maybe_duplicate = false;
+    }
+    crc32c::crc32c(&Command { request_id: 0, now_ms: 0, kind }.to_bytes())
+}
+
+/// Returns the cached response for the command's request id, if any, or a refusal if that response belongs to
+/// another command. Refusals are cached too, because a duplicate must not succeed after the original request
+/// was refused.
 fn cached_response(
     state: &ShardCtrler,
     rows: &Txn<'_>,
-    request_id: u64,
+    command: &Command,
 ) -> Result<Option<Response>, EngineError> {
+    let request_id = command.request_id;
     // Request id 0 means "no id" and is never cached.
     let Some(serial) = state.requests.get(&request_id) else { return Ok(None) };
     let cached: Option<CachedResponse> = read(rows, &RowKey::Request(*serial))?;
+    if cached.as_ref().is_some_and(|cached| cached.fingerprint != fingerprint(command)) {
+        let message = format!(
+            "request_id: {request_id} was already used for a different request, and nothing was changed; \
+             choose a new random id for each request"
+        );
+        let refusal = Refusal::new(Code::RequestIdReused, message);
+        return Ok(Some(response(Err(refusal), state.counters.config, state.counters.revision)));
+    }
     let missing = || EngineError::corrupt(format!("the row of cached response {serial} is missing"));
     cached.and_then(|cached| cached.response).ok_or_else(missing).map(Some)
 }
@@ -74,6 +95,8 @@ fn dispatch(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Result<Comman
             migrations::apply(txn, request, command.now_ms)
         }
         Some(Kind::CancelMove(request)) if txn.is_bootstrapped() => moves::cancel(txn, request),
+        // This needs no bootstrap, because it can rebuild a controller of which no replica is left.
+        Some(Kind::Recover(request)) => recovery::apply(txn, request, command.now_ms),
         _ => Ok(dispatch_infallible(txn, command)),
     }
 }
@@ -87,18 +110,21 @@ fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Co
     match kind {
         Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(txn, bootstrap),
         Kind::Register(register) => nodes::register(txn, register),
+        Kind::RemoveNode(request) => nodes::remove_node(txn, request.node),
         Kind::Join(join) => groups::join(txn, join),
         Kind::Leave(leave) => groups::leave(txn, leave),
         Kind::Move(request) => moves::move_shard(txn, request),
         Kind::Report(report) => reports::report(txn, report),
         Kind::Lock(lock) => locks::lock(txn, lock, command.now_ms),
         Kind::Unlock(unlock) => locks::unlock(txn, unlock, command.now_ms),
+        Kind::ResetClock(request) => clock::reset(txn, request, command.now_ms),
         Kind::ChangeReplicas(request) => replicas::change_replicas(txn, request),
         Kind::FinishReplicaChange(finished) => replicas::finish_replica_change(txn, finished),
         Kind::Drain(request) => replicas::drain(txn, request),
         Kind::MoveMany(request) => moves::move_many(txn, request),
         Kind::Configure(request) => settings::configure(txn, request),
         Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
+        Kind::Recover(_) => Err(Refusal::invalid("kind: internal error: misrouted Recover command")),
         Kind::Migration(_) => Err(Refusal::invalid("kind: internal error: misrouted Migration command")),
     }
 }

@@ -1,11 +1,15 @@
-//! The Register command, by which a node announces its address, zone and disk id.
+//! The Register command, by which a node announces its address, zone and disk id, and RemoveNode.
 
 use flotilla_types::limits::NODES_MAX;
 
 use crate::address;
 use crate::api::command::Register;
-use crate::api::{ChangeCause, Code, GroupRecord, GroupState, NodeRecord, ReplicaChange};
+use crate::api::{
+    ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk, Replica, ReplicaChange,
+};
 use crate::apply::bootstrap::parse_cluster_id;
+use crate::fencing::{REMOVED_DISKS_MAX, fence_reason};
+use crate::placement::has_disk;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
@@ -14,12 +18,22 @@ use crate::txn::CtrlerTxn;
 const ZONE_BYTES_MAX: usize = 64;
 
 /// Creates or updates a node's record. The latest registration wins, even if another node has registered the
-/// same address.
+/// same address: the controller's leader has checked that it displaces no running process.
 ///
 /// If the disk id has changed, the node's replicas get new member ids. The votes and acknowledged entries on
 /// the old disk are lost, so a replica that rejoined under its old member id could violate Raft's safety.
 pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> CommandResult {
     check(txn, request)?;
+    if let Some(reason) = fence_reason(&txn.registry, request.disk) {
+        return Err(Refusal::new(Code::Fenced, reason));
+    }
+    let replaced = txn.registry.node(request.node).map(|old| old.disk).filter(|old| *old != request.disk);
+    if let Some(old) = replaced {
+        check_quorums_remain(txn, request)?;
+        let mut removed = txn.registry.removed_disks.clone();
+        removed.retain(|removed| removed.disk != request.disk);
+        remember_disk(txn, removed, RemovedDisk { node: request.node, disk: old, replaced: true });
+    }
     let record = NodeRecord {
         node: request.node,
         address: request.address.clone(),
@@ -45,6 +59,77 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
     Ok(CommandOutput::default())
 }
 
+/// Removes a node that hosts no replicas. The controller's leader has checked that it is dead or drained.
+pub(crate) fn remove_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) -> CommandResult {
+    if txn.registry.node(node).is_none() {
+        let was_removed = txn.registry.removed_disks.iter().any(|removed| removed.node == node);
+        let unknown = Refusal::not_found(format!("node: {node} never registered; see flotilla ctl nodes"));
+        return if was_removed { Ok(CommandOutput::default()) } else { Err(unknown) };
+    }
+    let is_hosted = |group: &&GroupRecord| {
+        let mut replicas = group.replicas.iter().chain(group.removing_replicas());
+        group.state() != GroupState::TornDown && replicas.any(|replica| replica.node == node)
+    };
+    if let Some(GroupRecord { gid, .. }) = txn.registry.groups.iter().find(is_hosted) {
+        let note = if *gid == 0 { " (the controller)" } else { "" };
+        return Err(Refusal::refused(format!(
+            "node: group {gid}{note} still has a replica on node {node}; move the node's replicas first, \
+             which also works while it is down: flotilla ctl drain {node} --wait; if a group has lost its \
+             quorum for good, see flotilla recover"
+        )));
+    }
+    forget_node(txn, node);
+    Ok(CommandOutput::default())
+}
+
+/// Deletes the record of `node`, if it has one, and fences every disk that it has had. The node id may
+/// register again with a new disk.
+pub(crate) fn forget_node(txn: &mut CtrlerTxn<'_, '_, '_>, node: u64) {
+    let Some(disk) = txn.registry.node(node).map(|record| record.disk) else { return };
+    txn.remove_node(node);
+    let mut removed = txn.registry.removed_disks.clone();
+    removed.iter_mut().filter(|earlier| earlier.node == node).for_each(|earlier| earlier.replaced = false);
+    remember_disk(txn, removed, RemovedDisk { node, disk, replaced: false });
+}
+
+/// Stores `earlier` followed by `latest` as the disks that have left, without the oldest beyond the limit.
+fn remember_disk(txn: &mut CtrlerTxn<'_, '_, '_>, mut earlier: Vec<RemovedDisk>, latest: RemovedDisk) {
+    earlier.push(latest);
+    earlier.drain(..earlier.len().saturating_sub(REMOVED_DISKS_MAX));
+    txn.put_removed_disks(earlier);
+}
+
+/// Holds back a node's new disk while a shard group has no quorum without the old one.
+///
+/// Such a group could never add a replica on the new disk. The likely cause is a disk that is not mounted,
+/// and giving up its data is a decision for the operator.
+fn check_quorums_remain(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
+    let (registry, node): (&Registry, u64) = (&state.registry, request.node);
+    let is_present_now = |replica: &Replica| has_disk(registry, replica);
+    let is_present_after = |replica: &Replica| match replica.node == node {
+        true => replica.disk == request.disk,
+        false => has_disk(registry, replica),
+    };
+    let loses_quorum = |group: &&GroupRecord| {
+        group.initialised && has_quorum(group, is_present_now) && !has_quorum(group, is_present_after)
+    };
+    let Some(GroupRecord { gid, .. }) = state.active_groups().find(loses_quorum) else { return Ok(()) };
+    let message = format!(
+        "node {node} has started with another data directory than the registered one, without which group \
+         {gid} has no quorum; check --dir and that the disk is mounted, then restart the node; if that disk \
+         is lost for good, see flotilla recover"
+    );
+    Err(Refusal::new(Code::Paused, message))
+}
+
+/// Returns whether more than half of the members from before the group's replica change are present.
+fn has_quorum(group: &GroupRecord, is_present: impl Fn(&Replica) -> bool) -> bool {
+    let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new_member);
+    let all = group.replicas.iter().chain(group.removing_replicas());
+    let voters = all.filter(|replica| replica.member < first_new);
+    2 * voters.clone().filter(|replica| is_present(replica)).count() > voters.count()
+}
+
 fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node: u64, disk: u64) {
     let first_new_member = txn.counters.next_member;
     // If an earlier disk returns while its member is still waiting to be removed, reinstate that member. Its
@@ -56,13 +141,8 @@ fn replace_member(txn: &mut CtrlerTxn<'_, '_, '_>, mut group: GroupRecord, node:
     });
     let mut lost = Vec::new();
     for replica in group.replicas.iter_mut().filter(|replica| replica.node == node) {
-        // Disk id 0 marks an initial controller replica whose disk was unknown at bootstrap. Bind it now.
-        if replica.disk == 0 {
-            replica.disk = disk;
-        } else {
-            lost.push(*replica);
-            *replica = reinstated.unwrap_or_else(|| txn.allocate_member(node, disk));
-        }
+        lost.push(*replica);
+        *replica = reinstated.unwrap_or_else(|| txn.allocate_member(node, disk));
     }
     if group.initialised && !lost.is_empty() {
         let wiped = || ReplicaChange {
@@ -111,6 +191,13 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
             "address: {:?} is not host:port: {reason}",
             truncate_address(&request.address)
         ))
+    })?;
+    ensure(!address::is_wildcard(&request.address), || {
+        format!(
+            "address: {} is a wildcard, which nobody can connect to; set --advertise to the node's own \
+             address",
+            request.address
+        )
     })?;
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
         format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())

@@ -140,12 +140,7 @@ impl TestCtrler {
         for group in &self.state_machine.registry().groups {
             for replica in &group.replicas {
                 let identity = (group.gid, group.incarnation, replica.node, replica.disk);
-                let known = self.members.entry(replica.member).or_insert(identity);
-                // An initial controller replica whose disk was unknown at bootstrap is bound to a disk once.
-                if (known.0, known.3) == (0, 0) {
-                    known.3 = replica.disk;
-                }
-                let known = *known;
+                let known = *self.members.entry(replica.member).or_insert(identity);
                 assert_eq!(known, identity, "member id {} was issued twice", replica.member);
             }
         }
@@ -238,7 +233,7 @@ pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
 pub fn bootstrap(shards: u32, controllers: u64) -> Kind {
     let controllers =
         (1..=controllers).map(|node| Replica { node, member: node, disk: 100 + node }).collect();
-    Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers })
+    Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers, id: 0 })
 }
 
 /// Returns the command that registers `node` with `disk`.
@@ -267,8 +262,11 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
     assert!(active.count() <= 1, "more than one migration is active");
     for (id, old) in before.migrations().iter() {
         let Some(new) = after.migrations().get(id) else {
-            // Only a forced removal may skip pending cleanup.
-            let may_be_removed = old.state().is_terminal() && (forced || !old.has_pending_work());
+            // Only a forced removal may skip pending cleanup. Eviction may skip what nodes do on their own.
+            let is_evictable = before.migrations().len() >= flotilla_shardctrler::migration::limits::JOBS_MAX
+                && flotilla_shardctrler::migration::tasks::owner_tasks(old).is_empty();
+            let may_be_removed =
+                old.state().is_terminal() && (forced || is_evictable || !old.has_pending_work());
             assert!(may_be_removed, "migration {id} was removed while it had pending work");
             continue;
         };

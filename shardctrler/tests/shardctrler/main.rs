@@ -1,5 +1,7 @@
 //! Property tests and golden stories of the shard controller.
 
+mod backup_schedule;
+mod clock_and_request_ids;
 mod load_balance;
 mod placement;
 mod properties;

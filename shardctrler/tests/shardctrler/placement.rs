@@ -14,6 +14,30 @@ fn plan(registry: &Registry, health: &BTreeMap<u64, Health>, changes_max: usize)
     placement::plan(registry, health, &StoppedReplicaHealth::new(), changes_max, |_| None)
 }
 
+#[test]
+fn excluded_node_gets_no_replica_and_keeps_its_own() {
+    let node = |node| NodeRecord { node, disk: node, ..NodeRecord::default() };
+    let replicas = vec![Replica { node: 1, member: 1, disk: 1 }];
+    let group =
+        |gid| GroupRecord { gid, replicas: replicas.clone(), initialised: true, ..GroupRecord::default() };
+    let mut registry = Registry {
+        nodes: (1..=3).map(node).collect(),
+        groups: (1..=2).map(group).collect(),
+        ..Registry::default()
+    };
+    let health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
+    let mut excluded = StoppedReplicaHealth::new();
+    placement::exclude_targets(&registry, &mut excluded, |node| node <= 2);
+    let balanced_to =
+        |stopped| placement::balance(&registry, &health, stopped, |_, _| false).map(|change| change.add);
+    let none = StoppedReplicaHealth::new();
+    assert_eq!((balanced_to(&none), balanced_to(&excluded)), (Some(2), Some(3)));
+    assert_eq!(placement::plan(&registry, &health, &excluded, 1, |_| None).changes, []);
+    registry.nodes[0].drained = true;
+    let drained_to = |stopped| placement::plan(&registry, &health, stopped, 1, |_| None).changes[0].add;
+    assert_eq!((drained_to(&none), drained_to(&excluded)), (2, 3));
+}
+
 /// Calls `placement::balance` with no stopped replicas.
 fn balance(
     registry: &Registry,

@@ -3,7 +3,7 @@
 
 use flotilla_shardctrler::api::command::{
     Bootstrap, ChangeReplicas, Command, Drain, FinishReplicaChange, Join, Kind, Leave, Lock, Move, NewGroup,
-    Register, Report, Unlock,
+    Register, RemoveNode, Report, Unlock,
 };
 use flotilla_shardctrler::api::{GroupState, Replica};
 use flotilla_shardctrler::{Code, Options, Query, QueryResult, RowKey};
@@ -153,7 +153,7 @@ fn migration() -> impl Strategy<Value = Kind> {
         .prop_map(|(id, epoch, kind)| Kind::Migration(flotilla_cloud_migration::Command { id, epoch, kind }))
 }
 
-/// Generates ChangeReplicas, FinishReplicaChange and Drain commands.
+/// Generates ChangeReplicas, FinishReplicaChange, Drain and RemoveNode commands.
 fn replicas() -> impl Strategy<Value = Kind> {
     let change = (0u64..4, prop_oneof![4 => Just(0u64), 1 => 0u64..40], 0u64..6, 0u64..6, 0i32..6).prop_map(
         |(gid, incarnation, add, remove, cause)| {
@@ -167,13 +167,14 @@ fn replicas() -> impl Strategy<Value = Kind> {
     );
     let drain =
         (0u64..6, prop::bool::weighted(0.2)).prop_map(|(node, undo)| Kind::Drain(Drain { node, undo }));
-    prop_oneof![3 => change, 1 => finished, 1 => drain]
+    let remove = (0u64..6).prop_map(|node| Kind::RemoveNode(RemoveNode { node }));
+    prop_oneof![6 => change, 2 => finished, 2 => drain, 1 => remove]
 }
 
 fn kind() -> impl Strategy<Value = Kind> {
     let arbitrary_bootstrap = (any::<u32>(), vec(any::<u64>(), 0..3)).prop_map(|(shards, numbers)| {
         let controllers = numbers.iter().map(|n| Replica { node: *n, member: *n, disk: *n }).collect();
-        Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards: shards % 20_000, controllers })
+        Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards: shards % 20_000, controllers, id: 0 })
     });
     prop_oneof![
         1 => arbitrary_bootstrap,
@@ -359,6 +360,9 @@ fn random_commands_cover_expected_outcomes() {
         "FinishReplicaChange Ok",
         "Drain Ok",
         "Drain Refused",
+        "RemoveNode Ok",
+        "RemoveNode Refused",
+        "Register Fenced",
         "Report Ok",
         "Report NotFound",
         "Lock Ok",

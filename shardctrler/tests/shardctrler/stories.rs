@@ -5,7 +5,7 @@
 //! are proposed to the controller (see `migrations` for those of cloud migrations):
 //!
 //! ```text
-//! bootstrap [cluster=ID] [shards=N] [controllers=N] [disks_unknown=BOOL]
+//! bootstrap [cluster=ID] [shards=N] [controllers=N]                          remove-node NODE
 //! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [zone=NAME]
 //! join GID=NODE-NODE...          leave GID...
 //! move SHARD GID                 move-many BASE_CONFIG SHARD=GID...       cancel-move SHARD
@@ -32,7 +32,7 @@ use std::path::Path;
 
 use flotilla_shardctrler::api::command::{
     Bootstrap, CancelMove, ChangeReplicas, Command, Configure, Drain, FinishReplicaChange, Join, Kind, Leave,
-    Lock, Move, MoveMany, NewGroup, Register, Report, Unlock,
+    Lock, Move, MoveMany, NewGroup, Register, RemoveNode, Report, Unlock,
 };
 use flotilla_shardctrler::api::{ChangeCause, GroupRecord, Replica, ReplicaChange};
 use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, RowKey};
@@ -208,6 +208,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
         }),
         "drain" => Kind::Drain(Drain { node: required_arg(args)?, undo: false }),
         "undrain" => Kind::Drain(Drain { node: required_arg(args)?, undo: true }),
+        "remove-node" => Kind::RemoveNode(RemoveNode { node: required_arg(args)? }),
         "move" => Kind::Move(Move { shard: required_arg(args)?, gid: required_arg(args)? }),
         "cancel-move" => Kind::CancelMove(CancelMove { shard: required_arg(args)? }),
         "move-many" => Kind::MoveMany(MoveMany { base: required_arg(args)?, moves: moves(args)? }),
@@ -238,9 +239,9 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
 
 fn bootstrap(args: &mut ArgumentConsumer<'_>) -> Result<Bootstrap, Box<dyn Error>> {
     let nodes: u64 = keyword_arg(args, "controllers", 3)?;
-    let unknown: bool = keyword_arg(args, "disks_unknown", false)?;
-    let replica = |node| Replica { node, member: node, disk: if unknown { 0 } else { 100 + node } };
+    let replica = |node| Replica { node, member: node, disk: 100 + node };
     Ok(Bootstrap {
+        id: 0,
         cluster: keyword_arg(args, "cluster", CLUSTER.to_owned())?,
         shards: keyword_arg(args, "shards", 8)?,
         controllers: (1..=nodes).map(replica).collect(),

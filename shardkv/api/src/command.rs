@@ -10,7 +10,7 @@ use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
     /// The command. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20")]
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 30")]
     pub kind: Option<Kind>,
 }
 
@@ -68,9 +68,15 @@ pub enum Kind {
     /// Aborts the restore. The group discards the imported rows and is empty again.
     #[prost(message, tag = "17")]
     AbandonRestore(AbandonRestore),
+    /// Undoes the effects of a clock excursion on a shard.
+    #[prost(message, tag = "18")]
+    ResetClock(super::ResetClock),
     /// Discards the partial copy at the target, after the source has rolled the move back.
     #[prost(message, tag = "20")]
     AbandonMove(MoveId),
+    /// Takes a step of a recovery from a lost quorum.
+    #[prost(message, tag = "30")]
+    Recovery(super::recovery::RecoveryStep),
 }
 
 /// A client's write.

@@ -4,6 +4,9 @@
 //! ids in increasing order and never reuses them. Each freeze has a lease, so a group becomes writable again
 //! on its own if the migration's owner dies.
 
+/// The longest lease of a freeze.
+pub const FREEZE_LEASE_MS_MAX: u64 = 60_000;
+
 /// Makes a group read-only for a cloud migration. Idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Freeze {
@@ -17,14 +20,17 @@ pub struct Freeze {
     /// and it has settled it.
     #[prost(uint64, tag = "3")]
     pub config: u64,
-    /// How long the freeze lasts without a renewal, in milliseconds on the clock of the group's leader. Must
-    /// not be 0.
+    /// How long the freeze lasts without a renewal, in milliseconds on the clock of the group's leader. From
+    /// 1 to 60,000.
     #[prost(uint64, tag = "4")]
     pub lease_ms: u64,
     /// The Unix time in milliseconds, which the group's leader fills in. Keys expire up to this time, and
     /// then not again until the thaw.
     #[prost(uint64, tag = "5")]
     pub now_ms: u64,
+    /// Whether the freeze is meant to be short, so that writes should wait for the thaw.
+    #[prost(bool, tag = "6")]
+    pub writes_wait: bool,
 }
 
 /// Ends a freeze. Idempotent. Afterwards the group refuses this and every lower freeze id, so that a delayed

@@ -13,15 +13,18 @@
 //! change its meaning. Those on the wire are declared again in `proto/proto/kv.proto`, and a test keeps the
 //! two equal.
 
+mod clock;
 pub mod command;
 pub mod freeze;
 pub mod op;
 mod query;
+pub mod recovery;
 mod reply;
 pub mod restore;
 mod status;
 mod transfer;
 
+pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use freeze::FreezeProof;
 pub use op::{Append, Batch, CompareAndSet, Delete, Get, Op, Put};
@@ -38,7 +41,8 @@ pub use transfer::{
 ///
 /// For each `(client, lane)`, a shard stores a *session*: the `seq` and the reply of the last write. A write
 /// with a higher `seq` is applied, one with the same `seq` gets the stored reply, and one with a lower `seq`
-/// is refused with `SessionExpired`. Sessions move with their shard. A client must keep these rules:
+/// is refused with `SessionExpired`. The same `seq` with another operation is refused with `WriteIdReused`.
+/// Sessions move with their shard. A client must keep these rules:
 ///
 /// 1. Send exactly the same id and operation on every retry of a write, also to another node or group.
 /// 2. Have at most one write in flight per lane. Use more lanes for concurrent writes.

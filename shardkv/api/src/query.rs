@@ -32,6 +32,8 @@ pub enum Query {
         rows_max: usize,
         /// Whether to omit the values.
         keys_only: bool,
+        /// Whether to read the shard even if it is sealed. Only a stale scan may.
+        include_sealed: bool,
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
     },
@@ -116,4 +118,7 @@ pub struct ScanRow {
     /// The key's version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
+    /// When the key expires, in milliseconds since the Unix epoch. 0 means never.
+    #[prost(uint64, tag = "4")]
+    pub expires_at_ms: u64,
 }

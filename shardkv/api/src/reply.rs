@@ -37,7 +37,8 @@ pub enum Code {
     OutDated = 7,
     /// The request timed out or was interrupted, and the outcome is unknown. Retry with the same `WriteId`.
     Timeout = 8,
-    /// A cloud migration has frozen the group. Reads still work. Report the error, or retry after the thaw.
+    /// A cloud migration has frozen the group. Reads still work. If `retry_after_ms` is set, the freeze is
+    /// meant to be short: retry after that time. Otherwise report the error.
     ReadOnly = 9,
     /// A key, value or batch exceeds the limit that the message names. Do not retry.
     TooLarge = 10,
@@ -50,6 +51,12 @@ pub enum Code {
     /// The request is malformed, and the message says how. Do not retry it unchanged. If `issued_at_ms` was
     /// too far in the future, `time_ms` holds the shard's time.
     Invalid = 13,
+    /// The disk of one of the group's nodes is nearly full, and the write would add data. Reads and deletes
+    /// still work. Report the error, or retry once space has been freed.
+    DiskFull = 15,
+    /// The shard has applied a different operation under this write id, and wrote nothing now. Do not retry
+    /// with this id. It is a bug in the client, which must give each new write a higher `seq`.
+    WriteIdReused = 14,
 }
 
 /// The group or node at which to retry a request.
@@ -95,8 +102,8 @@ pub struct Reply {
     /// A human-readable explanation. Empty for an outcome.
     #[prost(string, tag = "8")]
     pub message: String,
-    /// The suggested delay before a retry in milliseconds, for `NotReady` and `Overloaded`. 0 leaves it to
-    /// the client.
+    /// The suggested delay before a retry in milliseconds, for `NotReady`, `Overloaded` and `ReadOnly`. 0
+    /// leaves it to the client.
     #[prost(uint64, tag = "9")]
     pub retry_after_ms: u64,
     /// The shard's replicated time as Unix milliseconds, or 0 if unknown. A client can correct its clock with

@@ -51,6 +51,9 @@ pub struct RestoreRows {
     /// Set in the Raft log if the rows were sideloaded as an SST. `rows` is then empty.
     #[prost(message, optional, tag = "11")]
     pub sideloaded: Option<SideloadedRows>,
+    /// The used and expired write id timestamps of the dumped shard. Dumps have no offset.
+    #[prost(message, optional, tag = "12")]
+    pub clock: Option<super::ShardClock>,
 }
 
 /// Completes a restore whose rows are all imported and verified. The group starts serving them.

@@ -48,6 +48,14 @@ pub struct ShardStatus {
     /// The progress of the shard's move. Absent if it is not moving.
     #[prost(message, optional, tag = "8")]
     pub moving: Option<MoveStatus>,
+    /// The shard's replicated time as Unix milliseconds, or 0 if it has none here. It stands still while the
+    /// shard is idle. If it is ahead of the clocks, the shard needs `ResetClock`.
+    #[prost(uint64, tag = "15")]
+    pub time_ms: u64,
+    /// An `issued_at_ms` that the shard accepts, or 0 if it has no time here. It is ahead of `time_ms` while
+    /// the shard refuses current timestamps.
+    #[prost(uint64, tag = "16")]
+    pub id_time_ms: u64,
 }
 
 /// The progress of a move, according to one group's replicated state.

@@ -118,6 +118,9 @@ pub struct FinalShardState {
     /// The shard's session floor: sessions issued at or before this time have expired.
     #[prost(uint64, tag = "3")]
     pub floor_ms: u64,
+    /// How the time and the floor relate to Unix time.
+    #[prost(message, optional, tag = "4")]
+    pub clock: Option<super::ShardClock>,
 }
 
 /// One chunk of a moving shard. It has at least one row, unless the copy has caught up with the source.

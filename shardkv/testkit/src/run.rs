@@ -373,7 +373,8 @@ impl ScheduleRunner {
         let now_ms = self.clock(gid);
         let kv = &self.group(gid).leader.kv;
         let (is_thawed, before, config) = (kv.is_thawed(freeze), kv.freeze_proof(freeze), kv.config().get());
-        let request = Freeze { freeze, migration: freeze, config, lease_ms: 1000, now_ms };
+        let request =
+            Freeze { freeze, migration: freeze, config, lease_ms: 1000, now_ms, writes_wait: false };
         let reply = self.group(gid).commit(Kind::Freeze(request));
         let is_held = self.group(gid).leader.kv.freeze_proof(freeze).is_some();
         assert_eq!(
@@ -428,7 +429,8 @@ fn scan(group: &Group, shard: ShardId, now_ms: u64) -> Vec<(Vec<u8>, Vec<u8>, u6
     let (mut rows, mut start) = (Vec::new(), Bytes::new());
     loop {
         let end = Bytes::new();
-        let query = Query::Scan { shard, start, end, rows_max: 2, keys_only: false, now_ms };
+        let query =
+            Query::Scan { shard, start, end, rows_max: 2, keys_only: false, include_sealed: false, now_ms };
         let QueryResult::Page(page) = group.leader.query(query) else { panic!("expected a page") };
         rows.extend(page.rows.iter().map(|row| (row.key.to_vec(), row.value.to_vec(), row.version)));
         match page.next {

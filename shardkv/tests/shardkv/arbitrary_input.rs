@@ -106,6 +106,7 @@ fn chunk() -> BoxedStrategy<Chunk> {
             counter,
             time_ms,
             floor_ms,
+            clock: None,
         }),
     );
     let parts =
@@ -141,8 +142,10 @@ fn kind() -> BoxedStrategy<Kind> {
         1 => tick.prop_map(Kind::Expire),
         1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
         4 => (small_number(), number(), number(), number(), number())
-            .prop_map(|(freeze, migration, config, lease_ms, now_ms)|
-                Kind::Freeze(Freeze { freeze: freeze.into(), migration, config, lease_ms, now_ms })),
+            .prop_map(|(freeze, migration, config, lease_ms, now_ms)| {
+                let (freeze, writes_wait) = (freeze.into(), now_ms % 2 == 0);
+                Kind::Freeze(Freeze { freeze, migration, config, lease_ms, now_ms, writes_wait })
+            }),
         1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into() })),
         1 => small_number().prop_map(|freeze| Kind::RenewFreeze(RenewFreeze { freeze: freeze.into() })),
         2 => (small_number(), number())
@@ -161,8 +164,10 @@ fn kind() -> BoxedStrategy<Kind> {
         ).prop_map(
             |((restore, shard, file, batch), last, rows, counter, time_ms)| Kind::RestoreRows(RestoreRows {
                 restore: restore.into(), shard, file, batch, last, rows, counter, time_ms,
-                floor_ms: time_ms, sideloaded: None,
+                floor_ms: time_ms, sideloaded: None, clock: None,
             })),
+        1 => (small_number(), number()).prop_map(|(shard, now_ms)|
+            Kind::ResetClock(flotilla_shardkv::api::ResetClock { shard, now_ms, clock_ms: now_ms })),
         1 => (small_number(), small_number()).prop_map(|(freeze, renewals)|
             Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into() })),
     ]
@@ -220,7 +225,8 @@ proptest! {
         {
             group.commit(kind);
         }
-        let freeze = Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5 };
+        let freeze =
+            Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5, writes_wait: true };
         group.commit(Kind::Freeze(freeze));
         prop_assert!(group.leader.kv.is_frozen());
         let first = group.leader.kv.freeze_proof(freeze.freeze).expect("the freeze is active");
@@ -275,7 +281,7 @@ proptest! {
         let (shard, config) = (ShardId(shard), ConfigNum(config));
         group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
         group.leader.query(Query::Scan {
-            shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, now_ms
+            shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, include_sealed: seal, now_ms
         });
         group.leader.query(Query::Get { shard, key: start, now_ms });
     }

@@ -1,10 +1,14 @@
 //! Integration tests of the shard group's state machine. They run in memory, on `flotilla-shardkv-testkit`.
 
 mod arbitrary_input;
+mod bounded_work;
+mod clock_reset;
 mod convergence;
 mod read_amplification;
+mod recovery;
 mod restore;
 mod rollback;
 mod rows;
 mod schedules;
 mod stories;
+mod write_id_reuse;

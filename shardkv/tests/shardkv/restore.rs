@@ -17,10 +17,10 @@ use flotilla_types::slot::SLOTS;
 use flotilla_types::{ConfigNum, Engine, GroupId, ShardConfig, ShardId, WriteBatch, shard_of_key};
 use proptest::prelude::*;
 
-const RESTORE_ID: u64 = 77;
+pub const RESTORE_ID: u64 = 77;
 
 /// Returns a cluster whose shards are assigned to its groups round-robin.
-fn new_cluster(shards: u32, groups: u64) -> TestCluster {
+pub fn new_cluster(shards: u32, groups: u64) -> TestCluster {
     let mut cluster = TestCluster::new(shards);
     let owners = (0..u64::from(shards)).map(|shard| shard % groups + 1).collect();
     cluster.configs.push(ShardConfig { num: 1, shards: owners });
@@ -77,6 +77,7 @@ fn restore_batches(
                 counter: info.counter,
                 time_ms: info.time_ms,
                 floor_ms: info.floor_ms,
+                clock: Some(info.clock.clone()),
                 ..RestoreRows::default()
             });
         };
@@ -87,7 +88,7 @@ fn restore_batches(
 }
 
 /// Restores `old` into `new`, without publishing. Every batch is sent twice, and the files are interleaved.
-fn restore(old: &TestCluster, new: &mut TestCluster) {
+pub fn restore(old: &TestCluster, new: &mut TestCluster) {
     for group in &mut new.groups {
         let open = Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 1 });
         assert_eq!(group.commit(open.clone()).code(), Code::Ok);
@@ -220,7 +221,15 @@ fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
     let get = Query::Get { shard: ShardId(0), key: Bytes::from_static(b"a"), now_ms: 5 };
     assert!(matches!(crashed.query(get), QueryResult::Reply(reply) if reply.code() == Code::NoKey));
     let (start, end) = (Bytes::new(), Bytes::new());
-    let all = Query::Scan { shard: ShardId(0), start, end, rows_max: 9, keys_only: false, now_ms: 5 };
+    let all = Query::Scan {
+        shard: ShardId(0),
+        start,
+        end,
+        rows_max: 9,
+        keys_only: false,
+        include_sealed: true,
+        now_ms: 5,
+    };
     assert!(matches!(crashed.query(all), QueryResult::Page(page) if page.rows.is_empty()));
 }
 

@@ -81,11 +81,12 @@ proptest! {
     fn session_rows_round_trip(
         seq: u64,
         issued_at_ms: u64,
+        fingerprint: Option<u32>,
         last in op_result(),
         batch in prop::collection::vec(op_result(), 0..5),
     ) {
         // Only the results inside a batch store a value.
-        let row = SessionRow { seq, issued_at_ms, result: OpResult { value: None, ..last }, batch };
+        let row = SessionRow { seq, issued_at_ms, fingerprint, result: OpResult { value: None, ..last }, batch };
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }
 
@@ -109,7 +110,7 @@ proptest! {
 #[test]
 fn newer_format_is_refused() {
     assert_eq!(DataRow::decode(&Bytes::from_static(&[2; 40])), None);
-    assert_eq!(SessionRow::decode(&Bytes::from_static(&[2; 40])), None);
+    assert_eq!(SessionRow::decode(&Bytes::from_static(&[3; 40])), None);
     assert_eq!(ChangeRow::decode(&Bytes::from_static(&[2; 40])), None);
 }
 

@@ -17,6 +17,7 @@
 //! * [`compare_targets`] and [`Matrix`], which alternate between targets and compute their ratios.
 //!   [`ResultsPage`] and [`plot()`] render the results as Markdown and SVG.
 //! * [`measure_moves`] and [`measure_idle_moves`], which measure shard moves.
+//! * [`measure_interference`], which measures how expensive requests and expiry affect another client.
 //! * [`GapMonitor`], which measures write unavailability during leader changes and freezes.
 //! * [`ResourceSampler`], which tracks the servers' CPU time and peak memory.
 //!
@@ -33,14 +34,15 @@
 //!
 //! # Limits
 //!
-//! This crate does not start servers; `scripts/bench.sh` does. It has no workloads for batches, deletes or
-//! expiry. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
+//! This crate does not start servers; `scripts/bench.sh` does. It measures no throughput of batches or
+//! deletes. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
 
 mod compare;
 mod disk;
 mod error;
 mod fill;
 mod host;
+mod interference;
 mod keys;
 mod markdown;
 mod matrix;
@@ -68,6 +70,7 @@ pub use disk::{FsyncLatency, measure as measure_disk};
 pub use error::BenchError;
 pub use fill::{FillSpec, ValueContent, fill};
 pub use host::HostInfo;
+pub use interference::{Disturbance, InterferenceReport, PutLatency, measure_interference};
 pub use keys::Distribution;
 pub use markdown::{ResultsPage, replace_results_section, today};
 pub use matrix::{Matrix, MatrixCell};

@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 46] = [
+pub const ALL: [SometimesAssertion; 48] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("snapshots_built", "a replica built a snapshot"),
     sometimes("snapshots_installed", "a replica installed a snapshot from its leader"),
@@ -55,10 +55,12 @@ pub const ALL: [SometimesAssertion; 46] = [
     sometimes("fault_rolling_restart", "nodes were restarted gracefully, one at a time"),
     sometimes("fault_pause", "a process was paused while messages queued up for it"),
     sometimes("fault_bad_links", "some links were slower than all others"),
+    sometimes("fault_swapped_names", "two nodes swapped addresses, and calls reached the wrong one"),
     sometimes("fault_clock", "a clock jumped"),
     sometimes("fault_slow_disk", "a disk was slow"),
     sometimes("fault_stalled_disk", "writes blocked on a stalled disk"),
     sometimes("fault_full_disk", "a write hit a full disk"),
+    sometimes("fault_filling_disk", "a node found little free space on its disk"),
     sometimes("fault_failing_writes", "disk writes failed"),
     sometimes("fault_failing_syncs", "fsyncs failed"),
     sometimes("fault_corruption", "a file on a disk was corrupted"),

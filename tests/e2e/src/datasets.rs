@@ -64,16 +64,21 @@ pub fn edge_case_rows() -> Rows {
     rows
 }
 
-/// Encodes rows in the format of `flotilla import`. Every byte except ASCII letters and digits is written as
+/// The first and the last line of an export.
+const EXPORT_HEADER: &[u8] = b"# flotilla export, format 1\n";
+const EXPORT_TRAILER: &[u8] = b"# end of flotilla export\n";
+
+/// Encodes rows in the format of `flotilla export`. Every byte except ASCII letters and digits is written as
 /// `\xNN`.
 pub fn to_tsv(rows: &Rows) -> Vec<u8> {
-    let mut text = Vec::new();
+    let mut text = EXPORT_HEADER.to_vec();
     for (key, value) in rows {
         escape(&mut text, key);
         text.push(b'\t');
         escape(&mut text, value);
         text.push(b'\n');
     }
+    text.extend(EXPORT_TRAILER);
     text
 }
 
@@ -93,6 +98,8 @@ fn escape(text: &mut Vec<u8>, bytes: &[u8]) {
 /// Fails on a line without a tab or a final newline, and on an invalid escape.
 pub fn parse_tsv(text: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, String> {
     let mut rows = Vec::new();
+    let text = text.strip_prefix(EXPORT_HEADER).ok_or("the first line is missing")?;
+    let text = text.strip_suffix(EXPORT_TRAILER).ok_or("the last line is missing")?;
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let line = line.strip_suffix(b"\n").ok_or("the last line has no newline")?;
         let tab = line.iter().position(|byte| *byte == b'\t').ok_or("a line without a tab")?;
@@ -147,9 +154,11 @@ mod tests {
 
     #[test]
     fn malformed_lines_are_rejected() {
-        assert!(parse_tsv(b"a\tb").is_err());
-        assert!(parse_tsv(b"ab\n").is_err());
-        assert!(parse_tsv(b"a\\q\tb\n").is_err());
-        assert!(parse_tsv(b"a\\x4\tb\n").is_err());
+        let parse = |line: &[u8]| parse_tsv(&[EXPORT_HEADER, line, EXPORT_TRAILER].concat());
+        assert!(parse(b"a\tb\n").is_ok());
+        assert!(parse(b"a\tb").is_err());
+        assert!(parse(b"ab\n").is_err());
+        assert!(parse(b"a\\q\tb\n").is_err());
+        assert!(parse(b"a\\x4\tb\n").is_err());
     }
 }

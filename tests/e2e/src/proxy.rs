@@ -40,6 +40,10 @@ pub struct LinkFaults {
 /// Counters and controls shared by all connections of a proxy.
 #[derive(Debug, Default)]
 struct ProxyState {
+    /// The address to which new connections are forwarded.
+    target: watch::Sender<String>,
+    /// Signals all open connections to close.
+    cut_all: tokio::sync::Notify,
     connections: AtomicU64,
     chunks: AtomicU64,
     bytes_sent: AtomicU64,
@@ -65,13 +69,33 @@ impl Proxy {
         let address = format!("127.0.0.1:{}", ports::allocate());
         let listener = TcpListener::bind(&address).await.expect("the port was free a moment ago");
         let state = Arc::<ProxyState>::default();
-        let task = tokio::spawn(serve(listener, target, link_faults, state.clone())).abort_handle();
+        state.target.send_replace(target);
+        let task = tokio::spawn(serve(listener, link_faults, state.clone())).abort_handle();
         Self { address, state, task }
     }
 
     /// Returns the proxy's listen address.
     pub fn address(&self) -> String {
         self.address.clone()
+    }
+
+    /// Forwards new connections to `target`. Open connections keep their target, as they do when a DNS record
+    /// changes.
+    pub fn set_target(&self, target: &str) {
+        self.state.target.send_replace(target.to_owned());
+    }
+
+    /// Closes all open connections.
+    pub fn cut_all(&self) {
+        self.state.cut_all.notify_waiters();
+    }
+
+    /// Closes all connections and the port, so that new connections are refused.
+    pub async fn close(&self) {
+        self.task.abort();
+        while !self.task.is_finished() {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns the number of connections cut so far.
@@ -121,22 +145,19 @@ impl Drop for Proxy {
     }
 }
 
-async fn serve(listener: TcpListener, target: String, link_faults: LinkFaults, state: Arc<ProxyState>) {
+async fn serve(listener: TcpListener, link_faults: LinkFaults, state: Arc<ProxyState>) {
     // Dropping the set aborts all connections when this task is aborted.
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
         state.connections.fetch_add(1, Ordering::Relaxed);
-        connections.spawn(proxy_connection(client, target.clone(), link_faults, state.clone()));
+        connections.spawn(proxy_connection(client, link_faults, state.clone()));
     }
 }
 
-async fn proxy_connection(
-    client: TcpStream,
-    target: String,
-    link_faults: LinkFaults,
-    state: Arc<ProxyState>,
-) {
+async fn proxy_connection(client: TcpStream, link_faults: LinkFaults, state: Arc<ProxyState>) {
+    let cut_all = state.cut_all.notified();
+    let target = state.target.borrow().clone();
     // If the target is down, returning closes the client's connection too.
     let Ok(server) = TcpStream::connect(&target).await else { return };
     if client.set_nodelay(true).is_err() || server.set_nodelay(true).is_err() {
@@ -146,11 +167,12 @@ async fn proxy_connection(
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let upstream = Forwarder { link_faults, state: state.clone(), cut: cut.clone(), from_client: true };
-    let downstream = Forwarder { link_faults, state, cut: cut.clone(), from_client: false };
+    let downstream = Forwarder { link_faults, state: state.clone(), cut: cut.clone(), from_client: false };
     let forward_both =
         async { tokio::join!(upstream.run(from_client, to_server), downstream.run(from_server, to_client)) };
     tokio::select! {
         () = cut.cancelled() => {}
+        () = cut_all => {}
         _ = forward_both => {}
     }
 }

@@ -65,7 +65,15 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     };
     group.leader.query(Query::Transfer { shard, config: ConfigNum(2), cursor, seal, bytes_max });
     let end = Bytes::copy_from_slice(choices.slice(8));
-    let scan = Query::Scan { shard, start: key.clone(), end, rows_max: bytes_max, keys_only: seal, now_ms };
+    let scan = Query::Scan {
+        shard,
+        start: key.clone(),
+        end,
+        rows_max: bytes_max,
+        keys_only: seal,
+        include_sealed: true,
+        now_ms,
+    };
     group.leader.query(scan);
     group.leader.query(Query::Get { shard, key, now_ms });
 }

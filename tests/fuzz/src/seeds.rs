@@ -152,7 +152,7 @@ fn kv_commands() -> Vec<Kind> {
         })
         .collect();
     examples.push(Kind::InsertShards(chunk()));
-    let last = Some(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1 });
+    let last = Some(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1, clock: None });
     let cursor = chunk().next;
     examples.push(Kind::InsertShards(Chunk { cursor: cursor.clone(), last, rows: Vec::new(), ..chunk() }));
     examples.push(Kind::Seal(Seal { shard: 2, config: 2, cursor, now_ms: 20 }));
@@ -258,7 +258,8 @@ fn raft_examples() -> Vec<Vec<u8>> {
         leader_commit: Some(log_id(5)),
         ..Default::default()
     };
-    let reply = |result| raft::AppendReply { result: Some(result), clock_ms: 1_800_000_000_000 };
+    let reply =
+        |result| raft::AppendReply { result: Some(result), clock_ms: 1_800_000_000_000, disk_pressure: 0 };
     vec![
         message(0, &append),
         // Entries that follow the maximum log index.
@@ -353,7 +354,7 @@ fn dump_examples() -> Vec<Vec<u8>> {
         end: None,
         codec,
         block_bytes: 16,
-        facts: dump::ShardMetadata { counter: 9, time_ms: 8, floor_ms: 7 },
+        facts: dump::ShardMetadata { counter: 9, time_ms: 8, floor_ms: 7, ..Default::default() },
     };
     let file = |codec| [vec![0], super::dump::write_file(&header(codec), &rows)].concat();
     let (job, planned) = job_and_file();
@@ -388,7 +389,14 @@ fn freeze_commands() -> Vec<Kind> {
         let shard = flotilla_types::shard_of_key(b"a", 3).get();
         Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
     };
-    let freeze = |freeze| freeze::Freeze { freeze, migration: 1, config: 2, lease_ms: 9, now_ms: 50 };
+    let freeze = |freeze| freeze::Freeze {
+        freeze,
+        migration: 1,
+        config: 2,
+        lease_ms: 9,
+        now_ms: 50,
+        writes_wait: false,
+    };
     // Reuse the commands that complete the moves of config 2. They follow the 16 writes.
     let settling = kv_commands().into_iter().skip(16).take(6);
     let rest = [

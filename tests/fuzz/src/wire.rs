@@ -2,7 +2,9 @@
 //! entries, so decoding must never panic and must survive a round trip.
 
 use bytes::Bytes;
-use flotilla_proto::{ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, restore_v1};
+use flotilla_proto::{
+    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, recovery_v1, restore_v1,
+};
 use flotilla_types::{ShardConfig, Wire};
 
 /// A message type and its round-trip check.
@@ -87,6 +89,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::PartsRequest>(),
     message_kind::<migration_v1::PartsResponse>(),
     message_kind::<migration_v1::ProposeRequest>(),
+    message_kind::<migration_v1::CheckDirectoryRequest>(),
+    message_kind::<migration_v1::CheckDirectoryResponse>(),
     message_kind::<migration_v1::GetWorkerStatusRequest>(),
     message_kind::<migration_v1::GetWorkerStatusResponse>(),
     message_kind::<freeze_v1::FreezeRequest>(),
@@ -107,6 +111,28 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<raft_v1::HeartbeatReplies>(),
     message_kind::<restore_v1::ReadFileRequest>(),
     message_kind::<restore_v1::KeepAlive>(),
+    message_kind::<migration_v1::SetScheduleRequest>(),
+    message_kind::<migration_v1::GetBackupsRequest>(),
+    message_kind::<migration_v1::GetBackupsResponse>(),
+    message_kind::<kv_v1::ResetClockRequest>(),
+    message_kind::<kv_v1::ResetClockResponse>(),
+    message_kind::<ctrl_v1::ResetClockRequest>(),
+    message_kind::<ctrl_v1::RemoveNodeRequest>(),
+    message_kind::<bootstrap_v1::InitRequest>(),
+    message_kind::<bootstrap_v1::InitResponse>(),
+    message_kind::<bootstrap_v1::AcceptPlanRequest>(),
+    message_kind::<bootstrap_v1::AcceptPlanResponse>(),
+    message_kind::<bootstrap_v1::IdentifyRequest>(),
+    message_kind::<bootstrap_v1::IdentifyResponse>(),
+    message_kind::<recovery_v1::InspectRequest>(),
+    message_kind::<recovery_v1::InspectResponse>(),
+    message_kind::<recovery_v1::BeginRequest>(),
+    message_kind::<recovery_v1::FinishRequest>(),
+    message_kind::<recovery_v1::StepRequest>(),
+    message_kind::<recovery_v1::StepResponse>(),
+    message_kind::<recovery_v1::CommitResponse>(),
+    message_kind::<kv_v1::CompactRequest>(),
+    message_kind::<kv_v1::CompactResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -60,7 +60,7 @@ fn render_one(history: &Path, args: &ReportArgs) -> Result<PathBuf> {
             "--bugs, --mutants and --soak apply only to an index: set --output to a directory",
         ));
     }
-    let output = args.output.clone().unwrap_or_else(|| history.with_extension("html"));
+    let output = args.output.clone().map_or_else(|| check_replaceable(history.with_extension("html")), Ok)?;
     render_page(history, &output)?;
     Ok(output)
 }
@@ -77,6 +77,7 @@ fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
         )
     })?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    check_replaceable(directory.join("index.html"))?;
     let mut runs = Vec::new();
     let mut names = std::collections::BTreeSet::new();
     for history in histories {
@@ -88,7 +89,7 @@ fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
                 name.display()
             )));
         }
-        write(directory.join(&name), &report::page(&lines))?;
+        write(check_replaceable(directory.join(&name))?, &report::page(&lines))?;
         runs.push(RunSummary::new(&lines, Some(name.display().to_string())));
     }
     let index = SoakReport {
@@ -129,6 +130,18 @@ fn read_table(file: Option<&Path>, heading: &str) -> Result<Option<MarkdownTable
         .map_err(|error| exit::usage_error(format!("cannot read {name}: {error}")))?;
     let table = MarkdownTable::read(&text, heading).or_else(|| MarkdownTable::read(&text, ""));
     table.map(Some).ok_or_else(|| exit::usage_error(format!("{name} contains no Markdown table")))
+}
+
+/// Returns `path`, which the user did not name, unless it holds something other than an earlier report.
+fn check_replaceable(path: PathBuf) -> Result<PathBuf> {
+    let is_report = || std::fs::read_to_string(&path).is_ok_and(|page| page.contains(report::GENERATOR_TAG));
+    if path.symlink_metadata().is_err() || is_report() {
+        return Ok(path);
+    }
+    Err(exit::usage_error(format!(
+        "{} exists and is not a Flotilla report: move it away, or choose another --output",
+        path.display()
+    )))
 }
 
 fn write(path: PathBuf, page: &str) -> Result<PathBuf> {

@@ -1,7 +1,8 @@
-//! The fault matrix: each participant of a shard move is killed or paused at each step of the move.
+//! The fault matrix: each participant of a shard move is killed, loses power or is paused at each step of
+//! the move.
 //!
 //! In every case the move must resume from its recorded progress, and the cluster must converge without
-//! losing data. The 80 cases are fixed. The seed determines the workload and the timing.
+//! losing data. The 120 cases are fixed. The seed determines the workload and the timing.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,9 +38,9 @@ const STEPS: [(&str, &str); 8] = [
     ("delete", probe::MOVE_DELETED),
     ("acknowledge", probe::MOVE_ACKNOWLEDGED),
 ];
-/// The faults injected into the participant. Despite its name, `kill` is a power cut: unsynced writes may be
-/// lost, and the node's connections hang instead of being reset.
-const FAULTS: [&str; 2] = ["kill", "pause"];
+/// The faults injected into the participant. A kill resets the node's connections and keeps its unsynced
+/// writes. In a power cut, the connections hang and unsynced writes may be lost.
+const FAULTS: [&str; 3] = ["kill", "power-cut", "pause"];
 
 /// The gids of the move's source and target groups.
 const SOURCE: u64 = 1;
@@ -88,6 +89,7 @@ pub fn matrix_plan(base: SimPlan) -> SimPlan {
     plan.initial_groups = 2;
     plan.shards = 2;
     plan.classes.clear();
+    plan.excursions = false;
     plan.link_faults = LinkFaults::none();
     plan.migrates = false;
     plan.clients = 4;
@@ -274,15 +276,15 @@ fn find_victim(world: &World, role: &str) -> Option<HostId> {
 fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
     let at_ns = world.stopwatch.now_ns();
     match case.fault {
-        "kill" => drop(world.crash(victim, false)),
-        _ => world.pause(victim, true),
+        "pause" => world.pause(victim, true),
+        fault => drop(world.crash(victim, fault == "kill")),
     }
     let world = world.clone();
     tokio::spawn(async move {
         sleep(OUTAGE_DURATION).await;
         match case.fault {
-            "kill" => world.start(victim),
-            _ => world.pause(victim, false),
+            "pause" => world.pause(victim, false),
+            _ => world.start(victim),
         }
         let until_ns = Some(world.stopwatch.now_ns());
         let (kind, nodes) = (case.fault.to_owned(), vec![victim]);
@@ -350,7 +352,7 @@ mod tests {
 
     #[test]
     fn matrix_covers_every_role_step_and_fault() {
-        assert_eq!(cases().len(), 80);
+        assert_eq!(cases().len(), 120);
         assert!(cases().into_iter().all(|case| MatrixCase::from_name(&case.name()) == Some(case)));
         assert_eq!(MatrixCase::from_name("source-leader:lunch:kill"), None);
     }

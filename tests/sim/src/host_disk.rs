@@ -63,7 +63,19 @@ impl HostDisk {
         let data_only = rng.fork("device", self.stats().hash).permille(300);
         let baseline_faults =
             DiskFaults { only_kind: data_only.then_some(FileKind::Data), ..self.baseline_faults.clone() };
+        let space_rng = rng.fork("free space", self.stats().hash);
         let (kind, faults) = match rng.below(6) {
+            // The node cannot measure the free space of the simulated disk on RocksDB.
+            1 | 3 if self.bytes(FileKind::Identity).is_some() && space_rng.permille(500) => {
+                let free_bytes = space_rng.one_of(&[0, 8, 100, 140, 200]) << 10;
+                (
+                    "filling_disk",
+                    DiskFaults {
+                        capacity_bytes: Some(self.disk.used_bytes() + free_bytes),
+                        ..baseline_faults
+                    },
+                )
+            }
             0 | 1 => {
                 ("slow_disk", DiskFaults { sync_ms: (5, rng.one_of(&[20, 100, 400])), ..baseline_faults })
             }
@@ -81,6 +93,12 @@ impl HostDisk {
         let detail = format!("{faults:?}");
         self.disk.set_faults(faults);
         (kind, detail)
+    }
+
+    /// Lets another process fill the disk until `free_bytes` are left.
+    pub fn fill(&self, free_bytes: u64) {
+        let capacity_bytes = Some(self.disk.used_bytes() + free_bytes);
+        self.disk.set_faults(DiskFaults { capacity_bytes, ..self.baseline_faults.clone() });
     }
 
     /// Removes the injected fault.

@@ -17,6 +17,7 @@
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
 //!   5. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
+//!      or disaster  in others, lose most hosts for good and recover            (recovery_workload)
 //!   6. checks       run the history checkers                                   (final_checks)
 //!
 //!   throughout      poll every node and check the invariants                   (monitor, observe)
@@ -50,6 +51,7 @@
 pub mod clock;
 pub mod counters;
 pub mod disk;
+pub mod excursion;
 pub mod fault_matrix;
 pub mod final_checks;
 pub mod host;
@@ -72,11 +74,14 @@ pub mod partition;
 #[cfg(test)]
 mod pause_test;
 pub mod plan;
+mod recovery_workload;
 mod restore_workload;
 pub mod run;
 pub mod run_status;
 pub mod runner;
+mod schedule_workload;
 pub mod shrink;
+mod slips;
 mod stale_replay;
 pub mod tcp;
 pub mod trace;

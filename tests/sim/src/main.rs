@@ -47,7 +47,7 @@ struct CliArgs {
     /// Do not minimize the first failure of a batch, which takes up to a minute.
     #[arg(long, conflicts_with = "seed")]
     no_shrink: bool,
-    /// Run the fault matrix: kill or pause each participant of a shard move at each step.
+    /// Run the fault matrix: kill, power off or pause each participant of a shard move at each step.
     #[arg(long, conflicts_with = "seed")]
     matrix: bool,
     #[command(flatten)]

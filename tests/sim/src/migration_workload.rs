@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::net::address;
+use crate::schedule_workload::ScheduleWorkload;
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
 
@@ -208,7 +209,11 @@ impl MigrationWorkload {
 
     /// Retries `call`, following leader hints, until the controller's leader responds. Returns `None` if
     /// `stop` is cancelled.
-    async fn call_leader<F, Fut>(&self, stop: &CancellationToken, call: F) -> Option<ChangeResponse>
+    pub(crate) async fn call_leader<F, Fut>(
+        &self,
+        stop: &CancellationToken,
+        call: F,
+    ) -> Option<ChangeResponse>
     where
         F: Fn(MigrationClient) -> Fut,
         Fut: Future<Output = Result<Response<ChangeResponse>, Status>>,
@@ -244,14 +249,15 @@ impl MigrationWorkload {
         }
     }
 
-    /// Waits for all earlier migrations to end, calls `at_start`, and runs a final migration on the healed
-    /// cluster.
+    /// Waits for all earlier migrations to end, finishes the `schedule`, calls `at_start`, and runs a final
+    /// migration on the healed cluster.
     ///
     /// # Errors
     /// Fails if a migration does not end within `time_limit`, or if the final one does not succeed.
-    pub async fn run_final_migration(
+    pub(crate) async fn run_final_migration(
         mut self,
         time_limit: Duration,
+        schedule: Option<ScheduleWorkload>,
         at_start: impl FnOnce(),
     ) -> Result<(), String> {
         let deadline = Instant::now() + time_limit;
@@ -267,6 +273,9 @@ impl MigrationWorkload {
                 self.world.count("slow_migrations", 1);
             }
             self.wait_until_terminal(id, deadline).await?;
+        }
+        if let Some(schedule) = schedule {
+            Box::pin(schedule.finish(&self)).await?;
         }
         at_start();
         let mut blocked = 0;
@@ -358,7 +367,7 @@ fn random_options(rng: &Rng) -> JobOptions {
 
 /// Returns random options without rate limits or short drain and freeze timeouts, so that only a faulty
 /// cluster can make the migration slow or fail.
-fn unlimited_options(rng: &Rng) -> JobOptions {
+pub(crate) fn unlimited_options(rng: &Rng) -> JobOptions {
     JobOptions {
         drain_timeout_ms: 0,
         freeze_timeout_ms: 0,

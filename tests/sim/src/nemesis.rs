@@ -38,6 +38,10 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
         if rng.permille(500) {
             running.spawn(FaultInjector { world: world.clone(), rng, deadline }.degrade_links());
         }
+        let rng = Arc::new(world.rng.fork("swapped names", 0));
+        if rng.permille(300) {
+            running.spawn(FaultInjector { world: world.clone(), rng, deadline }.swap_names());
+        }
         let rng = world.rng.fork("late writes", 0);
         if rng.permille(500) {
             running.spawn(stale_replay::replay_writes(world.clone(), rng, deadline));
@@ -278,6 +282,24 @@ impl FaultInjector {
         }
     }
 
+    /// Lets two hosts swap IP addresses, and their names follow a few seconds later.
+    async fn swap_names(self) {
+        self.sleep_within_deadline(500, 8_000).await;
+        let misled = || self.world.net.counts().get("wrong_server").copied().unwrap_or(0);
+        let (before, since) = (misled(), self.world.stopwatch.now_ns());
+        let mut ids = self.world.host_ids();
+        self.rng.shuffle(&mut ids);
+        let [a, b, ..] = ids[..] else { return };
+        if Instant::now() >= self.deadline {
+            return;
+        }
+        self.world.net.swap_names(Some((a, b)));
+        self.sleep_within_deadline(300, 5_000).await;
+        self.world.net.swap_names(None);
+        let evidence = evidence_of(misled() - before, "calls reached the wrong node");
+        self.record_fault(since, "swapped_names", &[a, b], "the names followed late".to_owned(), evidence);
+    }
+
     fn jump_clock(&self) {
         let id = self.rng.one_of(&self.world.host_ids());
         let jump = random_signed(&self.rng, 5_000);
@@ -296,6 +318,9 @@ impl FaultInjector {
         let after = self.world.host(id).disk.stats();
         let evidence = match kind {
             "slow_disk" => evidence_of(after.syncs - before.syncs, "syncs"),
+            "filling_disk" => {
+                evidence_of(after.limited_measurements - before.limited_measurements, "measurements")
+            }
             "stalled_disk" => evidence_of(after.stalls - before.stalls, "polls by stalled writes"),
             _ => evidence_of(after.errors - before.errors, "errors"),
         };

@@ -87,6 +87,8 @@ pub struct SimPlan {
     /// Whether an isolated leader receives the replies to its earlier requests a second before it can learn
     /// of its successor.
     pub late_replies: bool,
+    /// Whether all clocks jump far ahead and back, and an operator then resets the cluster's time.
+    pub excursions: bool,
     /// The length of the fault phase.
     pub fault_duration: Duration,
     /// The minimum and maximum interval between the starts of two faults.
@@ -103,16 +105,22 @@ pub struct SimPlan {
     pub fake_fsync: bool,
     /// Whether the nodes use RocksDB instead of the in-memory engines.
     pub rocksdb: bool,
+    /// Whether an operator's slips replace the nemesis, and the run ends with a second bootstrap.
+    pub slips: bool,
     /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
     pub migrates: bool,
+    /// Whether a backup schedule runs alongside the manual migrations.
+    pub schedules: bool,
     /// The object store's faults during the fault phase.
     pub object_store_faults: ObjectStoreFaults,
     /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
     pub small_parts: bool,
     /// Whether the run ends by wiping all hosts and restoring the last dump into a new cluster.
     pub restores: bool,
+    /// Whether the run instead ends by losing most hosts for good and recovering from that.
+    pub loses_quorum: bool,
     /// The interval between two operations of an admin client.
     pub admin_interval: std::ops::Range<Duration>,
     /// The relative frequencies of Join, Leave, Move, and replica or leader changes.
@@ -140,7 +148,7 @@ pub struct Overrides {
         long,
         conflicts_with_all = [
             "classes", "without", "no_faults", "with", "failpoints", "late_replies", "clients", "admins",
-            "migrates", "restores", "fake_fsync", "case",
+            "migrates", "schedules", "restores", "fake_fsync", "case",
         ]
     )]
     pub tcp: bool,
@@ -151,6 +159,9 @@ pub struct Overrides {
     /// before all other traffic.
     #[arg(long)]
     pub late_replies: bool,
+    /// Let all clocks jump far ahead and back, if clock faults are enabled. A third of such seeds do anyway.
+    #[arg(long, conflicts_with = "tcp")]
+    pub excursions: bool,
     /// The length of the fault phase in simulated milliseconds.
     #[arg(long)]
     pub faults_ms: Option<u64>,
@@ -163,9 +174,18 @@ pub struct Overrides {
     /// Whether to run cloud migrations alongside the workload.
     #[arg(long)]
     pub migrates: Option<bool>,
+    /// Whether to run a backup schedule too. Has no effect without migrations.
+    #[arg(long)]
+    pub schedules: Option<bool>,
     /// Whether to end by restoring the last dump into a new cluster. Has no effect without migrations.
     #[arg(long)]
     pub restores: Option<bool>,
+    /// End by losing most nodes for good and recovering from the lost quorum.
+    #[arg(long, conflicts_with_all = ["tcp", "case"])]
+    pub loses_quorum: bool,
+    /// Instead of random faults, start nodes with duplicate ids and addresses, and bootstrap a second time.
+    #[arg(long, conflicts_with_all = ["tcp", "case", "loses_quorum"])]
+    pub slips: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
@@ -195,6 +215,9 @@ impl Overrides {
         }
         let flags = [
             ("late-replies", self.late_replies),
+            ("loses-quorum", self.loses_quorum),
+            ("slips", self.slips),
+            ("excursions", self.excursions),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
             ("fake-fsync", self.fake_fsync),
@@ -218,6 +241,9 @@ impl Overrides {
         }
         if let Some(migrates) = self.migrates {
             args += &format!(" --migrates {migrates}");
+        }
+        if let Some(schedules) = self.schedules {
+            args += &format!(" --schedules {schedules}");
         }
         if let Some(restores) = self.restores {
             args += &format!(" --restores {restores}");
@@ -291,6 +317,8 @@ impl SimPlan {
             initial_groups,
             shards,
             settings,
+            excursions: classes.contains(&FaultClass::Clock)
+                && (overrides.excursions || rng.fork("excursions", 0).permille(333)),
             classes,
             forced_failpoints: overrides.failpoints.clone(),
             link_faults,
@@ -305,8 +333,11 @@ impl SimPlan {
             rocksdb: overrides.rocksdb,
             migrates,
             object_store_faults,
+            schedules: migrates && overrides.schedules.unwrap_or(rng.fork("scheduling", 0).permille(300)),
             small_parts: rng.fork("small parts", 0).permille(500),
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
+            loses_quorum: overrides.loses_quorum,
+            slips: overrides.slips,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
                 ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),
@@ -325,6 +356,7 @@ impl SimPlan {
             entry("faults", format!("{:?} for {:?}", self.classes, self.fault_duration)),
             entry("link faults", format!("{:?}", self.link_faults)),
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
+            entry("backup schedule", self.schedules.to_string()),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
         ])
@@ -369,6 +401,8 @@ fn random_settings(rng: &Rng) -> NodeSettings {
         bulk_bytes_min: random_bulk_bytes_min(rng),
         moves_max: usize::try_from(rng.one_of(&[1, 2, 4, 8])).unwrap_or(4),
         block_cache_bytes: 1 << 20,
+        scrub_interval_ms: rng.fork("scrub", 0).one_of(&[0, 0, 7_000]),
+        scrub_bytes_per_second: 0,
         kv_limits: random_kv_limits(rng),
         ..NodeSettings::default()
     }

@@ -72,6 +72,7 @@ pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> 
             format!("after the restore of migration {}: {mismatch}", dump.migration),
         );
     }
+    crate::excursion::reset_and_check(world, &client).await?;
     world.count("dumps_restored", 1);
     world.count("rows_restored", dump.rows.len() as u64);
     write_to_every_shard(world, &client).await?;
@@ -79,7 +80,7 @@ pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> 
 }
 
 /// Returns the URL and contents of the last successful migration's dump.
-fn last_dump(world: &World) -> Option<(String, DumpContents)> {
+pub fn last_dump(world: &World) -> Option<(String, DumpContents)> {
     let migrations = world.migrations.lock().clone();
     let last = migrations.iter().rev().find(|migration| migration.done_ns.is_some())?;
     // `final_checks` reports an unreadable dump.

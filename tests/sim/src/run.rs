@@ -22,6 +22,7 @@ use crate::monitor::Monitor;
 use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
 use crate::plan::{Overrides, SimPlan};
+use crate::schedule_workload::ScheduleWorkload;
 use crate::trace::Trace;
 use crate::world::World;
 use crate::{
@@ -172,12 +173,23 @@ async fn run_phases(
     let workload = Workload::start(workload, context);
     let admins = AdminWorkload::start(admin_options(plan), context);
     let (stop, migrations) = (CancellationToken::new(), MigrationWorkload::new(world.clone()));
+    let schedule = match plan.migrates && plan.schedules {
+        true => Some(ScheduleWorkload::start(world.clone(), &migrations).await),
+        false => None,
+    };
+    let schedule = schedule.transpose().map_err(|reason| RunError::new("liveness", reason))?;
     let migrations = match plan.migrates {
         true => Some(tokio::spawn(migrations.run(stop.clone()))),
         false => None,
     };
+    let deadline = Instant::now() + plan.fault_duration;
     match case {
-        None => nemesis::run(world.clone(), Instant::now() + plan.fault_duration).await,
+        None if plan.slips => Box::pin(crate::slips::run(world, &client)).await?,
+        None if plan.excursions => {
+            let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
+            tokio::join!(nemesis::run(world.clone(), deadline), excursions);
+        }
+        None => nemesis::run(world.clone(), deadline).await,
         Some(case) => {
             wait_for_convergence(world, &client).await?;
             let result = Box::pin(fault_matrix::run_case(world, &client, case)).await;
@@ -194,12 +206,17 @@ async fn run_phases(
         admin_op_counts.map_err(|_| RunError::new("liveness", "an admin call hung after healing"))?;
     admin_op_counts.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
     stop.cancel();
+    if plan.excursions {
+        // The lock of a migration expires only after a reset. A freeze may delay it, so do not wait for it.
+        let (world, client) = (world.clone(), client.clone());
+        tokio::spawn(async move { crate::excursion::reset(&world, &client).await });
+    }
     if let Some(migrations) = migrations {
         let migrations = timeout(RECOVERY_TIMEOUT, migrations).await.ok().and_then(Result::ok);
         let migrations =
             migrations.ok_or_else(|| RunError::new("liveness", "a migration call hung after healing"))?;
         migrations
-            .run_final_migration(MIGRATION_TIMEOUT, || workload.unthrottle())
+            .run_final_migration(MIGRATION_TIMEOUT, schedule, || workload.unthrottle())
             .await
             .map_err(|reason| RunError::new("liveness", reason))?;
     }
@@ -216,6 +233,7 @@ async fn run_phases(
 
     run_status::enter_phase("convergence");
     wait_for_convergence(world, &client).await?;
+    crate::excursion::reset_and_check(world, &client).await?;
     run_status::enter_phase("final writes");
     write_to_every_shard(world, &client).await?;
     run_status::enter_phase("final reads");
@@ -224,7 +242,11 @@ async fn run_phases(
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
     idle_checks::check_leaks(world);
-    if restores {
+    if plan.slips {
+        Box::pin(crate::slips::bootstrap_again(world, &client)).await.map_err(crate::slips::violation)?;
+    } else if plan.loses_quorum && case.is_none() {
+        Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, &client)).await?;
+    } else if restores {
         count_jobs(world);
         Box::pin(restore_workload::wipe_and_restore(world, context)).await?;
     }
@@ -243,7 +265,7 @@ pub(crate) async fn bootstrap(
     })
 }
 
-fn admin_options(plan: &SimPlan) -> AdminOptions {
+pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
     AdminOptions {
         seed: plan.seed,
         admins: plan.admins,
@@ -256,7 +278,7 @@ fn admin_options(plan: &SimPlan) -> AdminOptions {
 }
 
 /// Waits until all nodes have registered, then joins the first `groups` groups.
-async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
+pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
     let pause = Duration::from_millis(100);
     let client = loop {
         match Box::pin(context.connect(HARNESS_CLIENT)).await {

@@ -55,15 +55,15 @@ impl SeedSummary {
 /// An ordinary event is assumed to occur in at least one seed of 10, so a batch of this size misses it by
 /// chance at most once in e^10, or 22,000, batches. Two samples support the assumption: in 134 seeds most
 /// events were counted at least 166 times, and in 83 seeds every kind of fault took effect in at least 11,
-/// except for the three faults in `RARE_EVENT_SEEDS_MIN`.
+/// except for the faults in `RARE_EVENT_SEEDS_MIN`.
 const COVERAGE_SEEDS_MIN: u64 = 100;
 
 /// The minimum batch sizes for rarer events, again about ten times the mean number of seeds per hit.
 ///
 /// The first five were counted 24 to 41 times in 134 seeds, sometimes repeatedly in one seed, and are assumed
-/// to occur in one seed of 30. The same is assumed for the three faults, which usually have no effect. Freeze
+/// to occur in one seed of 30. The same is assumed for the four faults, which usually have no effect. Freeze
 /// timeouts were counted 8 times in 2,043 seeds.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 9] = [
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 10] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
     ("restored", 300),
@@ -72,6 +72,7 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 9] = [
     ("fault_store_outage", 300),
     ("fault_failing_writes", 300),
     ("fault_failing_syncs", 300),
+    ("fault_swapped_names", 300),
     ("freeze_timeouts", 3_000),
 ];
 

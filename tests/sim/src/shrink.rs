@@ -93,6 +93,9 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     if plan.migrates {
         candidates.push(Overrides { migrates: Some(false), ..current.clone() });
     }
+    if plan.schedules {
+        candidates.push(Overrides { schedules: Some(false), ..current.clone() });
+    }
     if plan.restores {
         candidates.push(Overrides { restores: Some(false), ..current.clone() });
     }
@@ -127,7 +130,8 @@ mod tests {
     fn every_candidate_is_smaller() {
         let overrides = Overrides::default();
         let size = |plan: &SimPlan| {
-            let extra_phases = usize::from(plan.migrates) + usize::from(plan.restores);
+            let extra_phases =
+                usize::from(plan.migrates) + usize::from(plan.schedules) + usize::from(plan.restores);
             extra_phases
                 + plan.fault_duration.as_millis() as usize
                 + plan.classes.len()

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use flotilla_checker::history::{Event, Fault, HistoryLine, NodeView, Violation};
 use flotilla_checker::invariants::Invariants;
@@ -35,6 +35,9 @@ use flotilla_env::Rng;
 /// The number of consecutive unhealthy polls after which the operator restarts a node.
 const UNHEALTHY_POLLS_MAX: u32 = 6;
 
+/// The delay before each attempt to initialise a new cluster.
+const INIT_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
+
 /// The id of the initial cluster.
 pub const CLUSTER: ClusterId = ClusterId(0x51);
 
@@ -43,8 +46,6 @@ pub const CLUSTER: ClusterId = ClusterId(0x51);
 struct ClusterReset {
     cluster: ClusterId,
     shards: u32,
-    /// The last incarnation of each node that belonged to the initial cluster.
-    last_incarnations: BTreeMap<HostId, u64>,
 }
 
 /// The state of one run.
@@ -71,7 +72,13 @@ pub struct World {
     polls: AtomicU64,
     counts: Mutex<BTreeMap<String, u64>>,
     invariants: Mutex<Invariants>,
+    /// The hosts that are lost for good, whose views the invariants ignore.
+    lost_hosts: Mutex<std::collections::BTreeSet<HostId>>,
+    /// A node that the operator has added to `--controllers`.
+    added_controller: Mutex<Option<HostId>>,
     reset: Mutex<Option<ClusterReset>>,
+    /// Whether the operator has yet to run `flotilla init` on the current cluster.
+    needs_init: AtomicBool,
 }
 
 impl World {
@@ -104,7 +111,10 @@ impl World {
             polls: AtomicU64::new(0),
             counts: Mutex::default(),
             invariants: Mutex::default(),
+            lost_hosts: Mutex::default(),
+            added_controller: Mutex::default(),
             reset: Mutex::default(),
+            needs_init: AtomicBool::new(true),
             trace,
             plan,
         })
@@ -147,6 +157,7 @@ impl World {
         Environment {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
             random: Arc::new(self.rng.fork("client session", number).fork("at", now_ns)),
+            backup_dirs: Arc::default(),
             network: Arc::new(HostNetwork::new(
                 self.net.clone(),
                 FIRST_CLIENT_HOST + number,
@@ -157,8 +168,28 @@ impl World {
         }
     }
 
-    /// Starts a host's node in the background. Does nothing unless the node is down.
+    /// Starts a host's node in the background. Does nothing unless the node is down. After the first start in
+    /// a new cluster, the operator runs `flotilla init`.
     pub fn start(self: &Arc<Self>, id: HostId) {
+        if self.needs_init.swap(false, Ordering::Relaxed) {
+            tokio::spawn(self.clone().init_cluster(id));
+        }
+        self.start_with(id, self.node_options(id));
+    }
+
+    /// Runs `flotilla init` on the node of host `id` until the cluster exists.
+    pub async fn init_cluster(self: Arc<Self>, id: HostId) {
+        loop {
+            tokio::time::sleep(INIT_RETRY_INTERVAL).await;
+            let Some(init) = self.host(id).with_node(|node| node.init(self.shards())) else { continue };
+            if init.await.err().is_none_or(|status| status.code() == tonic::Code::AlreadyExists) {
+                return;
+            }
+        }
+    }
+
+    /// Like [`World::start`], with other options and without `flotilla init`.
+    pub fn start_with(self: &Arc<Self>, id: HostId, options: NodeOptions) {
         let host = self.host(id);
         let (incarnation, handle) = {
             let mut state = host.state.lock();
@@ -172,7 +203,7 @@ impl World {
         };
         self.invariants.lock().on_restart(id);
         self.record_event("started", Some(id), &format!("incarnation {incarnation}"));
-        let (options, disk) = (self.node_options(id, incarnation), host.disk.open());
+        let disk = host.disk.open();
         let world = self.clone();
         host.process.spawn(async move {
             let started = Node::start_on(options, handle.env.clone(), disk, LogWriterMode::Task).await;
@@ -364,6 +395,7 @@ impl World {
         let env = Environment {
             clock: clock.clone(),
             random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
+            backup_dirs: Arc::default(),
             network: Arc::new(
                 HostNetwork::new(self.net.clone(), id, token.clone()).with_object_store(object_store),
             ),
@@ -380,9 +412,8 @@ impl World {
             self.crash(id, true);
             host.disk.wipe();
         }
-        let incarnations = self.hosts().map(|(id, host)| (id, host.state.lock().incarnation)).collect();
-        *self.reset.lock() =
-            Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards, last_incarnations: incarnations });
+        *self.reset.lock() = Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards });
+        self.needs_init.store(true, Ordering::Relaxed);
         *self.invariants.lock() = Invariants::default();
         self.record_event("cluster_reset", None, &format!("{shards} shards"));
     }
@@ -397,10 +428,10 @@ impl World {
         self.reset.lock().is_some()
     }
 
-    fn node_options(&self, id: HostId, incarnation: u64) -> NodeOptions {
-        let controllers = 1..=self.plan.controllers;
+    /// Returns the options with which a host's node starts.
+    pub fn node_options(&self, id: HostId) -> NodeOptions {
+        let controllers = (1..=self.plan.controllers).chain(*self.added_controller.lock());
         let reset = self.reset.lock().clone();
-        let before = reset.as_ref().and_then(|reset| reset.last_incarnations.get(&id)).copied().unwrap_or(0);
         NodeOptions {
             node: NodeId(id),
             cluster: reset.map_or(CLUSTER, |reset| reset.cluster),
@@ -408,9 +439,7 @@ impl World {
             listen: address(id).parse().expect("a node's address is a valid socket address"),
             advertise: None,
             http: None,
-            controllers: controllers.clone().map(|node| (NodeId(node), address(node))).collect(),
-            bootstrap: incarnation == before + 1 && controllers.contains(&id),
-            shards: self.shards(),
+            controllers: controllers.map(|node| (NodeId(node), address(node))).collect(),
             zone: String::new(),
             settings: self.plan.settings.clone(),
         }
@@ -450,9 +479,26 @@ impl World {
 
     /// Checks the invariants on a node's view.
     pub fn check_view(&self, view: &NodeView) {
+        if self.lost_hosts.lock().contains(&view.node) {
+            return;
+        }
         self.polls.fetch_add(1, Ordering::Relaxed);
         let found = self.invariants.lock().observe(view);
         found.into_iter().for_each(|violation| self.report_violation(violation));
+    }
+
+    /// Lists `node` in the `--controllers` of every node that starts from now on.
+    pub fn list_as_controller(&self, node: HostId) {
+        *self.added_controller.lock() = Some(node).filter(|node| *node > self.plan.controllers);
+    }
+
+    /// Makes the invariants ignore the `lost` hosts from now on. If there are any, the invariants also forget
+    /// what they have seen, because a recovery replaces the log entries that only those hosts had.
+    pub fn ignore_hosts(&self, lost: std::collections::BTreeSet<HostId>) {
+        if !lost.is_empty() {
+            *self.invariants.lock() = Invariants::default();
+        }
+        *self.lost_hosts.lock() = lost;
     }
 
     /// Adds `amount` to a counter.

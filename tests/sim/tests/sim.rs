@@ -12,6 +12,8 @@ use flotilla_sim::plan::{FaultClass, Overrides};
 use flotilla_sim::runner::{self, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSummary};
 use flotilla_sim::{fault_matrix, shrink};
 
+mod disk_space;
+
 /// How long fresh seeds run, unless `FLOTILLA_SIM_SECONDS` is set.
 const DEFAULT_RUN_SECONDS: u64 = 150;
 /// The maximum number of TCP seeds, and the time after which no more are started.
@@ -87,13 +89,94 @@ fn random_seeds_pass_on_rocksdb() {
     assert_passes(&SeedRunner { jobs: 1, overrides, failures_dir, ..new_seed_runner(ROCKSDB_BUDGET) });
 }
 
-/// Kills and pauses each participant of a move at each of its steps.
+#[test]
+fn matrix_kill_and_power_cut_are_different_faults() {
+    for (fault, expected) in [("kill", "killed"), ("power-cut", "lost power")] {
+        let history = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("matrix-{fault}.jsonl"));
+        let mut command = Command::new(seed_process().program);
+        command.args(["--seed", "1", "--case", &format!("source-leader:seal:{fault}"), "--history"]);
+        let output = command.arg(&history).output().expect("flotilla-sim runs");
+        assert!(output.status.success(), "{output:?}");
+        let history = std::fs::read_to_string(history).expect("a history");
+        let crash = history.lines().find(|line| line.contains("\"crashed\"")).expect("a crash");
+        assert!(crash.contains(expected), "{crash}");
+    }
+}
+
+/// Pauses and crashes each participant of a move at each of its steps. To save time, the crashes alternate
+/// between a kill and a power cut; `--matrix` runs both everywhere.
 #[test]
 fn move_survives_fault_at_every_step() {
-    let (table, passed) =
-        fault_matrix::run(&fault_matrix::cases(), 1, &seed_process(), 1, &failures_dir().join("matrix"));
+    let with_fault = |fault: &'static str| {
+        fault_matrix::cases().into_iter().filter(move |case| case.name().ends_with(fault))
+    };
+    let crashes = with_fault(":kill").step_by(2).chain(with_fault(":power-cut").skip(1).step_by(2));
+    let cases: Vec<_> = crashes.chain(with_fault(":pause")).collect();
+    assert_eq!(cases.len(), 80);
+    let (table, passed) = fault_matrix::run(&cases, 1, &seed_process(), 1, &failures_dir().join("matrix"));
     println!("{table}");
     assert!(passed, "see FAILED above");
+}
+
+/// The schedule's own checks are in `schedule_workload.rs`. Fresh seeds run it too.
+#[test]
+fn backup_schedule_takes_and_deletes_backups_under_faults() {
+    let flags = "--migrates true --schedules true --restores false --clients 2 --admins 1 --faults-ms 15000";
+    let mut deleted = 0;
+    for seed in 1..=3 {
+        let options = format!("--seed {seed} --with crash,partition,clock,store {flags}");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        assert!(summary.counts.get("scheduled_backups") > Some(&0), "{options} took no scheduled backup");
+        deleted += summary.counts.get("scheduled_backups_deleted").unwrap_or(&0);
+    }
+    assert!(deleted > 0, "retention never ran");
+}
+
+/// All clocks jump ahead and back, and the reset runs among shard moves, replayed writes and other faults.
+#[test]
+fn clock_excursions_are_undone_under_faults_and_moves() {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for seed in 1..=4 {
+        let options = format!("--seed {seed} --with clock --excursions --admins 2 --faults-ms 12000");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    for name in ["shard_clock_resets", "late_writes", "moves"] {
+        assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name}: {counts:?}");
+    }
+}
+
+/// Loses most nodes while shards move, and recovers. The seeds are fixed so that every kind of recovery
+/// occurs.
+#[test]
+fn recovery_from_lost_quorum_reports_every_loss() {
+    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+    for seed in 1..=16 {
+        let options = format!("--seed {seed} --loses-quorum --faults-ms 2000");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    for name in ["recovery_controller_force", "recovery_group_force", "recovery_writes_lost"] {
+        assert!(counts.get(name) > Some(&0), "no seed reached {name}");
+    }
+}
+
+/// The checks of each slip are in `slips.rs`.
+#[test]
+fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
+    let mut kept = 0;
+    for seed in 1..=3 {
+        let options = format!("--seed {seed} --slips --no-faults --migrates false --clients 1 --admins 1");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        let count = |name: &str| summary.counts.get(name).copied().unwrap_or(0);
+        assert_eq!((count("strays_refused"), count("second_bootstraps")), (5, 1), "{options}");
+        kept += count("replicas_kept_by_strays");
+    }
+    assert!(kept > 0, "no replaced node had a replica to keep");
 }
 
 /// A batch writes an HTML report and prints its path.

@@ -117,6 +117,20 @@ impl ShardCtrlerService for FakeService {
         self.0.admin(request.into_inner().request_id)
     }
 
+    async fn reset_clock(
+        &self,
+        _: Request<flotilla_proto::ctrl_v1::ResetClockRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<flotilla_proto::ctrl_v1::RemoveNodeRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        self.0.admin(request.into_inner().request_id)
+    }
+
     async fn finish_replica_change(
         &self,
         _: Request<FinishReplicaChangeRequest>,
@@ -166,8 +180,13 @@ impl ShardCtrlerService for FakeService {
         Err(Status::internal("not implemented by the fake"))
     }
 
-    async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
-        Ok(Response::new(GetStatusResponse::default()))
+    async fn get_status(
+        &self,
+        request: Request<GetStatusRequest>,
+    ) -> Result<Response<GetStatusResponse>, Status> {
+        self.0.check_cluster(&request)?;
+        let cluster = self.0.cluster.id.to_string();
+        Ok(Response::new(GetStatusResponse { cluster, ..GetStatusResponse::default() }))
     }
 }
 

@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
     Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
-    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse,
-    ListLeadersRequest, ListLeadersResponse, ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
+    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
+    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
+    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
+    ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
 };
 use flotilla_types::{Bytes, shard_of_key};
 use tokio::sync::mpsc;
@@ -68,12 +69,23 @@ impl ShardKvService for FakeService {
         Ok(Response::new(ListLeadersResponse { gids: self.0.led_gids.lock().clone() }))
     }
 
+    async fn reset_clock(
+        &self,
+        _: Request<flotilla_proto::kv_v1::ResetClockRequest>,
+    ) -> Result<Response<flotilla_proto::kv_v1::ResetClockResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
     async fn get_digest(
         &self,
         request: Request<GetDigestRequest>,
     ) -> Result<Response<GetDigestResponse>, Status> {
         self.0.check_cluster(&request)?;
         Ok(Response::new(GetDigestResponse { found: true, applied: 3, digest: 4 }))
+    }
+
+    async fn compact(&self, _: Request<CompactRequest>) -> Result<Response<CompactResponse>, Status> {
+        Err(Status::unimplemented("the client does not compact"))
     }
 
     async fn command(&self, _: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
@@ -159,7 +171,7 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     let mut found = rows.range(start..).filter(|(key, _)| in_range(key));
     let row = |(key, value): (&Bytes, &Bytes)| {
         let value = if request.keys_only { Bytes::new() } else { value.clone() };
-        ScanRow { key: key.clone(), value, version: 1 }
+        ScanRow { key: key.clone(), value, version: 1, expires_at_ms: 0 }
     };
     let taken = found.by_ref().take(request.limit as usize).map(row).collect();
     let cursor = found.next().map(|(key, _)| key.clone()).unwrap_or_default();

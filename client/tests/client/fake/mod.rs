@@ -55,6 +55,8 @@ pub struct FakeCluster {
     pub rows: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Whether nodes serve `WatchConfig`. If not, the client has to query for configs.
     pub watch_enabled: AtomicBool,
+    /// Whether nodes refuse every request, as nodes with a newer protocol version do.
+    pub is_newer: AtomicBool,
 }
 
 /// A test's handle to a running fake node.
@@ -109,6 +111,7 @@ impl FakeCluster {
             old_configs: Mutex::default(),
             rows: Mutex::default(),
             watch_enabled: AtomicBool::new(true),
+            is_newer: AtomicBool::new(false),
         })
     }
 
@@ -224,6 +227,9 @@ impl FakeNode {
 impl FakeNodeState {
     /// Rejects a request that carries the id of another cluster.
     pub fn check_cluster<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
+        if self.cluster.is_newer.load(Ordering::SeqCst) {
+            flotilla_proto::identity::check_protocol(0).map_err(Status::failed_precondition)?;
+        }
         let ours = self.cluster.id.to_string();
         match request.metadata().get("flotilla-cluster-id") {
             Some(theirs) if theirs.to_str().is_ok_and(|theirs| theirs != ours) => {

@@ -24,8 +24,10 @@ pub(super) fn create(
 }
 
 /// Creates a new job with the target and options of a failed or cancelled one. The old job stays in its
-/// terminal state.
+/// terminal state. An `id` of 0 means the latest job. It is resolved here and not by the proposer, so that
+/// every attempt of a request is the same command.
 pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<ApplyResult, CommandError> {
+    let id = store.jobs().keys().next_back().copied().filter(|_| id == 0).unwrap_or(id);
     let old = super::find_job(store, id)?;
     if !matches!(old.state(), JobState::Error | JobState::Cancelled) {
         let message = format!(
@@ -59,19 +61,24 @@ pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<
     Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
-fn start_job(
+/// Refuses if a job is active or a restore is open.
+pub(super) fn check_idle(store: &impl JobStore) -> Result<(), Refusal> {
+    if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
+        let (id, state) = (active.id, active.state());
+        let message = format!("migration {id} is still running ({state}); wait for it, or cancel it");
+        return Err(Refusal::new(RefusalKind::Conflict(id), message));
+    }
+    super::restore::check_no_open_restore(store)
+}
+
+pub(super) fn start_job(
     store: &mut impl JobStore,
     target: JobTarget,
     options: JobOptions,
     retried: Option<&Job>,
     now_ms: u64,
 ) -> Result<ApplyResult, CommandError> {
-    if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
-        let (id, state) = (active.id, active.state());
-        let message = format!("migration {id} is still running ({state}); wait for it, or cancel it");
-        return Err(Refusal::new(RefusalKind::Conflict(id), message).into());
-    }
-    super::restore::check_no_open_restore(store)?;
+    check_idle(store)?;
     // Read the retried job's files first, because the eviction may remove that job.
     let dump =
         retried.filter(|old| old.files_kept).map(|old| reuse_dump::reusable_files(store, old)).transpose()?;
@@ -103,12 +110,16 @@ fn start_job(
     Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
-/// If the job list is full, removes the oldest job that has no pending work.
+/// If the job list is full, removes the oldest job that has no pending work or, failing that, the oldest that
+/// only waits for nodes to delete their local files. A node that is down must not stop all backups, and it
+/// deletes the files of a removed job when it returns.
 fn evict_oldest_job(store: &mut impl JobStore) -> Result<(), Refusal> {
     if store.jobs().len() < limits::JOBS_MAX {
         return Ok(());
     }
-    let oldest = store.jobs().values().find(|job| !job.has_pending_work()).map(|job| job.id);
+    let waits_for_nodes = || store.jobs().values().find(|job| crate::tasks::owner_tasks(job).is_empty());
+    let oldest = store.jobs().values().find(|job| !job.has_pending_work());
+    let oldest = oldest.or_else(waits_for_nodes).map(|job| job.id);
     let full = || {
         let max = limits::JOBS_MAX;
         Refusal::new(

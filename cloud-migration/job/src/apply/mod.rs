@@ -7,6 +7,7 @@ mod lifecycle;
 mod ownership;
 mod restore;
 mod reuse_dump;
+mod schedule;
 mod termination;
 mod transitions;
 mod uploads;
@@ -19,6 +20,9 @@ use crate::refusal::{CommandError, Refusal, RefusalKind};
 use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Mutant};
+
+/// The highest freeze id that `SkipFreezeIds` accepts, which leaves room for all further ids.
+const SKIPPED_FREEZE_ID_MAX: u64 = 1 << 62;
 
 /// The result of an applied command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,6 +44,17 @@ pub struct ApplyResult {
 /// [`CommandError::Refused`] if the command is malformed, has a stale epoch or is not allowed in the job's
 /// state; the store is then unchanged. [`CommandError::Engine`] if the storage engine fails.
 pub fn apply(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result<ApplyResult, CommandError> {
+    let active = store.jobs().values().find(|job| !job.state().is_terminal()).map(|job| job.id);
+    let result = dispatch(store, command, now_ms)?;
+    if let Some(id) = active {
+        schedule::record_job_end(store, id, now_ms);
+    }
+    Ok(result)
+}
+
+fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result<ApplyResult, CommandError> {
+    // The schedule follows the leader's clock even when it goes back.
+    let clock_ms = now_ms;
     // A leader that does not trust its clock sends 0, so never go below the latest job timestamp. Also avoid
     // 0 itself, which means "not yet" in a job's timestamps.
     let latest_ms = store.jobs().values().map(|job| job.updated_ms).max().unwrap_or(0);
@@ -56,6 +71,13 @@ pub fn apply(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Resul
         Kind::PartsDone(parts) => uploads::record_parts_done(store, command, parts, now_ms),
         Kind::FileDone(file) => uploads::record_file_done(store, command, file, now_ms),
         Kind::Restore(request) => restore::apply_step(store, request, now_ms),
+        Kind::SetSchedule(request) => schedule::set(store, request, clock_ms),
+        Kind::RunSchedule(request) => schedule::run(store, request, clock_ms, now_ms),
+        Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),
+        Kind::SkipFreezeIds(id) => {
+            store.skip_freeze_ids(SKIPPED_FREEZE_ID_MAX.min(*id));
+            Ok(ApplyResult::default())
+        }
         kind => apply_to_job(store, command, kind, now_ms),
     }
 }

@@ -10,7 +10,6 @@
 use crate::apply::{log_event, save_job, termination};
 use crate::file::{DumpFile, FileStage};
 use crate::job::{Job, JobGroup, JobTotals};
-use crate::options::FreezeUntil;
 use crate::refusal::CommandError;
 use crate::store::JobStore;
 
@@ -23,7 +22,7 @@ const INVALID_DUMP_CODES: [&str; 5] =
 /// resume when the job fails.
 pub(super) fn should_keep_dump(job: &Job) -> bool {
     let options = job.options.clone().unwrap_or_default();
-    let thaws_early = matches!(options.freeze_until(), FreezeUntil::Pinned | FreezeUntil::Dumped);
+    let thaws_early = options.freeze_until().thaws_early();
     let is_dumped = |group: &JobGroup| {
         group.freeze_verified && group.plan_complete && group.files_dumped >= group.files_planned
     };

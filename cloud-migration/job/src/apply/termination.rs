@@ -124,7 +124,7 @@ fn terminate(job: &mut Job, state: JobState, now_ms: u64) {
     log_event(job, now_ms, format!("{state} in {from}{reason}"));
 }
 
-fn validated_failure(failure: &JobFailure, phase: JobState) -> Result<JobFailure, Refusal> {
+pub(super) fn validated_failure(failure: &JobFailure, phase: JobState) -> Result<JobFailure, Refusal> {
     let code_ok = (1..=64).contains(&failure.code.len());
     ensure(code_ok, || format!("code: {} bytes, must be 1 to 64", failure.code.len()))?;
     let message = truncate_utf8(&failure.message, limits::MESSAGE_BYTES_MAX);

@@ -89,7 +89,7 @@ fn check_prerequisites(job: &Job, next: JobState) -> Result<(), Refusal> {
     let frozen = job.freeze.is_some() && job.groups.iter().all(|group| group.is_frozen());
     let verified = job.groups.iter().all(|group| group.freeze_verified);
     let planned = job.groups.iter().all(|group| group.plan_complete);
-    let thaws_early = matches!(freeze_until, FreezeUntil::Pinned | FreezeUntil::Dumped);
+    let thaws_early = freeze_until.thaws_early();
     let missing = match next {
         JobState::Dump if !frozen => "a group has not acknowledged the freeze",
         JobState::Upload if !planned => "a group has not planned its files",

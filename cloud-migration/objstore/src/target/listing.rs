@@ -14,12 +14,16 @@ const CLEANUP_CONCURRENCY: usize = 8;
 const ABORT_ROUNDS_MAX: u32 = 5;
 
 impl Target {
-    /// Lists all objects whose keys start with `prefix`. Keys are relative to the target's prefix.
+    /// Lists all objects whose keys start with `prefix`. Keys are relative to the target's prefix. In a
+    /// directory, only files that are named like those of a dump count as objects.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
     /// is not a valid listing.
     pub async fn list_objects(&self, prefix: &str) -> Result<Vec<ListedObject>, ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.list_objects(prefix).await;
+        }
         let mut found = Vec::new();
         let mut token = String::new();
         loop {
@@ -43,6 +47,9 @@ impl Target {
     /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Protocol`] if a response
     /// is not a valid listing.
     pub async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.list_uploads(prefix).await;
+        }
         let mut found = Vec::new();
         let (mut key, mut upload) = (String::new(), String::new());
         loop {
@@ -89,6 +96,7 @@ impl Target {
         let key = match &self.inner.urls {
             UrlSource::S3(bucket) => full.strip_prefix(&bucket.full_key(""))?,
             UrlSource::MigrationStore(store) => store.relative_key(full)?,
+            UrlSource::Directory(_) => full,
         };
         key.starts_with(prefix).then(|| key.to_owned())
     }
@@ -144,8 +152,11 @@ impl Target {
         }
     }
 
-    /// Returns true if the upload exists and has no parts.
+    /// Returns true if the upload exists and has no parts. A partial file in a directory never has any.
     pub(crate) async fn is_upload_empty(&self, upload: &ListedUpload) -> Result<bool, ObjstoreError> {
+        if self.directory().is_some() {
+            return Ok(true);
+        }
         Ok(self.list_parts(&upload.key, &upload.upload_id).await?.is_some_and(|parts| parts.is_empty()))
     }
 
@@ -181,6 +192,14 @@ impl Target {
 }
 
 impl Target {
+    /// Removes the target itself if it is an empty directory, as a bucket prefix vanishes with its last
+    /// object. Call it only for a directory that Flotilla has named. Failures are ignored.
+    pub async fn remove_if_empty(&self) {
+        if let Some(directory) = self.directory() {
+            directory.remove_if_empty().await;
+        }
+    }
+
     /// Returns true if the manifest lists a file in the directory `prefix`. A missing or invalid manifest
     /// references nothing.
     async fn is_referenced_by_manifest(&self, prefix: &str) -> Result<bool, ObjstoreError> {

@@ -16,7 +16,10 @@
 //!
 //! All keys are relative to the target's prefix. The operations are in [`objects`] (single objects and the
 //! manifest), [`multipart`] (multipart upload requests) and [`listing`] (listing and cleanup).
+//!
+//! A target that is a [`directory`] sends no requests. Each basic operation goes to the file system instead.
 
+mod directory;
 mod listing;
 mod multipart;
 mod objects;
@@ -36,6 +39,7 @@ use crate::error::ObjstoreError;
 use crate::http::{HttpClient, HttpResponse, InProcessService, Request};
 use crate::retry::{FailureClass, RequestFailure, RetryPolicy};
 
+pub(crate) use directory::Directory;
 pub use objects::{Download, ObjectMeta};
 pub(crate) use s3::Bucket;
 pub use store::Registration;
@@ -43,7 +47,7 @@ pub use store::Registration;
 /// The URL of a target and the source of its credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Location {
-    /// `s3://bucket/prefix`, or the URL of a migration store.
+    /// `s3://bucket/prefix`, `file:///path`, or the URL of a migration store.
     pub url: String,
     /// The credentials file. `None` reads the credentials from the environment.
     pub credentials_file: Option<PathBuf>,
@@ -66,7 +70,8 @@ impl Default for RequestOptions {
     }
 }
 
-/// A client for the bucket prefix or migration store that holds one dump. Clones share connections.
+/// A client for the bucket prefix, directory or migration store that holds one dump. Clones share
+/// connections.
 ///
 /// All keys that its methods take or return are relative to the target's prefix.
 #[derive(Clone, Debug)]
@@ -84,9 +89,10 @@ struct Inner {
     urls: UrlSource,
 }
 
-/// The source of presigned URLs.
+/// The source of presigned URLs, or the directory that needs none.
 #[derive(Debug)]
 enum UrlSource {
+    Directory(Directory),
     S3(s3::Bucket),
     MigrationStore(store::StoreClient),
 }
@@ -150,8 +156,32 @@ impl Target {
     /// # Errors
     /// Fails as [`Credentials::load`] and [`Self::with_credentials`] do.
     pub fn open(location: &Location, options: RequestOptions) -> Result<Self, ObjstoreError> {
-        let credentials = Credentials::load(location.credentials_file.as_deref())?;
-        Self::with_credentials(location, &credentials, options)
+        Self::open_in_roots(location, options, None)
+    }
+
+    /// Like [`Self::open`], for a location that a remote caller has chosen. If it is a directory outside the
+    /// `roots`, every operation fails with [`ObjstoreError::Invalid`].
+    ///
+    /// # Errors
+    /// Fails as [`Self::open`] does.
+    pub fn open_within(
+        location: &Location,
+        options: RequestOptions,
+        roots: Arc<[PathBuf]>,
+    ) -> Result<Self, ObjstoreError> {
+        Self::open_in_roots(location, options, Some(roots))
+    }
+
+    fn open_in_roots(
+        location: &Location,
+        options: RequestOptions,
+        roots: Option<Arc<[PathBuf]>>,
+    ) -> Result<Self, ObjstoreError> {
+        let credentials = match location.url.starts_with("file:") {
+            true => Credentials::default(),
+            false => Credentials::load(location.credentials_file.as_deref())?,
+        };
+        Self::new(location, &credentials, options, roots)
     }
 
     /// Opens a target whose requests go to `service` instead of the network. No credentials are needed.
@@ -163,6 +193,9 @@ impl Target {
         let urls = match &address {
             TargetAddress::S3 { bucket, prefix } => {
                 UrlSource::S3(s3::Bucket::unsigned(bucket, prefix.clone()))
+            }
+            TargetAddress::Directory { .. } => {
+                return Err(ObjstoreError::Invalid("an in-process store has no directories".to_owned()));
             }
             TargetAddress::MigrationStore { base, id } => {
                 UrlSource::MigrationStore(store::StoreClient::new(base, id.clone(), None)?)
@@ -183,6 +216,15 @@ impl Target {
         credentials: &Credentials,
         options: RequestOptions,
     ) -> Result<Self, ObjstoreError> {
+        Self::new(location, credentials, options, None)
+    }
+
+    fn new(
+        location: &Location,
+        credentials: &Credentials,
+        options: RequestOptions,
+        roots: Option<Arc<[PathBuf]>>,
+    ) -> Result<Self, ObjstoreError> {
         let mut address: TargetAddress = location.url.parse()?;
         if let (TargetAddress::MigrationStore { id, .. }, Some(external)) =
             (&mut address, &location.external_id)
@@ -195,6 +237,9 @@ impl Target {
                 TargetAddress::S3 { bucket, prefix } => {
                     UrlSource::S3(s3::Bucket::new(credentials.signer(bucket)?, prefix.clone()))
                 }
+                TargetAddress::Directory { path } => {
+                    UrlSource::Directory(Directory::new(path.clone(), roots, options.idle_timeout))
+                }
                 TargetAddress::MigrationStore { base, id } => UrlSource::MigrationStore(
                     store::StoreClient::new(base, id.clone(), credentials.store_token())?,
                 ),
@@ -202,6 +247,7 @@ impl Target {
         let host = match &urls {
             UrlSource::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
             UrlSource::MigrationStore(store) => store.host(),
+            UrlSource::Directory(_) => "the file system".to_owned(),
         };
         let http = HttpClient::new(options.idle_timeout);
         Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
@@ -215,6 +261,13 @@ impl Target {
     /// Returns the store's host and port for logs, or a generic description if they are unknown.
     pub fn host(&self) -> &str {
         &self.inner.host
+    }
+
+    pub(crate) fn directory(&self) -> Option<&Directory> {
+        match &self.inner.urls {
+            UrlSource::Directory(directory) => Some(directory),
+            UrlSource::S3(_) | UrlSource::MigrationStore(_) => None,
+        }
     }
 
     pub(crate) fn http(&self) -> &HttpClient {
@@ -238,6 +291,11 @@ impl Target {
     ) -> Result<Url, RequestFailure> {
         match &self.inner.urls {
             UrlSource::S3(bucket) => bucket.url(op, key).await,
+            UrlSource::Directory(_) => Err(RequestFailure {
+                class: FailureClass::NotImplemented,
+                message: "a directory has no multipart uploads or presigned URLs".to_owned(),
+                no_response: false,
+            }),
             UrlSource::MigrationStore(store) => store.url(self.http(), op, key, refresh_url).await,
         }
     }

@@ -16,17 +16,16 @@ impl Target {
     /// Starts a multipart upload of `parts` parts and returns its upload id.
     ///
     /// # Errors
-    /// Returns a [request error](ObjstoreError#request-errors). A request to a migration store is not
-    /// retried.
+    /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
         let op = S3Op::Create;
-        let created = match &self.inner.urls {
-            UrlSource::S3(_) => self.request(op, key, |request| request).await.and_then(|response| {
-                let created: xml::InitiateMultipartUploadResult = parse_xml(&response)?;
-                Ok(created.upload_id)
-            }),
-            UrlSource::MigrationStore(store) => store.create(self.http(), key, parts).await,
-        };
+        if let UrlSource::MigrationStore(store) = &self.inner.urls {
+            return self.with_retries(&op.describe(key), || store.create(self.http(), key, parts)).await;
+        }
+        let created = self.request(op, key, |request| request).await.and_then(|response| {
+            let created: xml::InitiateMultipartUploadResult = parse_xml(&response)?;
+            Ok(created.upload_id)
+        });
         created.map_err(|failure| self.to_error(failure, &op, key))
     }
 
@@ -120,6 +119,9 @@ impl Target {
     /// Returns [`ObjstoreError::Busy`] if parts remain after several attempts, or another [request
     /// error](ObjstoreError#request-errors).
     pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.abort_upload(key, upload).await;
+        }
         let op = S3Op::Abort { upload };
         for _ in 0..ABORT_ATTEMPTS_MAX {
             match self.request(op, key, |request| request).await {

@@ -5,6 +5,7 @@ use flotilla_dump::{MANIFEST_NAME, Manifest, PLAN_NAME};
 use http::header::{ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use rand::Rng;
 
+use super::directory::FileReader;
 use super::{S3Op, Target};
 use crate::error::ObjstoreError;
 use crate::http::{Body, Request, header, transport_failure};
@@ -19,28 +20,40 @@ const BUFFERED_OBJECT_BYTES_MAX: u64 = 256 << 20;
 pub struct ObjectMeta {
     /// The size in bytes.
     pub length: u64,
-    /// The ETag, verbatim.
+    /// The ETag, verbatim. It is empty for a file in a directory.
     pub etag: String,
 }
 
 /// A streaming download of one object.
 #[derive(Debug)]
 pub struct Download {
-    response: reqwest::Response,
+    source: Source,
     target: Target,
     key: String,
+}
+
+#[derive(Debug)]
+enum Source {
+    Http(reqwest::Response),
+    File { reader: FileReader, length: u64 },
 }
 
 impl Download {
     /// Returns the object's ETag, verbatim.
     pub fn etag(&self) -> String {
-        header(&self.response, &ETAG)
+        match &self.source {
+            Source::Http(response) => header(response, &ETAG),
+            Source::File { .. } => String::new(),
+        }
     }
 
     /// Returns the response's `Content-Length`, if it has one. This excludes any bytes before the start
     /// offset.
     pub fn length(&self) -> Option<u64> {
-        header(&self.response, &http::header::CONTENT_LENGTH).parse().ok()
+        match &self.source {
+            Source::Http(response) => header(response, &http::header::CONTENT_LENGTH).parse().ok(),
+            Source::File { length, .. } => Some(*length),
+        }
     }
 
     /// Returns the next chunk, or `None` at the end of the object.
@@ -49,7 +62,11 @@ impl Download {
     /// Returns [`ObjstoreError::Unreachable`] if the connection breaks or the idle timeout expires.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
         let idle_timeout = self.target.http().idle_timeout();
-        let next = match tokio::time::timeout(idle_timeout, self.response.chunk()).await {
+        let response = match &mut self.source {
+            Source::Http(response) => response,
+            Source::File { reader, .. } => return reader.next().await,
+        };
+        let next = match tokio::time::timeout(idle_timeout, response.chunk()).await {
             Ok(next) => next.map_err(transport_failure),
             Err(_) => Err(crate::retry::RequestFailure::no_response(format!(
                 "no data received for {idle_timeout:?}"
@@ -68,6 +85,10 @@ impl Target {
     /// error](ObjstoreError#request-errors).
     pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<ObjectMeta, ObjstoreError> {
         let length = bytes.len() as u64;
+        if let Some(directory) = self.directory() {
+            directory.put(key, bytes, create_only).await?;
+            return Ok(ObjectMeta { length, etag: String::new() });
+        }
         let customize = |request: Request| {
             let request = Request { create_only, ..request }.body(Body::Bytes(bytes.clone()));
             if create_only { request.header(IF_NONE_MATCH, HeaderValue::from_static("*")) } else { request }
@@ -83,6 +104,9 @@ impl Target {
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, or a [request
     /// error](ObjstoreError#request-errors).
     pub async fn get(&self, key: &str) -> Result<Bytes, ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.get(key, BUFFERED_OBJECT_BYTES_MAX).await;
+        }
         let customize =
             |request: Request| Request { response_bytes_max: BUFFERED_OBJECT_BYTES_MAX, ..request };
         let response = self.request(S3Op::Get, key, customize).await;
@@ -95,6 +119,11 @@ impl Target {
     /// Returns [`ObjstoreError::NotFound`] if the object does not exist, [`ObjstoreError::Protocol`] if the
     /// store ignores the `Range` header, or a [request error](ObjstoreError#request-errors).
     pub async fn download(&self, key: &str, from: u64) -> Result<Download, ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            let reader = directory.open(key, from).await?;
+            let source = Source::File { length: reader.remaining, reader };
+            return Ok(Download { source, target: self.clone(), key: key.to_owned() });
+        }
         let op = S3Op::Get;
         let url = self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))?;
         let mut request = Request::new(op.method(), url);
@@ -109,7 +138,7 @@ impl Target {
             let detail = "the store ignored the Range header".to_owned();
             return Err(ObjstoreError::Protocol { operation: op.describe(key), detail });
         }
-        Ok(Download { response, target: self.clone(), key: key.to_owned() })
+        Ok(Download { source: Source::Http(response), target: self.clone(), key: key.to_owned() })
     }
 
     /// Returns an object's metadata, or `None` if the object or the bucket does not exist.
@@ -117,6 +146,9 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.head(key).await;
+        }
         match self.request(S3Op::Head, key, |request| request).await {
             Ok(response) => {
                 Ok(Some(ObjectMeta { length: response.length.unwrap_or(0), etag: response.etag }))
@@ -132,6 +164,9 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
+        if let Some(directory) = self.directory() {
+            return directory.delete(key).await;
+        }
         match self.request(S3Op::Delete, key, |request| request).await {
             Ok(_) => Ok(()),
             Err(failure) if failure.class == FailureClass::NoSuchKey => Ok(()),
@@ -186,7 +221,7 @@ impl Target {
 
     async fn head_manifest(&self) -> Result<Option<ObjectMeta>, ObjstoreError> {
         let found = self.head(MANIFEST_NAME).await?;
-        if found.is_none() {
+        if found.is_none() && self.directory().is_none() {
             // HEAD returns the same 404 for a missing object and a missing bucket, and some stores create a
             // bucket on the first write. List the bucket to catch a mistyped name.
             self.check_listable().await?;

@@ -112,19 +112,17 @@ impl StoreClient {
     }
 
     pub async fn status(&self, http: &HttpClient) -> Result<(), RequestFailure> {
-        let status: Result<serde_json::Value, _> = self.call(http, Method::GET, "", &()).await;
-        match status {
-            // The status endpoint is optional, so a server that responds but does not implement it passes.
-            Err(failure)
-                if matches!(
-                    failure.class,
-                    FailureClass::NoSuchKey | FailureClass::Refused | FailureClass::NotImplemented
-                ) =>
-            {
-                Ok(())
-            }
-            other => other.map(drop),
-        }
+        use FailureClass::{NoSuchKey, NotImplemented, Refused};
+        let response = match self.call::<serde_json::Value>(http, Method::GET, "", &()).await {
+            Ok(response) if response["status"] == "ready" => return Ok(()),
+            Ok(_) => "the status is not `ready`".to_owned(),
+            Err(failure) if matches!(failure.class, NoSuchKey | Refused | NotImplemented) => failure.message,
+            Err(failure) => return Err(failure),
+        };
+        Err(refused(&format!(
+            "{response}; the server is not a working migration store, so use the address of `flotilla \
+             migration-store`, or s3://bucket/prefix for a bucket"
+        )))
     }
 
     pub async fn seal(&self, http: &HttpClient) -> Result<(), RequestFailure> {
@@ -163,7 +161,8 @@ impl StoreClient {
         if let (Some(url), false) = (cached, refresh_url) {
             return Ok(url);
         }
-        let last = if refresh_url { number } else { number.saturating_add(PART_URL_BATCH - 1) };
+        let batch_end = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
+        let last = if refresh_url { number } else { batch_end };
         let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
         self.cache_part_urls(&urls)?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
@@ -252,7 +251,7 @@ impl Target {
     /// Returns true if the target is a bucket or has a store migration id, so that it can store objects.
     pub(crate) fn is_registered(&self) -> bool {
         match &self.inner.urls {
-            UrlSource::S3(_) => true,
+            UrlSource::S3(_) | UrlSource::Directory(_) => true,
             UrlSource::MigrationStore(store) => store.is_registered(),
         }
     }
@@ -275,7 +274,7 @@ impl Target {
     }
 
     /// Calls the migration store's own API, retrying [`FailureClass::Busy`] failures with backoff.
-    async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
+    pub(super) async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
         &self,
         operation: &str,
         request: impl Fn() -> F,

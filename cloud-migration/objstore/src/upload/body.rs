@@ -28,7 +28,8 @@ pub fn body(range: FileRange, rate: RateLimiter, events: Arc<dyn UploadEvents>) 
     Body::Stream(stream.boxed(), length, activity)
 }
 
-fn chunks(
+/// Reads `range` in chunks at the given rate, and reports each chunk to `events`.
+pub fn chunks(
     range: FileRange,
     rate: RateLimiter,
     events: Arc<dyn UploadEvents>,

@@ -34,6 +34,7 @@
 mod body;
 mod concurrency;
 mod events;
+mod file_copy;
 mod file_system;
 mod file_upload;
 mod fingerprint;
@@ -202,6 +203,9 @@ impl Uploader {
         let part_bytes = self.part_bytes(job);
         let opened = self.files.open(&job.path);
         let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
+        if let Some(directory) = self.target.directory() {
+            return Box::pin(self.copy(directory, job, file, events)).await;
+        }
         let hasher = BackgroundHasher::start(file.clone(), job, part_bytes)?;
         if let Some(etag) = self.existing_etag(job, &hasher).await? {
             return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod directory;
 mod migration_store;
 mod seaweed;
 mod support;

@@ -133,3 +133,37 @@ async fn oversized_upload_id_is_rejected() {
         assert_eq!(request.send().await.unwrap().status().as_u16(), status, "{bytes} bytes");
     }
 }
+
+#[tokio::test]
+async fn other_web_servers_fail_preflight() {
+    let fake = crate::support::fake_s3::start().await;
+    for status in [200, 400, 404, 501] {
+        let server =
+            crate::support::proxy::start(&fake.endpoint, move |_| Fault::Status(status, "Hello")).await;
+        let location = Location { url: server.endpoint.clone(), ..Location::default() };
+        let target = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+        assert!(target.check_writable().await.is_err(), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn upload_is_created_despite_a_busy_store_and_may_have_the_maximum_of_parts() {
+    let fake = crate::support::fake_s3::start().await;
+    let store = crate::support::start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let failed = Arc::new(AtomicBool::new(false));
+    let once = failed.clone();
+    let fail_first_create = move |request: &crate::support::proxy::RequestInfo| {
+        let is_first = request.path.ends_with("/multipart") && !once.swap(true, Ordering::Relaxed);
+        if is_first { Fault::Status(503, "SlowDown") } else { Fault::Pass }
+    };
+    let proxy = crate::support::proxy::start(&store, fail_first_create).await;
+    let mut location = Location { url: proxy.endpoint.clone(), ..Location::default() };
+    let open = |at: &Location| Target::with_credentials(at, &Credentials::default(), fast_retries()).unwrap();
+    location.external_id = open(&location).register().await.unwrap();
+    let target = open(&location);
+    let upload = target.create_upload("large.kvd", 10_000).await.unwrap();
+    assert!(failed.load(Ordering::Relaxed));
+    for part in [9985, 10_000] {
+        target.presign_part("large.kvd", &upload, part).await.unwrap();
+    }
+}

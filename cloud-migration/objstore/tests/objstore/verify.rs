@@ -71,7 +71,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
 }
 
 /// Uploads a complete dump and seals it (makes it read-only at a migration store).
-async fn upload_dump(target: &Target) -> Manifest {
+pub async fn upload_dump(target: &Target) -> Manifest {
     let dir = tempfile::tempdir().unwrap();
     let uploader = Uploader::new(target.clone(), UploadLimits::default());
     let mut files = Vec::new();
@@ -332,9 +332,14 @@ async fn gc_deletes_only_orphans() {
         let target = target.clone();
         async move { target.put(key, "x".into(), false).await.map(drop) }
     };
-    for key in
-        ["m1-a0/g1/s00000-0000.kvd", "m1-a1/g1/left.kvd", "m9-a1/plan.json", "notes.txt", "holiday/m1-a1.jpg"]
-    {
+    for key in [
+        "m1-a0/g1/s00000-0000.kvd",
+        "m1-a1/g1/left.kvd",
+        "m9-a1/plan.json",
+        "notes.txt",
+        "holiday/m1-a1.jpg",
+        "m2-a3-photos/cat.jpg",
+    ] {
         small(key).await.unwrap();
     }
     upload_dump(&target).await;

@@ -163,7 +163,15 @@ impl JobOwner {
         // A checkpoint flushes the memtables while writes are blocked, so flush most of the data beforehand.
         // A retry that reuses an earlier dump already has a freeze, and takes no checkpoints.
         if job.freeze.is_none() {
-            self.job_client.flush_all().await;
+            let nodes = self.job_client.flush_all().await;
+            // A group refuses the ids up to that of a freeze which had no migration behind it.
+            let seen = nodes.iter().map(|node| node.last_freeze_id).max().unwrap_or(0);
+            let issued = self.replicas.controller().map_or(0, |group| group.machine().last_freeze_id());
+            if seen > issued
+                && let Err(error) = self.propose(Kind::SkipFreezeIds(seen)).await
+            {
+                return error.into();
+            }
         }
         self.advance(JobState::Setup).await
     }
@@ -237,7 +245,8 @@ impl JobOwner {
         job_freeze: JobFreeze,
     ) -> Result<FreezeAck, crate::replica::reconciler::ActionError> {
         let lease_ms = u64::try_from(FREEZE_LEASE.as_millis()).unwrap_or(u64::MAX);
-        let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms };
+        let writes_wait = job.options.clone().unwrap_or_default().freeze_until().thaws_early();
+        let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms, writes_wait };
         let peers = &self.peers;
         freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await
     }
@@ -370,6 +379,10 @@ impl JobOwner {
         let keep = job.options.as_ref().is_some_and(|options| options.keep_objects);
         if !keep {
             target.delete_objects(&job.directory()).await?;
+        }
+        // The schedule names the target of a backup after its job. Any other directory is the operator's.
+        if job.target.as_ref().is_some_and(|target| target.url.ends_with(&job.directory())) {
+            target.remove_if_empty().await;
         }
         Ok(())
     }

@@ -53,9 +53,11 @@ impl Importer {
         u32::try_from(self.config.shards.len()).expect("at most 16384")
     }
 
-    /// Returns the shards of this cluster that may receive rows of `file`.
-    pub(super) fn target_shards(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<> {
-        overlapping_shards(ShardId(file.shard), self.dumped_shards, self.shard_count())
+    /// Returns the shards of this cluster that may receive rows of `file`. Shards without an owner in the
+    /// importer's config are left out, which lets a recovery refill only some.
+    pub(super) fn target_shards(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<'_> {
+        let shards = overlapping_shards(ShardId(file.shard), self.dumped_shards, self.shard_count());
+        shards.filter(|shard| self.config.owner(*shard) != GroupId::UNASSIGNED)
     }
 
     /// Commits an encoded batch to group `gid`. If this node leads the group, proposes it locally to avoid an
@@ -65,6 +67,7 @@ impl Importer {
     /// Fails like [`Self::send_step`].
     pub(super) async fn commit_batch(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
         if let Some(group) = self.restorer.replicas.shard_group(gid).filter(Group::is_leader)
+            && crate::disk::bulk_refusal(&group).is_none()
             && let Ok(command) = decode_batch(self.id, encoded.clone())
             && let Ok(Ok(response)) = timeout(LOCAL_PROPOSE_TIMEOUT, group.propose_bulk(command)).await
             && response.reply.is_some_and(|reply| reply.code() == Code::Ok)

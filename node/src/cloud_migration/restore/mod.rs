@@ -19,10 +19,12 @@
 //! * `steps`: opening, verifying, publishing and abandoning.
 //! * `readers`: delegates large files to the leaders of the groups that import them.
 //! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
+//! * `refill` reuses those two to load single shards during a recovery from a lost quorum.
 
 mod driver;
 mod importer;
 mod readers;
+pub mod refill;
 mod repartition;
 mod service;
 mod steps;
@@ -62,6 +64,8 @@ pub struct Restorer {
     pub address: String,
     /// The size from which a batch is replicated as an SST.
     pub bulk_bytes_min: usize,
+    /// The number of files that the memory budget allows this node to read at a time.
+    pub files_max: usize,
 }
 
 /// The reason why a restore failed.

@@ -97,8 +97,8 @@ impl<'r> ReaderPool<'r> {
     }
 
     async fn acquire_permits(&self, address: &str, count: u32) -> OwnedSemaphorePermit {
-        let new =
-            || ReaderNode { permits: Arc::new(Semaphore::new(CONCURRENT_FILES_MAX)), cooldown_until: None };
+        let files_max = CONCURRENT_FILES_MAX.min(self.importer.restorer.files_max);
+        let new = || ReaderNode { permits: Arc::new(Semaphore::new(files_max)), cooldown_until: None };
         let permits = self.nodes.lock().entry(address.to_owned()).or_insert_with(new).permits.clone();
         permits.acquire_many_owned(count).await.expect("the semaphore is never closed")
     }

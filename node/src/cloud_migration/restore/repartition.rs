@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use flotilla_dump::{Block, ManifestFile, RowKind, ShardMetadata};
 use flotilla_objstore::DumpItem;
-use flotilla_proto::kv_v1::Row;
+use flotilla_proto::kv_v1::{Row, ShardClock};
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;
 use flotilla_shardkv::export::ExportRow;
@@ -182,6 +182,11 @@ impl<'r> Repartitioner<'r> {
             counter: self.facts.counter,
             time_ms: self.facts.time_ms,
             floor_ms: self.facts.floor_ms,
+            clock: Some(ShardClock {
+                used: self.facts.used_ids_ms.iter().copied().map(Into::into).collect(),
+                expired: self.facts.expired_ids_ms.iter().copied().map(Into::into).collect(),
+                ..ShardClock::default()
+            }),
             ..RestoreRows::default()
         };
         command.encode_raw(&mut encoded);

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use flotilla_dump::Sums;
+use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;
@@ -50,9 +51,9 @@ pub struct RestoreHandler {
 impl RestoreHandler {
     pub fn new(restorer: Restorer) -> Self {
         Self {
-            restorer,
             run_permits: Arc::new(Semaphore::new(CONCURRENT_RESTORES_MAX)),
-            file_permits: Arc::new(Semaphore::new(DELEGATED_FILES_MAX)),
+            file_permits: Arc::new(Semaphore::new(DELEGATED_FILES_MAX.min(restorer.files_max))),
+            restorer,
         }
     }
 }
@@ -79,7 +80,11 @@ impl RestoreService for RestoreHandler {
     }
 
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
-        let request = request.into_inner();
+        let (quota, request) = (ClientQuota::of(&request), request.into_inner());
+        let _turn = match request.step {
+            Some(Step::Checksum(_)) => Some(quota.turn(Work::Checksum).await),
+            _ => None,
+        };
         let Some(group) = self.restorer.replicas.shard_group(GroupId(request.gid)) else {
             let message = "this node hosts no replica of the group: retry on another node";
             return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
@@ -93,7 +98,8 @@ impl RestoreService for RestoreHandler {
     ) -> Result<Response<Self::ReadFileStream>, Status> {
         let busy = |_| {
             Status::resource_exhausted(format!(
-                "this node is already reading the maximum of {DELEGATED_FILES_MAX} delegated files"
+                "this node is already reading the maximum of {} delegated files",
+                DELEGATED_FILES_MAX.min(self.restorer.files_max)
             ))
         };
         let permit = self.file_permits.clone().try_acquire_owned().map_err(busy)?;
@@ -121,6 +127,9 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
                     Code::NotReady,
                     "the restore batch failed its CRC32C check: resend it",
                 ));
+            }
+            if let Some(refusal) = crate::disk::bulk_refusal(group) {
+                return Err(refusal);
             }
             decode_batch(restore, rows)?
         }

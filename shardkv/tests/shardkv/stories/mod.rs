@@ -131,6 +131,7 @@ impl StoryRunner {
                 migration: migration.unwrap_or(9),
                 config: *config,
                 lease_ms: (*lease).max(1),
+                writes_wait: false,
                 now_ms,
             }),
             Command::Thaw(freeze) => Kind::Thaw(Thaw { freeze: *freeze }),
@@ -235,6 +236,7 @@ impl StoryRunner {
             end: Default::default(),
             rows_max: limit,
             keys_only: false,
+            include_sealed: false,
             now_ms: self.cluster.now_ms,
         };
         let page = match self.group(gid)?.leader.query(query) {

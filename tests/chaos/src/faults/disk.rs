@@ -84,12 +84,14 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
     disk(ctx, node)?.remove_ballast();
     let log = ctx.nodes.node(node)?.process.log_text();
     let enospc_count = log.get(before..).unwrap_or_default().matches("No space left").count();
+    // A node that releases its reserve leaves some space free again.
+    let has_released = log.get(before..).unwrap_or_default().contains("released reserved disk space");
     ctx.force_restart(node).await?;
     let evidence = format!("{free_bytes} bytes were free; the node logged ENOSPC {enospc_count} times");
     Ok(InjectedFault::new(
         [node],
         "",
-        if free_bytes < FULL_DISK_FREE_BYTES_MAX { evidence } else { String::new() },
+        if free_bytes < FULL_DISK_FREE_BYTES_MAX || has_released { evidence } else { String::new() },
     ))
 }
 

@@ -69,7 +69,7 @@ pub(crate) type EnvVars = Vec<(OsString, OsString)>;
 const CONTROLLERS: u64 = 3;
 
 impl NodeSet {
-    /// Creates and starts all nodes, and waits until they are listening.
+    /// Creates and starts all nodes, and initialises the cluster.
     pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
@@ -98,14 +98,18 @@ impl NodeSet {
             _proxies: proxies,
         };
         for node in nodes.ids() {
-            let bootstrap_args =
-                ["--bootstrap".to_owned(), "--shards".to_owned(), options.shards.to_string()];
-            let bootstrap_args = if node <= CONTROLLERS { &bootstrap_args[..] } else { &[] };
-            nodes.start_with(node, bootstrap_args, &[])?;
+            nodes.restart(node)?;
         }
         for node in nodes.ids() {
             nodes.wait_until_listening(node).await?;
         }
+        let mut init = tokio::process::Command::new(&options.binary);
+        init.args(["init", "--timeout", "60s", "--cluster", &options.cluster]);
+        init.args(["--shards", &options.shards.to_string(), "--endpoints", &nodes.endpoints().join(",")]);
+        let output = init.output().await.context("cannot run flotilla init")?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        // If a response is lost, the retry finds the cluster initialised.
+        ensure!(output.status.success() || error.contains("already initialised"), "flotilla init: {error}");
         Ok(nodes)
     }
 
@@ -150,20 +154,16 @@ impl NodeSet {
 
     /// Starts a stopped node.
     pub fn restart(&self, node: u64) -> Result<()> {
-        self.start_with(node, &[], &[])
+        self.restart_with(node, &[])
     }
 
     /// Starts a stopped node with additional environment variables.
     pub fn restart_with(&self, node: u64, env_vars: &[(OsString, OsString)]) -> Result<()> {
-        self.start_with(node, &[], env_vars)
-    }
-
-    fn start_with(&self, node: u64, extra_args: &[String], env_vars: &[(OsString, OsString)]) -> Result<()> {
         let process = &self.node(node)?.process;
         process.clear_exited();
         let mut all = self.env_vars.lock().unwrap_or_else(PoisonError::into_inner).clone();
         all.extend_from_slice(env_vars);
-        let pid = process.start(extra_args, &all)?;
+        let pid = process.start(&all)?;
         self.network.record_pid(node, pid);
         self.lock().remove(&node);
         Ok(())

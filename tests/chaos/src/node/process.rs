@@ -32,7 +32,7 @@ pub(crate) struct ProcessSpec {
     pub dir: PathBuf,
     /// The node's data directory.
     pub data: PathBuf,
-    /// The arguments after `flotilla node`, excluding the bootstrap flags.
+    /// The arguments after `flotilla node`.
     pub arguments: Vec<String>,
     /// The path of the node's network namespace, if it has one.
     pub netns: Option<PathBuf>,
@@ -60,13 +60,12 @@ impl NodeProcess {
         self.spec.dir.join("log")
     }
 
-    /// Starts the process with additional arguments and environment variables, and returns its pid.
-    pub fn start(&self, extra_args: &[String], env_vars: &[(OsString, OsString)]) -> Result<u32> {
+    /// Starts the process with additional environment variables, and returns its pid.
+    pub fn start(&self, env_vars: &[(OsString, OsString)]) -> Result<u32> {
         let node = self.spec.node;
         ensure!(self.pid().is_none(), "node {node} is already running");
         let log = File::options().create(true).append(true).open(self.log_path())?;
         let mut command = self.command()?;
-        command.args(extra_args);
         for name in inherited_env_vars_to_remove() {
             command.env_remove(name);
         }

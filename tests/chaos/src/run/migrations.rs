@@ -237,7 +237,7 @@ impl MigrationCli {
             }
             if Instant::now() >= deadline {
                 // If the cancel request fails, the next iteration repeats it.
-                drop(self.command(&["cancel", "--all"]).await);
+                drop(self.command(&["cancel"]).await);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -264,7 +264,7 @@ impl MigrationCli {
     async fn run_final_migration(&self, recovery_timeout: Duration) -> Result<()> {
         while let Ok((state, false)) = self.state().await {
             if !["done", "error", "cancelled"].contains(&state.as_str()) {
-                self.command(&["cancel", "--all"]).await?;
+                self.command(&["cancel"]).await?;
             }
             sleep(POLL_INTERVAL).await;
         }

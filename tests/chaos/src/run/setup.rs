@@ -168,7 +168,9 @@ pub(crate) async fn start_cluster(
     tag: &RunTag,
 ) -> Result<RunningCluster> {
     let dir = tag.run_dir(&options.dir);
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    // A passing run removes the directory, so it must not be one that an earlier run with this pid has kept.
+    let created = std::fs::create_dir_all(&options.dir).and_then(|()| std::fs::create_dir(&dir));
+    created.with_context(|| format!("cannot create {}", dir.display()))?;
     let network = params.create_network(tag, options.nodes).await?;
     let stopwatch = Stopwatch::start();
     let history_path = options.history_path.clone().unwrap_or_else(|| dir.join("history.jsonl"));

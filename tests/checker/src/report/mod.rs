@@ -108,10 +108,13 @@ pub fn write(lines: &[HistoryLine], mut out: impl io::Write) -> io::Result<()> {
     out.write_all(page(lines).as_bytes())
 }
 
+/// The element by which every page can be recognized as a report.
+pub const GENERATOR_TAG: &str = "<meta name=\"generator\" content=\"Flotilla\">";
+
 /// Wraps `body` in an HTML document whose content security policy forbids loading external resources.
 fn document(title: &str, head: &str, body: &str) -> String {
     format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
+        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">{GENERATOR_TAG}\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
          <meta name=\"color-scheme\" content=\"light dark\">\
          <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \

@@ -28,6 +28,7 @@ pub struct ClusterBuilder {
     nodes: u64,
     controllers: u64,
     shards: u32,
+    host: &'static str,
     zones: Vec<String>,
     settings: BTreeMap<String, String>,
     env_vars: Vec<(String, String)>,
@@ -42,6 +43,8 @@ impl Default for ClusterBuilder {
         // and replicas stay where a test found them; the balancing tests turn it on.
         let settings = [
             ("block_cache_bytes", 8 << 20),
+            ("disk_reserve_bytes", 1 << 20),
+            ("disk_free_bytes_min", 16 << 20),
             ("balance_leaders_after_ms", 0),
             ("balance_replicas_after_ms", 0),
         ];
@@ -51,6 +54,7 @@ impl Default for ClusterBuilder {
             nodes: 3,
             controllers: 3,
             shards: 10,
+            host: "127.0.0.1",
             zones,
             settings,
             env_vars,
@@ -75,6 +79,11 @@ impl ClusterBuilder {
     /// Sets the number of shards.
     pub fn shards(self, shards: u32) -> Self {
         Self { shards, ..self }
+    }
+
+    /// Sets the IP address on which the nodes serve gRPC, such as `[::1]`.
+    pub fn host(self, host: &'static str) -> Self {
+        Self { host, ..self }
     }
 
     /// Assigns zones to the nodes in id order. Any remaining nodes have no zone.
@@ -126,9 +135,20 @@ impl ClusterBuilder {
         Self { weight: Some(weight), ..self }
     }
 
-    /// Acquires a [`limiter`] permit, starts the nodes, and waits until the controller has a leader and has
-    /// registered every node.
+    /// Acquires a [`limiter`] permit, starts the nodes, runs `flotilla init`, and waits until the controller
+    /// has a leader and has registered every node.
     pub async fn start(self) -> Cluster {
+        let shards = self.shards.to_string();
+        let cluster = self.start_uninitialised().await;
+        let init = cluster.flotilla(&["init", "--shards", &shards]).await;
+        // If a response is lost, the retry finds the cluster initialised.
+        assert!(init.exit_code == 0 || init.stderr.contains("already initialised"), "{init:?}");
+        cluster.wait_bootstrapped().await;
+        cluster
+    }
+
+    /// Acquires a [`limiter`] permit, starts the nodes, and waits until they listen.
+    pub async fn start_uninitialised(self) -> Cluster {
         let weight = self.weight.unwrap_or(if self.nodes < 5 { Weight::Light } else { Weight::Medium });
         let permit = limiter::acquire(weight).await;
         let env = Environment::real();
@@ -141,9 +161,7 @@ impl ClusterBuilder {
                 assert!(attempt < PORT_ATTEMPTS_MAX && reason.contains("cannot listen"), "{reason}");
                 continue;
             }
-            let cluster = Cluster { nodes, proxies, dir, env, _permit: permit };
-            cluster.wait_bootstrapped().await;
-            return cluster;
+            return Cluster { nodes, proxies, dir, env, _permit: permit };
         }
         unreachable!("the last attempt asserts or returns")
     }
@@ -152,7 +170,7 @@ impl ClusterBuilder {
         let cluster = format!("{:032x}", rand::rng().random::<u128>());
         let ids = 1..=self.nodes;
         let listen: BTreeMap<u64, String> =
-            ids.clone().map(|node| (node, format!("127.0.0.1:{}", ports::allocate()))).collect();
+            ids.clone().map(|node| (node, format!("{}:{}", self.host, ports::allocate()))).collect();
         let mut proxies = BTreeMap::new();
         if let Some(link_faults) = self.link_faults {
             for (node, address) in &listen {
@@ -165,7 +183,12 @@ impl ClusterBuilder {
         };
         let settings: String =
             self.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-        let settings = format!("[settings]\n{settings}");
+        // Every node may use the backup directory of every test cluster, to restore another cluster's backup.
+        let backup_dirs = match self.settings.contains_key("backup_dirs") {
+            true => String::new(),
+            false => format!("backup_dirs = [{:?}]\n", std::env::temp_dir()),
+        };
+        let settings = format!("[settings]\n{backup_dirs}{settings}");
         let zones: BTreeMap<u64, String> = ids.clone().zip(self.zones.iter().cloned()).collect();
         let spec = |node| NodeSpec {
             node,
@@ -180,9 +203,7 @@ impl ClusterBuilder {
             env_vars: self.env_vars.clone(),
         };
         let nodes: BTreeMap<_, _> = ids.map(|node| (node, NodeProcess::new(spec(node), dir))).collect();
-        for (node, process) in &nodes {
-            process.start(*node <= self.controllers);
-        }
+        nodes.values().for_each(NodeProcess::start);
         (nodes, proxies)
     }
 }

@@ -84,6 +84,12 @@ impl Cluster {
         self.dir.path()
     }
 
+    /// Returns the `file://` URL of a directory for backups, `backups/<name>` in [`Self::dir`]. It need not
+    /// exist. The nodes of every test cluster may use it.
+    pub fn backup_url(&self, name: &str) -> String {
+        format!("file://{}", self.dir().join("backups").join(name).display())
+    }
+
     /// Returns the environment that the harness uses to connect to the nodes.
     pub fn env(&self) -> &Environment {
         &self.env

@@ -33,7 +33,7 @@ pub struct NodeSpec {
     pub http: Option<String>,
     /// The node ids and addresses of the controller's initial replicas.
     pub controllers: Vec<(u64, String)>,
-    /// The number of shards. Only used for bootstrap.
+    /// The number of shards, for `flotilla init`.
     pub shards: u32,
     /// The failure domain, or empty for none.
     pub zone: String,
@@ -74,18 +74,23 @@ impl NodeProcess {
         self.dir.join("log")
     }
 
-    /// Starts the process. With `bootstrap`, the node creates the cluster.
-    pub fn start(&self, bootstrap: bool) {
+    /// Starts the process.
+    pub fn start(&self) {
+        self.start_with_env(&[]);
+    }
+
+    /// Starts the process with additional environment variables, for this run only.
+    pub fn start_with_env(&self, env_vars: &[(&str, &str)]) {
         let mut child = self.child.lock().expect("the lock is not poisoned");
         assert!(child.is_none(), "node {} is already running", self.spec.node);
         let log =
             File::options().create(true).append(true).open(self.log_path()).expect("a log can be opened");
         let mut command = binary::command_with_pdeathsig(&binary::flotilla_path());
-        command.args(self.arguments(bootstrap));
+        command.args(self.arguments());
         for name in binary::env_vars_to_remove() {
             command.env_remove(name);
         }
-        command.envs(self.spec.env_vars.iter().cloned());
+        command.envs(self.spec.env_vars.iter().cloned()).envs(env_vars.iter().copied());
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("the log handle can be cloned"))
@@ -94,7 +99,7 @@ impl NodeProcess {
     }
 
     /// Returns the arguments to `flotilla` that start this node.
-    pub fn arguments(&self, bootstrap: bool) -> Vec<String> {
+    pub fn arguments(&self) -> Vec<String> {
         let spec = &self.spec;
         let controllers: Vec<_> =
             spec.controllers.iter().map(|(node, address)| format!("{node}={address}")).collect();
@@ -114,9 +119,6 @@ impl NodeProcess {
         }
         if !spec.zone.is_empty() {
             arguments.extend(["--zone".to_owned(), spec.zone.clone()]);
-        }
-        if bootstrap {
-            arguments.extend(["--bootstrap".to_owned(), "--shards".to_owned(), spec.shards.to_string()]);
         }
         arguments
     }
@@ -206,7 +208,7 @@ impl NodeProcess {
     pub fn restart(&self) {
         assert!(!self.is_running(), "node {} is still running", self.spec.node);
         self.clear_child();
-        self.start(false);
+        self.start();
     }
 
     /// Removes the data directory. The node must not be running.

@@ -119,6 +119,11 @@ async fn getting_started_runs_as_written() {
     run_page("wiki/Getting-started.md").await;
 }
 
+#[tokio::test]
+async fn recovery_runbook_runs_as_written() {
+    run_page("wiki/Recovery.md").await;
+}
+
 #[test]
 fn differing_output_is_detected() {
     assert!(output_matches(&["a ... c", "...", "e"], &["a  b  c", "d", "d", "e"]));

@@ -35,7 +35,7 @@ fn write_import_file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
 /// Exports the whole cluster and returns all rows except the appenders' keys.
 async fn export(cluster: &Cluster) -> Rows {
     let path = cluster.dir().join("export.tsv");
-    cluster.flotilla(&["export", &path.display().to_string()]).await.expect(0, &[]);
+    cluster.flotilla(&["export", "--overwrite", &path.display().to_string()]).await.expect(0, &[]);
     let rows = parse_tsv(&std::fs::read(path).expect("the export file exists"))
         .unwrap_or_else(|reason| panic!("export: {reason}"));
     assert!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "the exported keys must be strictly increasing");

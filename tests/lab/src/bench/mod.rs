@@ -7,7 +7,9 @@
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
 //! | `bench migration` | [`migration`] | freezes, cancellations, backups and restores |
+//! | `bench interference` | [`interference`] | the effect of expensive requests and expiry on a writer |
 
+mod interference;
 mod load;
 mod matrix;
 mod migration;
@@ -49,6 +51,8 @@ enum BenchCommand {
     Restart(restart::RestartArgs),
     /// Measure cloud migrations: freeze, cancellation, dump, upload and restore
     Migration(Box<migration::MigrationBenchArgs>),
+    /// Measure how much expensive requests, or the expiry of many keys, slow down another client
+    Interference(interference::InterferenceArgs),
 }
 
 /// Runs `flotilla-lab bench` or one of its subcommands.
@@ -58,6 +62,7 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Migration(args)) => Box::pin(migration::run(global, *args)).await,
+        Some(BenchCommand::Interference(args)) => Box::pin(interference::run(global, args)).await,
         Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }
 }

@@ -34,6 +34,20 @@ fn renders_page_next_to_history_file() {
 }
 
 #[test]
+fn earlier_report_is_replaced_but_foreign_page_is_not() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let history = write_file(directory.path(), "run.jsonl", &[RUN, END].join("\n"));
+    assert_eq!([report(&[&history]).0, report(&[&history]).0], [Some(0), Some(0)]);
+    let site = directory.path().display().to_string();
+    for (name, arguments) in [("index.html", &[&history, "--output", &site][..]), ("run.html", &[&history])] {
+        let page = write_file(directory.path(), name, "precious");
+        let (code, output) = report(arguments);
+        assert!(code == Some(2) && output.contains(name), "{output}");
+        assert_eq!(std::fs::read_to_string(page).expect("the page"), "precious");
+    }
+}
+
+#[test]
 fn multiple_histories_get_index_with_bug_ledger() {
     let directory = tempfile::tempdir().expect("a directory");
     let broken = write_file(directory.path(), "7.jsonl", &[RUN, VIOLATION, END].join("\n"));

@@ -1,13 +1,13 @@
 //! The file system as one node incarnation sees it. Every call fails once the incarnation is fenced. Calls
 //! that modify the disk are also subject to injected faults and update the disk's running hash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, OpenMode};
+use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::database::CachedCheckpoint;
@@ -19,6 +19,12 @@ use flotilla_env::rng::mix;
 
 /// How often a stalled write checks whether the stall has ended.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The size that a disk reports, whatever it holds. It scales a node's automatic reserve and watermarks down
+/// to 64, 128 and 192 KiB.
+const REPORTED_TOTAL_BYTES: u64 = 512 * 1024;
+/// The free space of a disk without a capacity limit.
+const UNLIMITED_FREE_BYTES: u64 = 1 << 40;
 
 /// Unreachable inodes are freed after this many directory removals.
 const GC_AFTER_REMOVALS: u64 = 64;
@@ -103,8 +109,23 @@ impl DiskState {
         self.maybe_fail(permille, operation, path)
     }
 
+    /// Returns the total size of all files, counting hard links to one file once.
+    pub fn used_bytes(&self) -> u64 {
+        let files: BTreeSet<Inode> = self.image.all_files().into_iter().map(|(_, file)| file).collect();
+        files.into_iter().map(|file| self.image.bytes(file).len() as u64).sum()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        match self.faults.capacity_bytes {
+            _ if self.faults.full => 0,
+            Some(capacity) => capacity.saturating_sub(self.used_bytes()),
+            None => UNLIMITED_FREE_BYTES,
+        }
+    }
+
+    /// A write that starts with some free space succeeds, even if it exceeds the capacity.
     pub fn maybe_fail_write(&mut self, operation: &str, path: &Path) -> io::Result<()> {
-        if self.faults.full {
+        if self.free_bytes() == 0 {
             self.stats.errors += 1;
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -312,6 +333,12 @@ impl FileSystem for DiskHandle {
         state.locks.insert(path.to_owned(), Arc::downgrade(&held));
         Ok(Some(Box::new(held)))
     }
+
+    fn space(&self, _: &Path) -> io::Result<FileSystemSpace> {
+        let mut state = self.lock_for_read()?;
+        state.stats.limited_measurements += u64::from(state.faults.capacity_bytes.is_some());
+        Ok(FileSystemSpace { total_bytes: REPORTED_TOTAL_BYTES, free_bytes: state.free_bytes() })
+    }
 }
 
 /// An open file.
@@ -349,6 +376,12 @@ impl File for FileHandle {
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.disk.lock_for_read()?;
+        // A file can shrink on a disk that has reached its capacity.
+        if state.faults.capacity_bytes.is_some() && bytes < state.image.bytes(self.inode).len() as u64 {
+            return state.image.set_len(self.inode, bytes);
+        }
+        drop(state);
         self.lock_for_write("set_len", bytes)?.image.set_len(self.inode, bytes)
     }
 

@@ -68,6 +68,8 @@ pub struct DiskFaults {
     pub only_kind: Option<FileKind>,
     /// Whether every write and file creation fails with "no space left".
     pub full: bool,
+    /// The total file size at which writes and file creations fail with "no space left". `None` is unlimited.
+    pub capacity_bytes: Option<u64>,
     /// The minimum and maximum delay in milliseconds before a log write, and again before its
     /// acknowledgement.
     pub sync_ms: (u64, u64),
@@ -205,6 +207,11 @@ impl SimDisk {
         Some(files.map(|(_, file)| state.image.bytes(file).len() as u64).sum())
     }
 
+    /// Returns the total size of all files, counting hard links to one file once. It is 0 on RocksDB.
+    pub fn used_bytes(&self) -> u64 {
+        self.state.lock().used_bytes()
+    }
+
     /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<String> {
         let state = self.state.lock();
@@ -224,6 +231,8 @@ pub struct DiskStats {
     pub errors: u64,
     /// The number of times a log write found the disk stalled. A waiting write is counted at every poll.
     pub stalls: u64,
+    /// The number of times the node measured its free space while the capacity was limited.
+    pub limited_measurements: u64,
     /// Writes that a power cut left incomplete.
     pub torn_writes: u64,
     /// A running hash over every modification.

@@ -58,8 +58,6 @@ fn options() -> NodeOptions {
         advertise: None,
         http: None,
         controllers: vec![(NodeId(1), listen.to_string())],
-        bootstrap: true,
-        shards: 8,
         zone: String::new(),
         settings: NodeSettings { snapshot_log_entries: 5, ..NodeSettings::default() },
     }
@@ -90,6 +88,8 @@ async fn crash_and_restart(seed: u64) {
         // The crash may interrupt the startup, which never finishes if the disk is stalled.
         let started = tokio::time::timeout(uptime, starting).await;
         if let Ok(Ok(node)) = started {
+            // The crash may also interrupt the bootstrap, which a later start then continues.
+            drop(node.init(8).await);
             tokio::time::sleep(uptime).await;
             let status = node.status();
             assert_eq!((status.node, status.storage_bytes), (1, 0));
@@ -113,6 +113,7 @@ async fn crash_and_restart(seed: u64) {
     let faults = env.failpoints.clone();
     let node =
         Node::start_on(options(), env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
+    drop(node.init(8).await);
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
@@ -163,6 +164,7 @@ fn replica_recovers_after_transient_data_write_errors() {
         let options = NodeOptions { settings, ..options() };
         let node =
             Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
+        node.init(8).await.expect("the node is empty");
         tokio::time::sleep(Duration::from_secs(30)).await;
         let (role, problem) = controller_status(&node);
         assert!(role == "stopped" && problem.contains("injected"), "{role}: {problem}");

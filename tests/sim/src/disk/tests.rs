@@ -89,6 +89,7 @@ fn options(disk: Arc<dyn Disk>) -> StoreOptions {
         node: NodeId(1),
         disk,
         writer_mode: LogWriterMode::Task,
+        space_limits: None,
     }
 }
 

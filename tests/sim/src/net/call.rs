@@ -38,6 +38,9 @@ pub(super) struct Caller {
     pub host: HostId,
     pub alive: CancellationToken,
     pub address: Arc<str>,
+    /// The address and the incarnation that this connection reached while its name was wrong. Like a TCP
+    /// connection, it stays with that server until the server ends or the caller opens a new connection.
+    pub wrong_server: Arc<parking_lot::Mutex<Option<(String, CancellationToken)>>>,
 }
 
 /// The connection of one call. It stays registered with the network until the last task that carries its
@@ -152,7 +155,9 @@ impl Caller {
     /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is
     /// down.
     async fn connect(&self) -> Result<Server, CallError> {
-        let to = host_at(&self.address);
+        let kept = self.wrong_server.lock().clone().filter(|(_, alive)| !alive.is_cancelled());
+        let address = kept.map_or_else(|| self.net.resolve(&self.address), |(address, _)| address);
+        let to = host_at(&address);
         let connected = timeout(CONNECT_TIMEOUT, async {
             // A new connection needs both directions to be open, and a reused one only the outbound
             // direction.
@@ -161,10 +166,16 @@ impl Caller {
             while !directions[..needed].iter().all(|(from, to)| self.net.can_send(*from, *to)) {
                 sleep(Duration::from_millis(50)).await;
             }
-            self.net.server(&self.address)
+            self.net.server(&address)
         });
         match connected.await {
-            Ok(Some(server)) => Ok(server),
+            Ok(Some(server)) => {
+                if address != *self.address {
+                    self.net.count("wrong_server");
+                    *self.wrong_server.lock() = Some((address, server.alive.clone()));
+                }
+                Ok(server)
+            }
             Ok(None) => {
                 sleep(self.net.latency(self.host, to) * 2).await;
                 self.net.count("refused");

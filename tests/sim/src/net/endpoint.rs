@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use flotilla_env::connections::Connections;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
 use flotilla_env::pausable_process::Process;
 use tokio_util::sync::CancellationToken;
@@ -19,13 +20,20 @@ pub struct HostNetwork {
     net: Arc<SimNet>,
     host: HostId,
     alive: CancellationToken,
+    connections: Connections,
     object_store: Option<ObjectStoreService>,
 }
 
 impl HostNetwork {
     /// Creates an interface for `host`, which stops working once `alive` is cancelled.
     pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
-        Self { net, host, alive, object_store: None }
+        let (caller_net, caller_alive) = (net.clone(), alive.clone());
+        let connections = Connections::new(move |address| {
+            let (net, alive) = (caller_net.clone(), caller_alive.clone());
+            let caller = Caller { net, host, alive, address: address.into(), wrong_server: Arc::default() };
+            Ok(BoxCloneSyncService::new(tower::service_fn(move |request| caller.clone().call(request))))
+        });
+        Self { net, host, alive, connections, object_store: None }
     }
 
     /// Routes object store requests to `object_store`.
@@ -36,15 +44,8 @@ impl HostNetwork {
 
 #[async_trait]
 impl Network for HostNetwork {
-    fn connect(&self, address: &str, _class: ConnectionClass) -> Result<GrpcService, NetworkError> {
-        let caller = Caller {
-            net: self.net.clone(),
-            host: self.host,
-            alive: self.alive.clone(),
-            address: address.into(),
-        };
-        let service = tower::service_fn(move |request| caller.clone().call(request));
-        Ok(BoxCloneSyncService::new(service))
+    fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        self.connections.get(address, class)
     }
 
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {

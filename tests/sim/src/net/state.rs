@@ -42,6 +42,8 @@ pub struct SimNet {
 
 pub(super) struct NetState {
     servers: BTreeMap<String, Server>,
+    /// Two hosts whose names lead to each other.
+    swapped_names: Option<(HostId, HostId)>,
     links: BTreeMap<(HostId, HostId), Link>,
     paused: BTreeSet<HostId>,
     pub link_faults: LinkFaults,
@@ -104,6 +106,7 @@ impl SimNet {
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state = NetState {
             servers: BTreeMap::new(),
+            swapped_names: None,
             links: BTreeMap::new(),
             paused: BTreeSet::new(),
             link_faults: LinkFaults::none(),
@@ -208,6 +211,26 @@ impl SimNet {
         };
         drop(state);
         self.changed.notify_waiters();
+    }
+
+    /// Makes the names of two hosts lead to each other and resets all calls to them, as if the hosts had
+    /// swapped IP addresses. `None` corrects the names, which does not affect open connections.
+    pub fn swap_names(&self, hosts: Option<(HostId, HostId)>) {
+        let mut state = self.state.lock();
+        state.swapped_names = hosts;
+        let is_moved = |call: &&Call| hosts.is_some_and(|(a, b)| call.to == a || call.to == b);
+        let broken: Vec<_> = state.calls.values().filter(is_moved).map(|call| call.broken.clone()).collect();
+        drop(state);
+        broken.iter().for_each(CancellationToken::cancel);
+    }
+
+    /// Returns the address that a new connection to `name` reaches.
+    pub(super) fn resolve(&self, name: &str) -> String {
+        match self.state.lock().swapped_names {
+            Some((a, b)) if name == super::address(a) => super::address(b),
+            Some((a, b)) if name == super::address(b) => super::address(a),
+            _ => name.to_owned(),
+        }
     }
 
     /// Resets every connection between two hosts.

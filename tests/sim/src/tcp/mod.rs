@@ -165,12 +165,13 @@ fn environment(rng: Rng, faults: &Failpoints) -> Environment {
         clock: Arc::new(TurmoilClock),
         random: Arc::new(rng),
         network: Arc::new(TurmoilNetwork::default()),
+        backup_dirs: Arc::default(),
         spawner: Spawner::default(),
         failpoints: faults.clone(),
     }
 }
 
-fn options(node: u64, bootstrap: bool, rng: &Rng) -> NodeOptions {
+fn options(node: u64, rng: &Rng) -> NodeOptions {
     let settings = NodeSettings {
         snapshot_log_entries: rng.range(20, 2000),
         chunk_bytes: usize::try_from(rng.range(200, 20_000)).unwrap_or(1000),
@@ -185,8 +186,6 @@ fn options(node: u64, bootstrap: bool, rng: &Rng) -> NodeOptions {
         advertise: Some(address(node)),
         http: None,
         controllers: (1..=NODES).map(|node| (NodeId(node), address(node))).collect(),
-        bootstrap,
-        shards: SHARDS,
         zone: String::new(),
         settings,
     }

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
+use flotilla_env::connections::Connections;
 use flotilla_env::net::{
     CONNECT_TIMEOUT, CallError, ConnectionClass, GrpcService, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     Listener, Network, NetworkError, SERVER_KEEPALIVE_INTERVAL,
@@ -40,21 +41,20 @@ pub(super) fn write_count(from: IpAddr, to: IpAddr) -> u64 {
 }
 
 /// The network of one host. Must be used inside that host's tasks.
-#[derive(Default)]
 pub struct TurmoilNetwork {
-    services: Mutex<BTreeMap<(String, ConnectionClass), GrpcService>>,
+    connections: Connections,
+}
+
+impl Default for TurmoilNetwork {
+    fn default() -> Self {
+        Self { connections: Connections::new(connect) }
+    }
 }
 
 #[async_trait]
 impl Network for TurmoilNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
-        let mut services = self.services.lock();
-        if let Some(service) = services.get(&(address.to_owned(), class)) {
-            return Ok(service.clone());
-        }
-        let service = connect(address)?;
-        services.insert((address.to_owned(), class), service.clone());
-        Ok(service)
+        self.connections.get(address, class)
     }
 
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::monitor::{Monitor, POLL_INTERVAL};
-use super::{GracefulStop, SharedState, environment, host_name, options};
+use super::{GracefulStop, RunPhase, SHARDS, SharedState, environment, host_name, options};
 use crate::disk::SimDisk;
 use flotilla_env::Rng;
 
@@ -31,7 +31,7 @@ impl NodeHosts {
         let incarnations = AtomicU64::new(0);
         sim.host(host_name(node), move || {
             let incarnation = incarnations.fetch_add(1, Ordering::SeqCst);
-            let options = options(node, incarnation == 0, &rng);
+            let options = options(node, &rng);
             let env = environment(rng.fork("life", incarnation), &node_hosts.probes);
             node_hosts.monitor.restarted(node);
             let started = Node::start_on(options, env, disk.open(), LogWriterMode::Task);
@@ -46,6 +46,12 @@ async fn run_node(
     node_hosts: NodeHosts,
 ) -> turmoil::Result {
     let node = started.await?;
+    while id == 1
+        && node_hosts.shared.phase() == RunPhase::Bootstrap
+        && node.init(SHARDS).await.is_err_and(|status| status.code() != tonic::Code::AlreadyExists)
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     loop {
         if let Ok(ended) = timeout(POLL_INTERVAL, node.stopped()).await {
             return Ok(ended?);

@@ -1,13 +1,14 @@
 //! Sample requests for the controller service.
 
+use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, InitRequest, Plan, plan};
 use flotilla_proto::ctrl_v1::{
     CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Configure, ConfigureRequest, Drain,
     DrainRequest, FinishReplicaChange, FinishReplicaChangeRequest, GetSchedulerStatusRequest,
     GetStatusRequest, Join, JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany,
     MoveManyRequest, MoveRequest, NewGroup, NodeHeartbeat, NodeHeartbeatRequest, PlanRebalanceRequest,
-    QueryRequest, Register, RegisterRequest, Report, ReportLoadsRequest, ReportRequest, ShardLoad,
-    TransferLeaderRequest, TransferLocalLeaderRequest, Unlock, UnlockRequest, WatchConfigRequest,
-    node_heartbeat,
+    QueryRequest, Register, RegisterRequest, RemoveNode, RemoveNodeRequest, Report, ReportLoadsRequest,
+    ReportRequest, ShardLoad, TransferLeaderRequest, TransferLocalLeaderRequest, Unlock, UnlockRequest,
+    WatchConfigRequest, node_heartbeat,
 };
 use flotilla_types::Wire;
 
@@ -54,8 +55,17 @@ fn node_requests() -> Vec<SampleRequest> {
         groups: vec![group],
         stopping: true,
         stopped_gids: vec![1],
+        disk_low: true,
     };
+    let remove = Some(RemoveNode { node: UNUSED_ID });
+    let controllers = vec![plan::Controller { node: UNUSED_ID, disk: 3, address: "h:1".to_owned() }];
+    let plan = Some(Plan { id: 1, shards: 2, controllers });
+    let bootstrap = "bootstrap.v1.BootstrapService";
     vec![
+        sample(bootstrap, "Init", &InitRequest { shards: 2 }),
+        sample(bootstrap, "AcceptPlan", &AcceptPlanRequest { plan }),
+        sample(bootstrap, "Identify", &IdentifyRequest { disk: 3 }),
+        ctrl("RemoveNode", &RemoveNodeRequest { request_id: 25, remove }),
         ctrl("Register", &RegisterRequest { register: Some(register) }),
         ctrl("Drain", &DrainRequest { request_id: 6, drain: Some(Drain { node: UNUSED_ID, undo: false }) }),
         ctrl("NodeHeartbeat", &NodeHeartbeatRequest { heartbeat: Some(heartbeat) }),
@@ -89,6 +99,7 @@ fn other_requests() -> Vec<SampleRequest> {
         ctrl("Configure", &ConfigureRequest { request_id: 8, configure: Some(configure) }),
         ctrl("Lock", &LockRequest { request_id: 9, lock: Some(lock) }),
         ctrl("Unlock", &UnlockRequest { request_id: 10, unlock: Some(Unlock { name: name(), token: 1 }) }),
+        ctrl("ResetClock", &flotilla_proto::ctrl_v1::ResetClockRequest { clock_ms: 9 }),
         ctrl("Query", &QueryRequest { num: Some(1), registry: true, stale: true }),
         ctrl("WatchConfig", &WatchConfigRequest { config: 1, revision: 1 }),
         ctrl("GetStatus", &GetStatusRequest {}),

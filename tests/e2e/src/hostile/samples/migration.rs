@@ -9,8 +9,9 @@ use flotilla_cloud_migration::command::{Empty, Kind};
 use flotilla_dump::{Digest, ManifestFile, Position, Sums};
 use flotilla_proto::freeze_v1::{FreezeRequest, freeze_request};
 use flotilla_proto::migration_v1::{
-    CancelRequest, FilesRequest, ForgetRequest, GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget,
-    ListRequest, PartsRequest, PreflightRequest, ProposeRequest, RetryRequest, StartRequest, WatchRequest,
+    BackupSchedule, CancelRequest, CheckDirectoryRequest, FilesRequest, ForgetRequest, GetBackupsRequest,
+    GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest, PreflightRequest,
+    ProposeRequest, RetryRequest, SetScheduleRequest, StartRequest, WatchRequest,
 };
 use flotilla_proto::restore_v1::{
     ChecksumCursor, FileShard, ReadFileRequest, RunRequest, StepRequest, step_request,
@@ -42,7 +43,9 @@ fn write_requests() -> Vec<SampleRequest> {
         options: options.clone(),
         skip_preflight: false,
     };
+    let schedule = BackupSchedule { target: target.clone(), interval_ms: u64::MAX, ..Default::default() };
     vec![
+        migration("SetSchedule", &SetScheduleRequest { request_id: 3, schedule: Some(schedule) }),
         migration("Preflight", &PreflightRequest { target: target.clone(), options }),
         migration("Preflight", &PreflightRequest { target, options: None }),
         migration("Start", &start),
@@ -57,16 +60,25 @@ fn read_requests() -> Vec<SampleRequest> {
     vec![
         migration("Get", &GetRequest { id: UNUSED_ID, stale: false }),
         migration("List", &ListRequest { stale: true, after_revision: UNUSED_ID, wait_ms: 50 }),
+        migration("GetBackups", &GetBackupsRequest { stale: true }),
         migration("Watch", &WatchRequest { id: UNUSED_ID }),
         migration("Files", &FilesRequest { id: UNUSED_ID, from: u32::MAX, limit: u32::MAX, stale: false }),
         migration("Parts", &PartsRequest { id: UNUSED_ID, file: u32::MAX }),
+        migration("CheckDirectory", &CheckDirectoryRequest { url: "file:///etc/x".to_owned(), probe: 1 }),
         migration("GetWorkerStatus", &GetWorkerStatusRequest { id: UNUSED_ID, flush: false }),
     ]
 }
 
 fn freeze_requests() -> Vec<SampleRequest> {
     use freeze_request::Step;
-    let freeze = Freeze { freeze: UNUSED_ID, migration: 1, config: 1, lease_ms: u64::MAX, now_ms: u64::MAX };
+    let freeze = Freeze {
+        freeze: UNUSED_ID,
+        migration: 1,
+        config: 1,
+        lease_ms: u64::MAX,
+        now_ms: u64::MAX,
+        writes_wait: true,
+    };
     let steps = [
         (UNUSED_ID, Step::Freeze(freeze)),
         (1, Step::Renew(RenewFreeze { freeze: UNUSED_ID })),

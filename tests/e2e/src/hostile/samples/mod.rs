@@ -7,7 +7,7 @@ mod migration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::{kv_v1 as kv, raft_v1 as raft};
+use flotilla_proto::{kv_v1 as kv, raft_v1 as raft, recovery_v1 as recovery};
 use flotilla_types::Wire;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
@@ -34,7 +34,10 @@ fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
 /// None of them harms a cluster in which group 1 is `Live`. Requests that would change the cluster refer to
 /// groups, nodes, jobs and files that do not exist, and Raft messages carry the id of another cluster.
 pub fn requests() -> Vec<SampleRequest> {
-    [kv_requests(), ctrl::requests(), migration::requests(), raft_requests()].into_iter().flatten().collect()
+    [kv_requests(), recovery_requests(), ctrl::requests(), migration::requests(), raft_requests()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn kv_requests() -> Vec<SampleRequest> {
@@ -83,7 +86,23 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
         sample(service, "ListLeaders", &kv::ListLeadersRequest {}),
+        sample(service, "ResetClock", &kv::ResetClockRequest { gid: 1, shard: 1, clock_ms: 9 }),
         sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
+        sample(service, "Compact", &kv::CompactRequest { gid: Some(1) }),
+    ]
+}
+
+fn recovery_requests() -> Vec<SampleRequest> {
+    let service = "recovery.v1.RecoveryService";
+    let planned =
+        flotilla_proto::ctrl_v1::Recovery { id: 1, lost_nodes: vec![UNUSED_ID], ..Default::default() };
+    let pause = kv::recovery::StepKind::Pause(kv::recovery::Pause { lost_quorum: true });
+    let step = kv::recovery::RecoveryStep { recovery: UNUSED_ID, now_ms: 0, kind: Some(pause) }.to_bytes();
+    vec![
+        sample(service, "Inspect", &recovery::InspectRequest { backup: Some(Default::default()) }),
+        sample(service, "Begin", &recovery::BeginRequest { recovery: Some(planned), revision: UNUSED_ID }),
+        sample(service, "Finish", &recovery::FinishRequest { recovery: UNUSED_ID }),
+        sample(service, "Step", &recovery::StepRequest { gid: 1, incarnation: 1, step }),
     ]
 }
 

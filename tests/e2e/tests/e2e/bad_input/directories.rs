@@ -32,7 +32,7 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     client.put("kept", "x").await.unwrap();
-    let arguments = cluster.node(1).arguments(false);
+    let arguments = cluster.node(1).arguments();
     let dir = cluster.node(1).data_dir().display().to_string();
     let other_address = format!("127.0.0.1:{}", ports::allocate());
     let other_address_flags: &[(&str, &str)] =
@@ -64,7 +64,7 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let identity = Path::new(&dir).join("identity");
     let original = std::fs::read(&identity).expect("every data directory has an identity file");
     std::fs::write(&identity, with_newer_format(&original)).expect("the file is writable");
-    assert_node_refuses_to_start(&arguments, &["format 5", "supports only format 4", &dir]).await;
+    assert_node_refuses_to_start(&arguments, &["format 6", "supports only format 5", &dir]).await;
     std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
     std::fs::write(&identity, original).expect("the file is writable");
@@ -75,12 +75,12 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     cluster.finish().await;
 }
 
-/// Rewrites an identity file to claim format 5. The file is a CRC32C of the file name and the protobuf
+/// Rewrites an identity file to claim format 6. The file is a CRC32C of the file name and the protobuf
 /// message, followed by that message, whose first field is the format.
 fn with_newer_format(original: &[u8]) -> Vec<u8> {
     let mut message = original[4..].to_vec();
-    assert_eq!(message[..2], [0x08, 4], "the message begins with format 4");
-    message[1] = 5;
+    assert_eq!(message[..2], [0x08, 5], "the message begins with format 5");
+    message[1] = 6;
     let mut checksummed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
     checksummed.extend(message);
     checksummed
@@ -104,7 +104,7 @@ async fn controller_refuses_node_of_another_cluster() {
         ("--listen", &address),
         ("--advertise", &address),
     ];
-    assert_node_refuses_to_start(&with_flags(cluster.node(1).arguments(false), changes), &["cluster", other])
+    assert_node_refuses_to_start(&with_flags(cluster.node(1).arguments(), changes), &["cluster", other])
         .await;
     let client = cluster.client().await;
     assert!(cluster.registry(&client).await.node(9).is_none(), "the foreign node was registered");
@@ -127,7 +127,6 @@ async fn node_reports_full_disk_at_startup() {
         "127.0.0.1:0",
         "--controllers",
         "1=127.0.0.1:1",
-        "--bootstrap",
         "--dir",
     ];
     // Mount a tiny tmpfs in a private mount namespace. That needs root or, failing that, a user namespace.

@@ -4,6 +4,7 @@
 //!
 //! Byzantine Raft members are out of scope, because members trust each other.
 
+mod amplification;
 mod calls;
 mod fixture;
 mod framing;

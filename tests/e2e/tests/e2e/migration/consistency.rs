@@ -14,9 +14,11 @@ use super::fixture::{FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TestStore, row
 const WRITERS: usize = 8;
 const ACCOUNTS: usize = 6;
 const INITIAL_BALANCE: u64 = 100;
-/// Forces multipart uploads, and slows the dump so that the writers run into the freeze.
-const SMALL_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000"];
-const LARGE_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000"];
+/// Forces multipart uploads, and slows the dump so that the writers run into the freeze. A freeze that lasts
+/// through the upload refuses writes instead of delaying them, which tells each writer where the cut is.
+const SMALL_DUMP_ARGS: &[&str] =
+    &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000", "--freeze-until=uploaded"];
+const LARGE_DUMP_ARGS: &[&str] = &["--multipart-bytes=1000", "--freeze-until=uploaded"];
 
 /// The history of one writer, which writes increasing numbers to its own key, one at a time.
 #[derive(Debug, Default)]

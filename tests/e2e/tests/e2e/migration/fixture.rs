@@ -324,7 +324,7 @@ impl MigrationFixture {
             let (key, value) = line.split_once('\t').expect("a tab");
             (key.to_owned(), value.to_owned())
         };
-        output.stdout.lines().map(pair).collect()
+        output.stdout.lines().filter(|line| !line.starts_with("# ")).map(pair).collect()
     }
 
     /// Returns the logs of all nodes, concatenated.

@@ -6,6 +6,7 @@
 
 mod bench;
 mod consistency;
+mod directory;
 mod errors;
 mod fixture;
 mod freeze;
@@ -17,3 +18,4 @@ mod progress;
 mod rest_api;
 mod restore;
 mod resume;
+mod routine;

@@ -156,10 +156,13 @@ async fn move_to_group_with_wiped_disks_is_refused() {
     cluster.kill9(&[4, 5]);
     [4, 5].into_iter().for_each(|node| cluster.node(node).wipe());
     cluster.restart(&[4, 5]);
-    eventually("the registry records both lost disks", Duration::from_secs(30), async || {
+    // The controller accepts one new disk. The other node has to wait, so its heartbeats do not count.
+    eventually("one disk is replaced and the other is down", Duration::from_secs(30), async || {
         let registry = cluster.registry(&client).await;
         let lost = registry.group(2).map_or(0, |group| group.removing_replicas().len());
-        (lost == 2).then_some(()).ok_or_else(|| format!("{registry:?}"))
+        let scheduler_status = client.admin().scheduler_status().await.map_err(|error| error.to_string())?;
+        let is_down = scheduler_status.nodes.iter().any(|node| node.node >= 4 && node.silent_ms > 5000);
+        (lost == 1 && is_down).then_some(()).ok_or_else(|| format!("{registry:?}"))
     })
     .await;
     let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;

@@ -16,6 +16,9 @@ fn code_and_version(reply: &Reply) -> (Code, u64) {
 }
 
 async fn assert_retry_deduplicated(cluster: &Cluster, write: &CommandRequest, first: &Reply, when: &str) {
+    let reused = cluster.command(&[1, 2], &append(write.id.expect("a write"), KEY, "other")).await;
+    assert_eq!(reused.code(), Code::WriteIdReused, "{when}: {reused:?}");
+    assert!(reused.message.contains("different operation"), "{}", reused.message);
     let retry = cluster.command(&[1, 2], write).await;
     assert_eq!(code_and_version(&retry), code_and_version(first), "{when}: {retry:?}");
     let found = cluster.command(&[1, 2], &get(KEY)).await;
@@ -63,6 +66,20 @@ async fn retry_applies_once_across_failover_move_snapshot_and_restart() {
     assert_retry_deduplicated(&cluster, &write, &first, "after a restart of everything").await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_id_reused_for_another_admin_request_is_refused() {
+    use flotilla_e2e::cluster::{AdminRequest, new_groups};
+    use flotilla_proto::ctrl_v1::{Code, Join};
+
+    let cluster = Cluster::builder().shards(1).start().await;
+    let join = |gid| AdminRequest::Join(Join { groups: new_groups(&[(gid, CONTROLLER_NODES)]) });
+    let first = cluster.admin_request_with_id(7, join(1)).await;
+    assert_eq!(first.code(), Code::Ok, "{first:?}");
+    let reused = cluster.admin_request_with_id(7, join(2)).await;
+    assert_eq!((reused.code(), reused.config), (Code::RequestIdReused, first.config), "{reused:?}");
+    assert_eq!(cluster.admin_request_with_id(7, join(1)).await, first);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! Groups of one and of five replicas, and replicas that lose their disk.
 
-use flotilla_e2e::cluster::{Cluster, ClusterView, binary};
+use flotilla_e2e::cluster::{Cluster, ClusterView};
 use flotilla_e2e::load::Appenders;
 use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
 
@@ -109,10 +109,6 @@ async fn wiped_controller_rejoins_with_new_member_id() {
     let (old, _) = member_on(&cluster.view().await, 0, victim).expect("a member on each node");
     cluster.kill9(&[victim]);
     cluster.node(victim).wipe();
-    // Bootstrapping again would reuse the old member id without its votes and log, so it is refused.
-    let run = binary::run(&cluster.node(victim).arguments(true)).await;
-    run.expect(1, &["--bootstrap", "disk"]);
-
     cluster.restart(&[victim]);
     cluster
         .wait_view("the wiped controller is a voter again, under another id", |view| {

@@ -1,0 +1,135 @@
+//! `flotilla init`: creates a cluster from running nodes with empty data directories.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use flotilla_client::{Client, ClientOptions};
+use flotilla_env::Environment;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
+use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
+use flotilla_proto::identity::with_identity;
+use flotilla_types::ClusterId;
+use flotilla_types::limits::SHARDS_MAX;
+use futures::future::join_all;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use crate::probe::Prober;
+use crate::progress::Progress;
+use crate::{GlobalArgs, duration, exit, output};
+
+/// The number of shards of a new cluster, unless `--shards` is given.
+pub const SHARDS_DEFAULT: u32 = 64;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of one `Init` call, during which the node calls every controller node twice.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Arguments of `flotilla init`.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Start the nodes first. The controller is created on the nodes in their --controllers \
+    list, which must all be running with an empty data directory. Run the command once in the life of a \
+    cluster: it is refused if the cluster exists, and it is safe to repeat after an interruption. \
+    Afterwards, create groups with `flotilla ctl join`."
+)]
+pub struct InitArgs {
+    /// Number of shards, from 1 to 16384; cannot be changed later
+    #[arg(long, value_name = "N", default_value_t = SHARDS_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    shards: u32,
+    /// Refuse unless the nodes have this cluster id [default: any]
+    #[arg(long, env = "FLOTILLA_CLUSTER", value_name = "ID")]
+    cluster: Option<ClusterId>,
+}
+
+/// Runs `flotilla init`.
+pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
+    let (address, created) = create(global, &args).await?;
+    let InitResponse { cluster, controllers } = &created;
+    wait_for_controller(global, address, controllers)
+        .await
+        .context("the cluster was created, but its controller is not ready yet; see `flotilla status`")?;
+    if global.json {
+        return output::json(
+            &json!({ "cluster": cluster, "shards": args.shards, "controllers": controllers }),
+        );
+    }
+    let nodes = controllers.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    output::line(format_args!(
+        "initialised cluster {cluster} with {} shards and the controller on nodes {nodes}\nnext, create a \
+         group: flotilla ctl join 1={nodes} --wait",
+        args.shards
+    ))
+}
+
+/// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Also returns the address that served
+/// it.
+async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, InitResponse)> {
+    let (progress, started, prober) = (Progress::spinner(), Instant::now(), Prober::new(global.timeout));
+    let (endpoints, env) = (&global.endpoints.0, Environment::real());
+    Box::pin(flotilla_client::discover(endpoints, args.cluster, global.timeout, &env)).await?;
+    loop {
+        let statuses = join_all(endpoints.iter().map(|address| prober.status(address))).await;
+        // A node of an existing cluster refuses. Prefer one, because the controller nodes may have been
+        // wiped.
+        let answering =
+            endpoints.iter().zip(&statuses).filter_map(|(at, status)| Some((at, status.as_ref().ok()?)));
+        let reason = match answering.min_by_key(|(_, status)| status.revision == 0) {
+            Some((address, _)) => match request(address, args.cluster, args.shards).await {
+                Ok(created) => return Ok((address, created)),
+                Err(status) if is_final(&status) => return Err(exit::failure(status.message())),
+                Err(status) => status.message().to_owned(),
+            },
+            None => {
+                let errors =
+                    endpoints.iter().zip(statuses).filter_map(|(at, status)| Some((at, status.err()?)));
+                let errors: Vec<_> = errors.map(|(address, error)| format!("{address}: {error}")).collect();
+                format!("no node is reachable ({})", errors.join("; "))
+            }
+        };
+        if started.elapsed() >= global.timeout {
+            let timeout = duration::format(global.timeout);
+            return Err(exit::unreachable(format!(
+                "cannot initialise the cluster within {timeout}: {reason}"
+            )));
+        }
+        progress.set_status(reason);
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Calls `Init` once, on the node at `address`.
+pub async fn request(address: &str, cluster: Option<ClusterId>, shards: u32) -> Result<InitResponse, Status> {
+    let service = Environment::real().network.connect(address, ConnectionClass::Client);
+    let service = service.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut node = BootstrapServiceClient::new(service);
+    match timeout(ATTEMPT_TIMEOUT, node.init(with_identity(InitRequest { shards }, cluster))).await {
+        Ok(response) => response.map(tonic::Response::into_inner),
+        Err(_) => Err(Status::deadline_exceeded(format!("{address} did not respond in time"))),
+    }
+}
+
+/// Returns whether repeating an `Init` that failed with `status` would not help.
+fn is_final(status: &Status) -> bool {
+    matches!(status.code(), Code::AlreadyExists | Code::FailedPrecondition | Code::InvalidArgument)
+}
+
+/// Waits until the controller has a leader and its nodes have registered, so that `ctl join` can follow.
+async fn wait_for_controller(global: &GlobalArgs, address: &str, controllers: &[u64]) -> Result<()> {
+    let started = Instant::now();
+    let options = ClientOptions::new([address]).timeout(global.timeout);
+    let client = Box::pin(Client::connect_with(options, &Environment::real())).await?;
+    loop {
+        let registry = client.admin().registry().await?;
+        let Some(missing) = controllers.iter().find(|node| registry.node(**node).is_none()) else {
+            return Ok(());
+        };
+        if started.elapsed() >= global.timeout {
+            return Err(exit::unreachable(format!("node {missing} has not registered")));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

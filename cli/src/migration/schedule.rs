@@ -1,0 +1,147 @@
+//! `flotilla backup schedule`: sets, shows and removes the schedule by which the cluster backs itself up.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Subcommand;
+use flotilla_proto::migration_v1::{
+    BackupSchedule, GetBackupsRequest, GetBackupsResponse, PreflightRequest, SetScheduleRequest,
+};
+use serde_json::json;
+
+use super::client::{MigrationClient, MigrationGrpc, ensure_accepted};
+use super::start::JobArgs;
+use crate::status::backups;
+use crate::{GlobalArgs, duration, exit, output, table};
+
+const SET_AFTER_HELP: &str = "\
+The first backup starts at once. Each backup is written under URL, with a new name that begins with its time \
+in UTC. A backup that fails is retried, and `flotilla status` reports it.
+
+After a backup has succeeded, the cluster deletes its older scheduled backups beyond --keep. It deletes \
+nothing else. If you change URL or remove the schedule, the backups taken so far are never deleted.";
+
+/// The subcommands of `flotilla backup schedule`.
+#[derive(Subcommand, Debug)]
+pub enum ScheduleCommand {
+    /// Back up the cluster at a fixed interval and delete old backups; replaces the current schedule
+    Set(Box<SetArgs>),
+    /// Show the schedule, the backups that it keeps and the last good backup
+    Show,
+    /// Remove the schedule; its backups stay, and one that is running finishes
+    Remove,
+}
+
+/// Arguments of `flotilla backup schedule set`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = SET_AFTER_HELP)]
+#[command(mut_arg("url", |arg| arg.help("Where to put the backups: s3://bucket/prefix or a shared directory")))]
+#[command(mut_arg("freeze_until", |arg| arg.default_value("pinned")))]
+#[command(mut_arg("keep_objects", |arg| arg.hide(true)), mut_arg("keep_files", |arg| arg.hide(true)))]
+pub struct SetArgs {
+    /// Time between backups
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse_ttl)]
+    every: Duration,
+    /// Backups are due this long after each multiple of --every in UTC; `--every 1d --offset 3h` means 03:00
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_offset)]
+    offset: Duration,
+    /// Number of backups to keep
+    #[arg(long, value_name = "N", default_value_t = 7)]
+    keep: u32,
+    /// Do not check now that the target is writable
+    #[arg(long)]
+    skip_preflight: bool,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+fn parse_offset(text: &str) -> Result<Duration, String> {
+    duration::parse_with_unit(text, "s").ok_or_else(|| "expected a duration such as 0s or 3h30m".to_owned())
+}
+
+/// Runs a subcommand of `flotilla backup schedule`.
+pub async fn run(global: &GlobalArgs, client: &MigrationClient, command: ScheduleCommand) -> Result<()> {
+    match command {
+        ScheduleCommand::Set(args) => {
+            let schedule = checked_schedule(client, *args).await?;
+            set(client, Some(schedule)).await?;
+            show(global, client).await
+        }
+        ScheduleCommand::Show => show(global, client).await,
+        ScheduleCommand::Remove => match set(client, None).await? {
+            removed if global.json => output::json(&json!({ "removed": removed })),
+            true => output::line("removed the backup schedule; its backups stay and are no longer deleted"),
+            false => output::line("there is no backup schedule"),
+        },
+    }
+}
+
+async fn checked_schedule(client: &MigrationClient, args: SetArgs) -> Result<BackupSchedule> {
+    let (target, options) = args.job.into_target_and_options()?;
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let schedule = BackupSchedule {
+        target: Some(target),
+        options: Some(options),
+        interval_ms: millis(args.every),
+        offset_ms: millis(args.offset),
+        keep: args.keep,
+    };
+    schedule.validate().map_err(|refusal| {
+        let flags =
+            [("interval_ms:", "--every (in ms):"), ("offset_ms:", "--offset (in ms):"), ("keep:", "--keep:")];
+        exit::usage_error(
+            flags.iter().fold(refusal.message, |text, (field, flag)| text.replacen(field, flag, 1)),
+        )
+    })?;
+    if args.skip_preflight {
+        return Ok(schedule);
+    }
+    let request = PreflightRequest { target: schedule.target.clone(), options: schedule.options.clone() };
+    let call = |mut grpc: MigrationGrpc| {
+        let request = request.clone();
+        async move { grpc.preflight(request).await }
+    };
+    // The other checks describe the cluster at this moment, and the schedule repeats them for each backup.
+    let checks = client.call_leader(call).await?.checks;
+    match checks.iter().find(|check| matches!(check.name.as_str(), "target" | "shared") && !check.ok) {
+        Some(check) => Err(exit::failure(format!("the schedule was not set: {}", check.message))),
+        None => Ok(schedule),
+    }
+}
+
+/// Sets or removes the schedule. Returns whether there was one before.
+async fn set(client: &MigrationClient, schedule: Option<BackupSchedule>) -> Result<bool> {
+    let request = SetScheduleRequest { request_id: client.request_id(), schedule };
+    let call = |mut grpc: MigrationGrpc| {
+        let request = request.clone();
+        async move { grpc.set_schedule(request).await }
+    };
+    Ok(ensure_accepted(client.call_leader(call).await?)?.count > 0)
+}
+
+/// Reads the state of the backups from the controller's leader.
+async fn get(client: &MigrationClient) -> Result<GetBackupsResponse> {
+    let request = GetBackupsRequest { stale: false };
+    client.call_leader(|mut grpc| async move { grpc.get_backups(request).await }).await
+}
+
+async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
+    let response = get(client).await?;
+    if global.json {
+        return output::json(&backups::json(&response));
+    }
+    let mut text = backups::text(&response);
+    for problem in backups::schedule_problems(&response) {
+        text += &format!("{problem}\n");
+    }
+    let kept = response.backups.as_ref().map_or(&[][..], |backups| &backups.kept);
+    if !kept.is_empty() {
+        let mut rows = table::table(["backup", "taken", ">size"]);
+        for record in kept {
+            let taken = backups::format_time(record.taken_ms);
+            rows.add_row([record.url.clone(), taken, table::format_bytes(record.bytes)]);
+        }
+        text += &format!("\n{}", table::render(&rows));
+    }
+    output::raw(&[text.as_bytes()])
+}

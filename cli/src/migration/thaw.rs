@@ -1,0 +1,99 @@
+//! `flotilla migration thaw`: ends every freeze, whether or not a migration is behind it.
+//!
+//! The command cancels the migration that needs the freeze, and then thaws each group directly, which works
+//! without the controller. A migration that could not be cancelled fails by itself, because it verifies that
+//! every group stayed frozen before it writes the manifest.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::freeze_v1::FreezeRequest;
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
+use flotilla_proto::kv_v1::freeze::Thaw;
+use flotilla_proto::migration_v1::CancelRequest;
+use serde_json::json;
+
+use super::client::{MigrationClient, ensure_accepted};
+use crate::probe::{self, ClusterView};
+use crate::status::backups::{self, group_list};
+use crate::{GlobalArgs, exit, output};
+
+/// The delay between two passes over the groups.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of one request to thaw a group.
+const THAW_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs `flotilla migration thaw`.
+pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
+    let mut view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+    let cancelled = cancel_blocking_job(global, client, &view).await;
+    let deadline = Instant::now() + global.timeout;
+    let mut thawed = BTreeSet::new();
+    loop {
+        let freezes = backups::freezes(&view);
+        let frozen: Vec<(u64, u64)> =
+            freezes.iter().flat_map(|freeze| freeze.groups.iter().map(|gid| (*gid, freeze.id))).collect();
+        if frozen.is_empty() {
+            break;
+        }
+        if Instant::now() >= deadline {
+            let gids: BTreeSet<u64> = frozen.iter().map(|(gid, _)| *gid).collect();
+            return Err(exit::unreachable(format!(
+                "cannot thaw {}, because a thaw needs a leader and a quorum: see `flotilla status`",
+                group_list(&gids)
+            )));
+        }
+        thawed.extend(frozen.iter().map(|(gid, _)| *gid));
+        futures::future::join_all(frozen.iter().map(|(gid, freeze)| thaw(client, &view, *gid, *freeze)))
+            .await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+    }
+    if global.json {
+        return output::json(&json!({ "cancelled": cancelled, "thawed": thawed }));
+    }
+    if let Some(id) = cancelled {
+        output::line(format!("cancelled migration {id}"))?;
+    }
+    if thawed.is_empty() {
+        output::line("no group is frozen")
+    } else {
+        output::line(format!("thawed {}", group_list(&thawed)))
+    }
+}
+
+/// Cancels the job that needs a freeze or is about to, and returns its id. A job that is past its freeze
+/// continues.
+async fn cancel_blocking_job(
+    global: &GlobalArgs,
+    client: &MigrationClient,
+    view: &ClusterView,
+) -> Option<u64> {
+    let job = probe::backups(view, global.timeout).await?.job?;
+    if job.state().is_terminal() || (job.freeze.is_some() && !job.needs_freeze()) {
+        return None;
+    }
+    let id = job.id;
+    let response =
+        client.call_leader(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await;
+    match response.and_then(ensure_accepted) {
+        Ok(response) => (response.count > 0).then_some(id),
+        Err(error) => {
+            output::stderr_line(format_args!("cannot cancel migration {id} ({error}); thawing the groups"));
+            None
+        }
+    }
+}
+
+/// Asks the group's leader to end the freeze. The caller's next probe shows whether it did.
+async fn thaw(client: &MigrationClient, view: &ClusterView, gid: u64, freeze: u64) -> Option<()> {
+    let (leader, _) = view.leader(gid)?;
+    let address = &view.nodes.iter().find(|probed| probed.node == leader)?.address;
+    let service = client.environment().network.connect(address, ConnectionClass::Client).ok()?;
+    let request = FreezeRequest { gid, step: Some(Step::Thaw(Thaw { freeze })) };
+    let mut grpc = FreezeServiceClient::new(service);
+    tokio::time::timeout(THAW_TIMEOUT, grpc.step(request)).await.ok()?.ok().map(drop)
+}

@@ -1,0 +1,83 @@
+//! Ends the process if a write to the Raft log does not return.
+//!
+//! A stalled disk reports no error. The node keeps sending heartbeats, and its leaders even keep committing
+//! through their followers, so the cluster looks healthy while it has one replica fewer than it seems. The
+//! node cannot shut down either, because that writes to the disk. Exiting turns the stall into a crash, which
+//! the cluster reports and repairs.
+//!
+//! The watchdog is a thread, because the stall may have blocked every thread of the runtime.
+
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::exit::{self, ExitStatus};
+use crate::{duration, output};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The duration of a stall after which a warning is logged.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// Starts the watchdog. `write_in_flight` identifies the log write in progress, if any. With a `limit` of
+/// zero, the watchdog only warns.
+pub fn watch(
+    write_in_flight: impl Fn() -> Option<u64> + Send + 'static,
+    limit: Duration,
+    dir: PathBuf,
+) -> Result<()> {
+    let run = move || {
+        let mut stall = Stall::default();
+        loop {
+            thread::sleep(POLL_INTERVAL);
+            let stalled = stall.observe(write_in_flight());
+            if !limit.is_zero() && stalled >= limit {
+                // The output is queued, so this does not block if stderr is a file on the stalled disk.
+                output::stderr_line(format_args!(
+                    "error: the disk has stalled: a write to the Raft log in {} has not finished after {} \
+                     (--disk-stall-ms); check the disk, then restart the node",
+                    dir.display(),
+                    duration::format(stalled),
+                ));
+                exit::exit_immediately(ExitStatus::Failure as u8);
+            }
+            if stalled == WARN_AFTER {
+                let (dir, stalled) = (dir.display(), duration::format(stalled));
+                tracing::warn!(%dir, "a Raft log write has not finished after {stalled}; check the disk");
+            }
+        }
+    };
+    let spawned = thread::Builder::new().name("flotilla-stall".to_owned()).spawn(run);
+    spawned.map(drop).context("cannot start the thread that detects disk stalls")
+}
+
+/// Measures for how long one write has been in flight. It counts polls instead of reading a clock, so that a
+/// pause of the whole process or virtual machine is not mistaken for a stall.
+#[derive(Default)]
+struct Stall {
+    write: Option<u64>,
+    duration: Duration,
+}
+
+impl Stall {
+    /// Records one poll and returns the duration of the stall so far.
+    fn observe(&mut self, write: Option<u64>) -> Duration {
+        let is_same_write = write.is_some() && write == self.write;
+        self.duration = if is_same_write { self.duration + POLL_INTERVAL } else { Duration::ZERO };
+        self.write = write;
+        self.duration
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_unfinished_write_counts_as_a_stall() {
+        let mut stall = Stall::default();
+        let polls = [None, None, Some(1), Some(3), Some(3), Some(3), Some(5), None];
+        assert_eq!(polls.map(|write| stall.observe(write).as_secs()), [0, 0, 0, 0, 1, 2, 0, 0]);
+    }
+}

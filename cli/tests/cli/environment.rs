@@ -1,0 +1,54 @@
+//! Misspelled and empty environment variables, and nodes with another protocol version.
+
+use flotilla_env::Environment;
+use flotilla_proto::identity::{PROTOCOL_METADATA, check_protocol};
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::{CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_USAGE, assert_fails, decode_output, flotilla};
+
+#[test]
+fn unknown_or_empty_environment_variable_is_named() {
+    let run = |variables: &[(&str, &str)]| {
+        let mut command = flotilla();
+        command.args(["--endpoints", CLOSED_ENDPOINT, "status"]).envs(variables.iter().copied());
+        decode_output(command.output().expect("the binary runs"))
+    };
+    let misspelled = run(&[("FLOTILLA_STORE_TOKN", "secret")]).err;
+    assert!(misspelled.contains("FLOTILLA_STORE_TOKN is unknown"), "{misspelled}");
+    assert!(!misspelled.contains("secret"), "{misspelled}");
+    let empty = run(&[("FLOTILLA_TIMEOUT", "")]);
+    assert!(empty.code == EXIT_USAGE && empty.err.contains("FLOTILLA_TIMEOUT is empty"), "{}", empty.err);
+    let valid = ["FLOTILLA_HEARTBEAT_MS", "FLOTILLA_STORE_TOKEN", "FLOTILLA_LOG", "FLOTILLA_SERVICE_HOST"];
+    let quiet = run(&valid.map(|name| (name, "1"))).err;
+    assert!(!quiet.contains("warning"), "{quiet}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_report_a_node_with_another_protocol_version() {
+    // Like a newer node, this server refuses only requests that state their version.
+    let respond = |headers: tonic::codegen::http::HeaderMap| async move {
+        let status = match check_protocol(0) {
+            Err(refusal) if headers.contains_key(PROTOCOL_METADATA) => Status::failed_precondition(refusal),
+            _ => Status::internal("the request does not state its protocol version"),
+        };
+        status.into_http::<tonic::body::Body>()
+    };
+    let env = Environment::real();
+    let listener = env.network.listen(([127, 0, 0, 1], 0).into()).await.expect("a free port");
+    let address = listener.address().to_string();
+    let routes = Routes::from(Routes::default().into_axum_router().fallback(respond));
+    tokio::spawn(listener.serve(routes, env.spawner.token().clone()));
+    let commands: [&[&str]; 6] = [
+        &["status"],
+        &["check"],
+        &["put", "k", "v"],
+        &["ctl", "query"],
+        &["migration", "list"],
+        &["restore", "--abandon"],
+    ];
+    for command in commands {
+        let arguments = [&["--endpoints", &address], command].concat();
+        assert_fails(&arguments, EXIT_FAILURE, &["incompatible version", "upgrade the client"]);
+    }
+}

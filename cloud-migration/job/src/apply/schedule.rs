@@ -1,0 +1,215 @@
+//! The backup schedule and its retention.
+//!
+//! ```text
+//!   due --RunSchedule--> running --job done--> kept --newer ones kept--> expired --BackupDeleted--> gone
+//!    ^                      |
+//!    `---- after a delay ---' job failed or cancelled
+//! ```
+//!
+//! * One command both checks that a backup is due and creates its job, so a repeated command starts nothing.
+//! * The next backup is planned from the end of the last one, so times that were missed are not made up.
+//! * A backup expires only in the command that completes a newer one, and never becomes retained again.
+//!   Retention works from these records and never lists the target, so it cannot find anything foreign.
+//! * `now_ms` is the leader's timestamp as it was sent, which can go back. It is 0 if the leader does not
+//!   trust its clock.
+
+use crate::apply::{ApplyResult, lifecycle, termination, truncate_utf8};
+use crate::command::{BackupDeleted, RunSchedule, SetSchedule};
+use crate::job::{Job, JobFailure};
+use crate::limits;
+use crate::options::JobTarget;
+use crate::refusal::{CommandError, Refusal, RefusalKind};
+use crate::schedule::{BackupRecord, BackupSchedule, Backups};
+use crate::state::JobState;
+use crate::store::JobStore;
+
+/// The delay after the first failure. It doubles with each further one, up to the schedule's interval.
+const RETRY_DELAY_MS_MIN: u64 = 10_000;
+/// The longest delay after a failure.
+const RETRY_DELAY_MS_MAX: u64 = 3_600_000;
+
+/// Sets or removes the schedule. The result's `count` is 1 if there was one before.
+///
+/// A schedule for the same URL keeps its backups under retention. Otherwise the controller forgets them, so
+/// they are never deleted, and a job that is running finishes as a manual one.
+pub(super) fn set(
+    store: &mut impl JobStore,
+    request: &SetSchedule,
+    now_ms: u64,
+) -> Result<ApplyResult, CommandError> {
+    let old = store.backups();
+    let count = u64::from(old.schedule.is_some());
+    let mut backups = Backups { last_good: old.last_good.clone(), ..Backups::default() };
+    if let Some(schedule) = &request.schedule {
+        schedule.validate()?;
+        check_clock(now_ms)?;
+        if old.schedule.as_ref().is_some_and(|old| old.url() == schedule.url()) {
+            backups = Backups { retry_ms: 0, ..old };
+        }
+        // The first backup is due at once. So is one that is owed, for example after a failure.
+        let planned_ms = backups.kept.last().map_or(now_ms, |last| due_after(schedule, last, now_ms));
+        let is_owed = backups.due_ms > 0 && backups.due_ms <= now_ms;
+        backups.due_ms = if is_owed { backups.due_ms } else { planned_ms };
+        backups.schedule = Some(schedule.clone());
+    }
+    store.set_backups(backups);
+    Ok(ApplyResult { count, ..ApplyResult::default() })
+}
+
+/// Starts the backup that is due, or records why it could not start. `job_time_ms` is the timestamp for the
+/// job. If the clock was set back, only plans the next backup again.
+pub(super) fn run(
+    store: &mut impl JobStore,
+    request: &RunSchedule,
+    now_ms: u64,
+    job_time_ms: u64,
+) -> Result<ApplyResult, CommandError> {
+    let mut backups = store.backups();
+    let schedule = backups.schedule.clone().ok_or_else(|| Refusal::refused("there is no backup schedule"))?;
+    check_clock(now_ms)?;
+    if backups.is_ahead_of_clock(now_ms) {
+        (backups.due_ms, backups.retry_ms) = (schedule.next_due_ms(now_ms), 0);
+        store.set_backups(backups);
+        return Ok(ApplyResult::default());
+    }
+    if !backups.is_due(now_ms) {
+        return Err(Refusal::refused("no scheduled backup is due").into());
+    }
+    // A manual backup or a restore only delays the scheduled backup.
+    lifecycle::check_idle(store)?;
+    let started = match &request.failed_check {
+        Some(failure) => Err(termination::validated_failure(failure, JobState::Init)?),
+        None => start_job(store, &schedule, now_ms, job_time_ms)?,
+    };
+    match started {
+        Ok(id) => backups.running = id,
+        Err(failure) => record_failure(&mut backups, &schedule, failure, now_ms),
+    }
+    let id = backups.running;
+    store.set_backups(backups);
+    Ok(ApplyResult { id, ..ApplyResult::default() })
+}
+
+/// Creates a job for a new name under the schedule's URL. Returns its id, or the reason for a refusal.
+fn start_job(
+    store: &mut impl JobStore,
+    schedule: &BackupSchedule,
+    now_ms: u64,
+    job_time_ms: u64,
+) -> Result<Result<u64, JobFailure>, CommandError> {
+    let target = schedule.target.clone().unwrap_or_default();
+    let options = schedule.options.clone().unwrap_or_default().with_defaults();
+    let id = match lifecycle::start_job(store, target.clone(), options, None, job_time_ms) {
+        Ok(result) => result.id,
+        Err(CommandError::Refused(Refusal { message, .. })) => {
+            return Ok(Err(JobFailure { code: "not_started".to_owned(), message, ..JobFailure::default() }));
+        }
+        Err(error) => return Err(error),
+    };
+    let job = super::find_job(store, id)?;
+    // The job's directory name makes the name unique, also among clusters that share the prefix.
+    let url = format!("{}/{}-{}", schedule.url(), format_utc(now_ms), job.directory());
+    store.put_job(Job { target: Some(JobTarget { url, ..target }), ..job });
+    Ok(Ok(id))
+}
+
+/// Records the outcome of job `id` if the command that was just applied has ended it.
+pub(super) fn record_job_end(store: &mut impl JobStore, id: u64, now_ms: u64) {
+    let Some(job) = store.jobs().get(&id).filter(|job| job.state().is_terminal()) else { return };
+    let now_ms = if now_ms == 0 { job.updated_ms } else { now_ms };
+    let mut backups = store.backups();
+    let record = (job.state() == JobState::Done).then(|| backup_record(job, now_ms));
+    if let Some(schedule) = backups.schedule.clone().filter(|_| backups.running == id) {
+        backups.running = 0;
+        match (&record, job.error.clone()) {
+            (Some(record), _) => record_success(&mut backups, &schedule, record.clone(), now_ms),
+            (None, Some(failure)) => record_failure(&mut backups, &schedule, failure, now_ms),
+            (None, None) => {
+                let (code, message) = ("cancelled".to_owned(), format!("migration {id} was cancelled"));
+                let failure = JobFailure { code, message, ..JobFailure::default() };
+                record_failure(&mut backups, &schedule, failure, now_ms);
+                // The operator wanted this backup stopped, so skip it instead of freezing the cluster again.
+                backups.retry_ms = schedule.next_due_ms(now_ms.saturating_add(schedule.interval_ms / 2));
+            }
+        }
+    }
+    backups.last_good = record.or(backups.last_good);
+    store.set_backups(backups);
+}
+
+fn backup_record(job: &Job, now_ms: u64) -> BackupRecord {
+    let mut url = job.target.clone().unwrap_or_default().url;
+    if !job.external_id.is_empty() && !url.contains("/api/v2/migration/") {
+        url = format!("{}/api/v2/migration/{}", url.trim_end_matches('/'), job.external_id);
+    }
+    // A job's timestamps never go back, so they stay ahead after a clock excursion. Use only a difference.
+    let age_ms = job.freeze.map_or(0, |freeze| job.updated_ms.saturating_sub(freeze.started_ms));
+    BackupRecord {
+        job: job.id,
+        url,
+        directory: job.directory(),
+        taken_ms: now_ms.saturating_sub(age_ms),
+        bytes: job.totals().bytes_files,
+    }
+}
+
+fn record_success(backups: &mut Backups, schedule: &BackupSchedule, record: BackupRecord, now_ms: u64) {
+    backups.due_ms = due_after(schedule, &record, now_ms);
+    (backups.retry_ms, backups.failures, backups.last_failure) = (0, 0, None);
+    backups.kept.push(record);
+    let surplus = backups.kept.len().saturating_sub(schedule.keep as usize);
+    backups.expired.extend(backups.kept.drain(..surplus));
+    // If deletions keep failing, the list stays bounded and further backups remain at the target.
+    backups.expired.truncate(limits::BACKUPS_KEPT_MAX);
+}
+
+/// Returns when the backup after `last` is due: in the future, and at least half an interval after `last`.
+fn due_after(schedule: &BackupSchedule, last: &BackupRecord, now_ms: u64) -> u64 {
+    schedule.next_due_ms(last.taken_ms.min(now_ms).saturating_add(schedule.interval_ms / 2).max(now_ms))
+}
+
+fn record_failure(backups: &mut Backups, schedule: &BackupSchedule, failure: JobFailure, now_ms: u64) {
+    let delay_ms = (RETRY_DELAY_MS_MIN << backups.failures.min(16)).min(RETRY_DELAY_MS_MAX);
+    backups.retry_ms = now_ms.saturating_add(delay_ms.min(schedule.interval_ms));
+    backups.failures = backups.failures.saturating_add(1);
+    backups.last_failure = Some(failure);
+}
+
+/// Records the outcome of deleting an expired backup. After a failure, the others get their turn first.
+pub(super) fn record_deletion(
+    store: &mut impl JobStore,
+    id: u64,
+    request: &BackupDeleted,
+) -> Result<ApplyResult, CommandError> {
+    let mut backups = store.backups();
+    let missing = || Refusal::new(RefusalKind::NotFound, format!("id: backup {id} is not being deleted"));
+    let index = backups.expired.iter().position(|record| record.job == id).ok_or_else(missing)?;
+    let record = backups.expired.remove(index);
+    if !request.error.is_empty() {
+        let message = format!("{}: {}", record.url, request.error);
+        backups.delete_error = truncate_utf8(&message, limits::MESSAGE_BYTES_MAX);
+        backups.expired.push(record);
+    } else if backups.expired.is_empty() {
+        backups.delete_error.clear();
+    }
+    store.set_backups(backups);
+    Ok(ApplyResult { id, ..ApplyResult::default() })
+}
+
+fn check_clock(now_ms: u64) -> Result<(), Refusal> {
+    let message = "the clock of the controller's leader differs from its followers'; correct it, then retry";
+    if now_ms == 0 { Err(Refusal::refused(message)) } else { Ok(()) }
+}
+
+/// Formats a Unix time as `20261230T050127Z`, with Howard Hinnant's `civil_from_days` algorithm.
+fn format_utc(unix_ms: u64) -> String {
+    let (days, seconds) = (unix_ms / 86_400_000 + 719_468, unix_ms / 1000 % 86_400);
+    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let (month, day) =
+        ((months_since_march + 2) % 12 + 1, day_of_year - (153 * months_since_march + 2) / 5 + 1);
+    let year = era * 400 + year_of_era + u64::from(month <= 2);
+    format!("{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}

@@ -1,0 +1,60 @@
+//! Copies one file to a target that is a directory.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use flotilla_dump::FileHasher;
+use futures::StreamExt;
+
+use super::body::{FileRange, chunks};
+use super::events::UploadEvents;
+use super::file_system::LocalFile;
+use super::{UploadJob, UploadedObject, Uploader};
+use crate::error::ObjstoreError;
+use crate::http::ActivityTracker;
+use crate::target::Directory;
+
+impl Uploader {
+    /// Copies `file` to `directory`, unless an identical copy is there. The copy gets its final name only if
+    /// its digest matches the job's. That digest stands in for the ETag.
+    pub(super) async fn copy(
+        &self,
+        directory: &Directory,
+        job: &UploadJob,
+        file: Arc<dyn LocalFile>,
+        events: Arc<dyn UploadEvents>,
+    ) -> Result<UploadedObject, ObjstoreError> {
+        let _permit = self.concurrency.acquire().await;
+        let copied = UploadedObject { etag: job.blake3.to_string(), length: job.length, reused_bytes: 0 };
+        if has_copy(directory, job).await? {
+            return Ok(UploadedObject { reused_bytes: job.length, ..copied });
+        }
+        let local_error = |source| ObjstoreError::Local { path: job.path.clone(), source };
+        let range = FileRange { length: file.size().map_err(local_error)?, offset: 0, file };
+        let mut chunks = pin!(chunks(range, self.rate.clone(), events, ActivityTracker::default()));
+        let (mut partial, mut hasher) = (directory.create(&job.key).await?, Box::<FileHasher>::default());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(local_error)?;
+            hasher.update(&chunk);
+            partial =
+                directory.run("write", &job.key, move || partial.write(&chunk).map(|()| partial)).await?;
+        }
+        if hasher.digest() != job.blake3 {
+            let detail = "the BLAKE3 digest has changed since the file was written".to_owned();
+            return Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail });
+        }
+        directory.run("write", &job.key, move || partial.publish(false)).await?;
+        Ok(copied)
+    }
+}
+
+async fn has_copy(directory: &Directory, job: &UploadJob) -> Result<bool, ObjstoreError> {
+    if directory.head(&job.key).await?.is_none_or(|found| found.length != job.length) {
+        return Ok(false);
+    }
+    let (mut reader, mut hasher) = (directory.open(&job.key, 0).await?, Box::<FileHasher>::default());
+    while let Some(chunk) = reader.next().await? {
+        hasher.update(&chunk);
+    }
+    Ok(hasher.digest() == job.blake3)
+}

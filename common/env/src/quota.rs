@@ -1,0 +1,463 @@
+//! Shares a node's memory and CPU among its client connections.
+//!
+//! A small request can have a large reply, or need much work. Each connection therefore has a
+//! [`ClientQuota`], which bounds three things.
+//!
+//! **Unsent replies.** A reply counts from when it is read until it has been written to the socket.
+//!
+//! | Unsent replies | Consequence |
+//! |---|---|
+//! | 32 MiB on one connection | Its reads wait. |
+//! | 128 MiB on the node | Large reads wait, and connections that have stalled for 5 s are closed. |
+//! | 256 MiB on the node | The connections with the most are closed, as with Redis's `maxmemory-clients`. |
+//!
+//! A node with less than 1 GiB of memory lowers its two limits.
+//!
+//! Only reads of keys wait. The last limit covers the responses of every other RPC.
+//!
+//! **Expensive requests** take turns ([`ClientQuota::turn`]). A connection may queue only a few at the node,
+//! so a client with thousands of them delays another client's by only a few.
+//!
+//! **Large values.** A get normally runs on an async worker thread, and its cost is known only afterwards. A
+//! connection that reads large values at a high rate is told to take turns too
+//! ([`ClientQuota::reads_need_turn`]).
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The unsent replies of one connection at which its reads wait.
+const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The default for the unsent replies of all connections at which large reads wait. Above twice as much,
+/// connections are closed at once.
+const NODE_BYTES_SOFT_MAX: usize = 128 * 1024 * 1024;
+/// The unsent replies that a connection may have whatever the others do.
+const CLIENT_BYTES_GUARANTEED: usize = 256 * 1024;
+/// The smallest buffer that is counted. Smaller ones cost less than the state of their HTTP/2 stream.
+const COUNTED_BYTES_MIN: usize = 4 * 1024;
+/// A connection has stalled if it has received less than `PROGRESS_BYTES` in this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_BYTES: usize = 1024 * 1024;
+/// How often waiting reads look for stalled connections.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a read waits for memory before it is refused.
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of requests of one [`Work`] class that a connection may have running or queued at the node.
+const CLIENT_TURNS_MAX: usize = 2;
+/// The size from which a read counts as large.
+const LARGE_READ_BYTES: usize = 64 * 1024;
+/// The rate of large reads that async worker threads serve, and the length of a burst above that rate.
+const LARGE_READ_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
+const LARGE_READ_BURST: Duration = Duration::from_millis(100);
+/// The longest time for which past large reads count.
+const LARGE_READ_MEMORY: Duration = Duration::from_secs(1);
+
+/// A class of expensive requests. Each class has its own queue, so a slow one delays no other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Work {
+    /// Scans, and gets of large values.
+    Read,
+    /// Status reports and plans.
+    Report,
+    /// Checksums of stored data.
+    Checksum,
+    /// Flushes of memtables.
+    Flush,
+    /// Queries that wait for other nodes.
+    FanOut,
+}
+
+/// The number of requests that a node runs at a time, for each [`Work`] class in order.
+const NODE_TURNS_MAX: [usize; 5] = [4, 4, 4, 2, 16];
+
+/// The budgets that all connections to one port share.
+pub struct NodeQuota {
+    /// See `NODE_BYTES_SOFT_MAX`.
+    soft_max: usize,
+    unsent: AtomicUsize,
+    /// Notified whenever `unsent` decreases.
+    released: Notify,
+    clients: Mutex<Vec<Weak<Client>>>,
+    stalls_checked_at: Mutex<Instant>,
+    turns: [Semaphore; 5],
+    /// The large reads that ran on async worker threads.
+    large_reads: LeakyBucket,
+}
+
+/// One connection's share of a [`NodeQuota`]. Cheap to clone.
+///
+/// The gRPC server puts it into the extensions of every request.
+#[derive(Clone)]
+pub struct ClientQuota(Arc<Client>);
+
+struct Client {
+    node: Arc<NodeQuota>,
+    unsent: AtomicUsize,
+    /// When the connection last made progress, and the bytes that it has received since.
+    progress: Mutex<(Instant, usize)>,
+    /// Held by the first of the connection's reads that wait for memory, so that only that one is woken.
+    memory_queue: tokio::sync::Mutex<()>,
+    evicted: AtomicBool,
+    on_evicted: AtomicWaker,
+    turns: [Semaphore; 5],
+    large_reads: LeakyBucket,
+}
+
+/// Counts as unsent replies of a connection until it is dropped.
+pub struct Reservation {
+    client: Arc<Client>,
+    bytes: usize,
+}
+
+/// The right to run one expensive request, until it is dropped.
+pub struct Turn<'a> {
+    _permits: [Option<SemaphorePermit<'a>>; 2],
+}
+
+impl Default for NodeQuota {
+    fn default() -> Self {
+        Self {
+            unsent: AtomicUsize::new(0),
+            released: Notify::new(),
+            clients: Mutex::default(),
+            stalls_checked_at: Mutex::new(Instant::now()),
+            soft_max: NODE_BYTES_SOFT_MAX,
+            turns: NODE_TURNS_MAX.map(Semaphore::new),
+            large_reads: LeakyBucket::default(),
+        }
+    }
+}
+
+impl NodeQuota {
+    /// Returns a quota in which large reads wait while the node holds `reply_bytes` of unsent replies.
+    pub fn with_reply_bytes(reply_bytes: usize) -> Self {
+        Self { soft_max: reply_bytes, ..Self::default() }
+    }
+
+    /// Returns the quota of a new connection.
+    pub fn connect(self: &Arc<Self>) -> ClientQuota {
+        let client = Arc::new(Client {
+            node: self.clone(),
+            unsent: AtomicUsize::new(0),
+            progress: Mutex::new((Instant::now(), 0)),
+            memory_queue: tokio::sync::Mutex::new(()),
+            evicted: AtomicBool::new(false),
+            on_evicted: AtomicWaker::new(),
+            turns: NODE_TURNS_MAX.map(|_| Semaphore::new(CLIENT_TURNS_MAX)),
+            large_reads: LeakyBucket::default(),
+        });
+        let mut clients = self.clients.lock();
+        if clients.len() == clients.capacity() {
+            clients.retain(|client| client.strong_count() > 0);
+            let open = clients.len();
+            clients.reserve(open);
+        }
+        clients.push(Arc::downgrade(&client));
+        ClientQuota(client)
+    }
+
+    /// Returns the connections that are open and not evicted.
+    fn open_clients(&self) -> Vec<Arc<Client>> {
+        let clients = self.clients.lock();
+        let open = clients.iter().filter_map(Weak::upgrade);
+        open.filter(|client| !client.evicted.load(Ordering::Acquire)).collect()
+    }
+
+    // The replies of a connection that was evicted earlier are about to be freed, so they do not count.
+    fn evict_largest(&self) {
+        let clients = self.open_clients();
+        if clients.iter().map(|client| client.unsent()).sum::<usize>() > 2 * self.soft_max
+            && let Some(largest) = clients.iter().max_by_key(|client| client.unsent())
+        {
+            largest.evict();
+        }
+    }
+
+    fn evict_stalled(&self) {
+        {
+            let mut checked_at = self.stalls_checked_at.lock();
+            let is_full = self.unsent.load(Ordering::Acquire) >= self.soft_max;
+            if !is_full || checked_at.elapsed() < STALL_CHECK_INTERVAL {
+                return;
+            }
+            *checked_at = Instant::now();
+        }
+        for client in self.open_clients() {
+            let has_stalled = client.progress.lock().0.elapsed() >= STALL_TIMEOUT;
+            if has_stalled && client.unsent() > CLIENT_BYTES_GUARANTEED {
+                client.evict();
+            }
+        }
+    }
+}
+
+impl Client {
+    fn unsent(&self) -> usize {
+        self.unsent.load(Ordering::Acquire)
+    }
+
+    fn evict(&self) {
+        if !self.evicted.swap(true, Ordering::AcqRel) {
+            tracing::warn!(
+                unsent_bytes = self.unsent(),
+                "closing a connection whose client does not read its replies, because the node needs the \
+                 memory"
+            );
+            self.on_evicted.wake();
+        }
+    }
+}
+
+impl ClientQuota {
+    /// Returns the quota of the connection on which `request` arrived. A request that did not arrive over
+    /// TCP, as in the simulator, gets a quota of its own.
+    pub fn of<T>(request: &tonic::Request<T>) -> Self {
+        request.extensions().get::<Self>().cloned().unwrap_or_else(Self::standalone)
+    }
+
+    /// Returns a quota that shares its budgets with no other.
+    pub fn standalone() -> Self {
+        Arc::new(NodeQuota::default()).connect()
+    }
+
+    /// Returns whether the connection may have another reply of `bytes` now.
+    pub fn has_memory(&self, bytes: usize) -> bool {
+        let own = self.0.unsent();
+        own + bytes <= CLIENT_BYTES_GUARANTEED
+            || own < CLIENT_BYTES_MAX && self.0.node.unsent.load(Ordering::Acquire) < self.0.node.soft_max
+    }
+
+    /// Waits until [`ClientQuota::has_memory`]. Returns false if that takes more than a second.
+    pub async fn wait_for_memory(&self, bytes: usize) -> bool {
+        if self.has_memory(bytes) {
+            return true;
+        }
+        let (node, deadline) = (&self.0.node, Instant::now() + MEMORY_WAIT_TIMEOUT);
+        let wait = async {
+            let _first = self.0.memory_queue.lock().await;
+            loop {
+                // Created before the check, so that no release is missed.
+                let released = node.released.notified();
+                if self.has_memory(bytes) {
+                    return;
+                }
+                node.evict_stalled();
+                let _ = timeout(STALL_CHECK_INTERVAL, released).await;
+            }
+        };
+        timeout_at(deadline, Box::pin(wait)).await.is_ok()
+    }
+
+    /// Counts `bytes` as unsent replies, without waiting. Returns `None` if they are too few to count.
+    pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        if bytes < COUNTED_BYTES_MIN {
+            return None;
+        }
+        let client = self.0.clone();
+        if client.unsent.fetch_add(bytes, Ordering::AcqRel) <= CLIENT_BYTES_GUARANTEED {
+            *client.progress.lock() = (Instant::now(), 0);
+        }
+        if client.node.unsent.fetch_add(bytes, Ordering::AcqRel) + bytes > 2 * client.node.soft_max {
+            client.node.evict_largest();
+        }
+        Some(Reservation { client, bytes })
+    }
+
+    /// Returns `buffer`, which counts as an unsent reply until its last clone is dropped.
+    pub fn track(&self, buffer: Bytes) -> Bytes {
+        match self.reserve(buffer.len()) {
+            Some(reservation) => reservation.attach(buffer),
+            None => buffer,
+        }
+    }
+
+    /// Returns whether the connection must be closed.
+    pub fn is_evicted(&self) -> bool {
+        self.0.evicted.load(Ordering::Acquire)
+    }
+
+    /// Sets the task to wake when the connection must be closed.
+    pub(crate) fn wake_on_eviction(&self, waker: &Waker) {
+        self.0.on_evicted.register(waker);
+    }
+
+    /// Waits for a turn to run an expensive request.
+    ///
+    /// The caller must make progress whatever its client does, from this call until it drops the turn.
+    /// Otherwise a client that does not read could keep the turn forever.
+    pub async fn turn(&self, work: Work) -> Turn<'_> {
+        // The semaphores are never closed.
+        let own = self.0.turns[work as usize].acquire().await.ok();
+        Turn { _permits: [own, self.0.node.turns[work as usize].acquire().await.ok()] }
+    }
+
+    /// Returns whether the connection's gets must take turns, because it has recently read many large values,
+    /// or because many connections have begun to.
+    pub fn reads_need_turn(&self) -> bool {
+        self.0.large_reads.is_full() || self.0.node.large_reads.is_full()
+    }
+
+    /// Records that a request has read `bytes` from storage, with or without a turn.
+    pub fn record_read(&self, bytes: usize, had_turn: bool) {
+        if bytes >= LARGE_READ_BYTES {
+            self.0.large_reads.add(bytes);
+            if !had_turn {
+                self.0.node.large_reads.add(bytes);
+            }
+        }
+    }
+}
+
+impl Reservation {
+    /// Returns `buffer`, which keeps this reservation until its last clone is dropped.
+    pub fn attach(self, buffer: Bytes) -> Bytes {
+        struct Reserved {
+            buffer: Bytes,
+            _reservation: Reservation,
+        }
+        impl AsRef<[u8]> for Reserved {
+            fn as_ref(&self) -> &[u8] {
+                &self.buffer
+            }
+        }
+        Bytes::from_owner(Reserved { buffer, _reservation: self })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let Self { client, bytes } = self;
+        client.unsent.fetch_sub(*bytes, Ordering::AcqRel);
+        client.node.unsent.fetch_sub(*bytes, Ordering::AcqRel);
+        {
+            let mut progress = client.progress.lock();
+            progress.1 += *bytes;
+            if progress.1 >= PROGRESS_BYTES {
+                *progress = (Instant::now(), 0);
+            }
+        }
+        client.node.released.notify_waiters();
+    }
+}
+
+/// Recent large reads, as the time at which they will have drained at `LARGE_READ_BYTES_PER_SECOND`.
+#[derive(Default)]
+struct LeakyBucket {
+    /// Whether `empty_at` may be in the future. It saves small reads the lock and the clock.
+    is_used: AtomicBool,
+    empty_at: Mutex<Option<Instant>>,
+}
+
+impl LeakyBucket {
+    fn add(&self, bytes: usize) {
+        let (mut empty_at, now) = (self.empty_at.lock(), Instant::now());
+        let drain_time = Duration::from_secs_f64(bytes as f64 / LARGE_READ_BYTES_PER_SECOND);
+        *empty_at = Some((empty_at.map_or(now, |at| at.max(now)) + drain_time).min(now + LARGE_READ_MEMORY));
+        self.is_used.store(true, Ordering::Relaxed);
+    }
+
+    fn is_full(&self) -> bool {
+        if !self.is_used.load(Ordering::Relaxed) {
+            return false;
+        }
+        let empty_at = self.empty_at.lock();
+        let level = empty_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        self.is_used.store(!level.is_zero(), Ordering::Relaxed);
+        level > LARGE_READ_BURST
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const VALUE_BYTES: usize = 8 * 1024 * 1024;
+
+    /// Reserves large replies for as long as the quota allows.
+    fn fill(client: &ClientQuota) -> Vec<Reservation> {
+        std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.reserve(VALUE_BYTES))?).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_replies_block_only_their_own_connection() {
+        let node = Arc::new(NodeQuota::default());
+        let (slow, other) = (node.connect(), node.connect());
+        let mut unread = fill(&slow);
+        assert_eq!(unread.len() * VALUE_BYTES, CLIENT_BYTES_MAX);
+        sleep(2 * STALL_TIMEOUT).await;
+        assert!(!slow.wait_for_memory(0).await && other.has_memory(VALUE_BYTES));
+        assert!(!slow.is_evicted(), "a slow client may stay while the node has memory");
+        let (has_memory, ()) = tokio::join!(slow.wait_for_memory(0), async { drop(unread.pop()) });
+        assert!(has_memory);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_node_serves_small_replies_and_evicts_only_stalled_connections() {
+        let node = Arc::new(NodeQuota::default());
+        let clients: Vec<_> = (0..100).map(|_| node.connect()).collect();
+        let mut unread: Vec<_> = clients.iter().map(fill).collect();
+        assert_eq!(unread.iter().flatten().count() * VALUE_BYTES, NODE_BYTES_SOFT_MAX);
+        let other = node.connect();
+        assert!(other.has_memory(100_000) && !other.wait_for_memory(VALUE_BYTES).await);
+        assert!(!clients.iter().any(ClientQuota::is_evicted), "no connection has stalled yet");
+        sleep(STALL_TIMEOUT).await;
+        // The first client receives a reply and asks for another.
+        unread[0].pop();
+        unread[0].extend(fill(&clients[0]));
+        other.wait_for_memory(VALUE_BYTES).await;
+        let evicted: Vec<_> = (0..clients.len()).filter(|index| clients[*index].is_evicted()).collect();
+        assert_eq!(evicted, [1, 2, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hard_limit_evicts_only_the_largest_connection() {
+        let node = Arc::new(NodeQuota::default());
+        let (large, small) = (node.connect(), node.connect());
+        let _unread = large.reserve(2 * NODE_BYTES_SOFT_MAX);
+        assert!(!large.is_evicted());
+        let replies = [(); 3].map(|()| small.track(vec![0; COUNTED_BYTES_MIN].into()));
+        assert!(large.is_evicted() && !small.is_evicted());
+        let clone = replies[0].slice(1..);
+        drop(replies);
+        assert_eq!(small.0.unsent(), COUNTED_BYTES_MIN);
+        drop(clone);
+        assert_eq!(small.0.unsent(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_expensive_requests_leaves_turns_for_other_connections() {
+        let node = Arc::new(NodeQuota::default());
+        let (flood, other) = (node.connect(), node.connect());
+        let turns: Vec<_> = (0..1000).filter_map(|_| flood.turn(Work::Read).now_or_never()).collect();
+        assert_eq!(turns.len(), CLIENT_TURNS_MAX);
+        assert!(other.turn(Work::Read).now_or_never().is_some());
+        assert!(flood.turn(Work::Report).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_reader_of_large_values_keeps_taking_turns() {
+        let node = Arc::new(NodeQuota::default());
+        let (large, small) = (node.connect(), node.connect());
+        (0..100_000).for_each(|_| small.record_read(1000, false));
+        assert!(!small.reads_need_turn());
+        large.record_read(VALUE_BYTES, false);
+        for _ in 0..10 {
+            assert!(large.reads_need_turn());
+            large.record_read(VALUE_BYTES, true);
+            sleep(Duration::from_millis(50)).await;
+            assert!(!small.reads_need_turn());
+        }
+        sleep(LARGE_READ_MEMORY).await;
+        assert!(!large.reads_need_turn());
+    }
+}

@@ -1,0 +1,161 @@
+//! Runs the backup schedule on the controller's leader: starts each backup when it is due, and deletes the
+//! backups that have expired.
+//!
+//! The controller's state machine makes every decision (`cloud-migration/job/src/apply/schedule.rs`). These
+//! loops only tell it the time and do the I/O, so a new leader simply continues.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::command::{BackupDeleted, Kind, RunSchedule};
+use flotilla_cloud_migration::{BackupRecord, Backups, Command, Job, JobTarget};
+use flotilla_objstore::ObjstoreError;
+use flotilla_raft_store::{Group, Store};
+use flotilla_shardctrler::ShardCtrler;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, info, warn};
+
+use super::owner::OwnerSupervisor;
+use super::{preflight, target};
+
+/// How often the schedule is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay after a failure to delete a backup.
+const DELETE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
+pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
+    tokio::join!(Box::pin(start_backups(&node, &store)), Box::pin(delete_backups(&node, &store)));
+}
+
+/// Keeps successful backups half an interval apart on the monotonic clock too. Otherwise a wall clock that
+/// jumps again and again would start one each time, and retention would delete all older ones.
+#[derive(Default)]
+struct StartSpacing {
+    /// The latest scheduled job that this node has seen running, and when it first did.
+    started: Option<(u64, Instant)>,
+}
+
+impl StartSpacing {
+    /// Notes the running job, and returns whether it is too early to start another one.
+    fn is_too_early(&mut self, backups: &Backups) -> bool {
+        if backups.running != 0 && self.started.is_none_or(|(id, _)| id != backups.running) {
+            self.started = Some((backups.running, Instant::now()));
+        }
+        let (Some((id, at)), Some(schedule)) = (self.started, &backups.schedule) else { return false };
+        backups.kept.last().is_some_and(|last| last.job == id)
+            && at.elapsed() < Duration::from_millis(schedule.interval_ms / 2)
+    }
+}
+
+async fn start_backups(node: &OwnerSupervisor, store: &Store) {
+    let mut spacing = StartSpacing::default();
+    loop {
+        sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
+        let Some(group) = node.replicas.controller() else { continue };
+        let backups = group.machine().backups().clone();
+        // Followers watch too, so that the spacing holds across a leader change.
+        let is_too_early = spacing.is_too_early(&backups);
+        let Some(schedule) = backups.schedule.as_ref().filter(|_| group.is_leader()) else { continue };
+        let now_ms = group.command_timestamp().await;
+        let failed_check = if now_ms > 0 && backups.is_ahead_of_clock(now_ms) {
+            warn!("the clock was set back; planning the next scheduled backup again");
+            None
+        } else if backups.is_due(now_ms) && !is_too_early && is_idle(&group) {
+            // Without these checks, each attempt would freeze the healthy groups while another one is down.
+            drop(group);
+            let target = schedule.target.clone().unwrap_or_default();
+            preflight::check_cluster(&node.env, &node.topology, &node.job_client, &target).await
+        } else {
+            continue;
+        };
+        let kind = Some(Kind::RunSchedule(RunSchedule { failed_check: failed_check.clone() }));
+        match (node.job_client.propose(Command { id: 0, epoch: 0, kind }).await, failed_check) {
+            (Ok(_), Some(failure)) => {
+                warn!(code = failure.code, reason = failure.message, "cannot start the scheduled backup");
+            }
+            (Ok(response), None) if response.id > 0 => {
+                spacing.started = Some((response.id, Instant::now()));
+                info!(migration = response.id, "scheduled backup started");
+            }
+            (Ok(_), None) => {}
+            (Err(error), _) => debug!(%error, "cannot run the backup schedule; will retry"),
+        }
+    }
+}
+
+/// Returns whether neither a job nor a restore is in progress.
+fn is_idle(group: &Group<ShardCtrler>) -> bool {
+    let machine = group.machine();
+    machine.migrations().values().all(|job| job.state().is_terminal())
+        && machine.latest_restore().is_none_or(|restore| !restore.is_open())
+}
+
+async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
+    loop {
+        sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
+        let Some(group) = node.replicas.controller().filter(Group::is_leader) else { continue };
+        let backups = group.machine().backups().clone();
+        // The deletion may be slow, and must not keep a replica that has stopped from closing.
+        drop(group);
+        let Some(expired) = backups.expired.first() else { continue };
+        let result = delete_backup(node, &backups, expired).await;
+        let error = result.clone().err().unwrap_or_default();
+        let kind = Some(Kind::BackupDeleted(BackupDeleted { error }));
+        if let Err(error) = node.job_client.propose(Command { id: expired.job, epoch: 0, kind }).await {
+            debug!(url = expired.url, %error, "cannot record the deletion of a backup; will retry");
+        }
+        match result {
+            Ok(()) => info!(url = expired.url, "expired backup deleted"),
+            Err(error) => {
+                warn!(url = expired.url, error, "cannot delete an expired backup; will retry");
+                sleep(DELETE_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Deletes the manifest of `expired`, and then its files. It is safe to repeat after an interruption.
+async fn delete_backup(
+    node: &OwnerSupervisor,
+    backups: &Backups,
+    expired: &BackupRecord,
+) -> Result<(), String> {
+    let base = backups.schedule.as_ref().and_then(|schedule| schedule.target.clone()).unwrap_or_default();
+    let open = |record: &BackupRecord| {
+        let target = Some(JobTarget { url: record.url.clone(), ..base.clone() });
+        target::open(&node.env, &Job { target, ..Job::default() })
+    };
+    let describe = |error: ObjstoreError| error.to_string();
+    // Someone may have deleted the newest backup, or the target may be a mount that is missing on this node.
+    let newest = backups.kept.last().ok_or("no newer backup is retained")?;
+    if !open(newest).map_err(describe)?.has_manifest().await.map_err(describe)? {
+        return Err(format!("it is kept because the newest backup, {}, is missing", newest.url));
+    }
+    let target = open(expired).map_err(describe)?;
+    target.delete_objects(&expired.directory).await.map_err(describe)?;
+    target.remove_if_empty().await;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_cloud_migration::BackupSchedule;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn successful_backups_are_spaced_on_the_monotonic_clock() {
+        let schedule = Some(BackupSchedule { interval_ms: 60_000, ..BackupSchedule::default() });
+        let failed = Backups { schedule, ..Backups::default() };
+        let done =
+            Backups { kept: vec![BackupRecord { job: 7, ..BackupRecord::default() }], ..failed.clone() };
+        let mut spacing = StartSpacing::default();
+        assert!(!spacing.is_too_early(&done), "a node that has just started does not delay a backup");
+        spacing.is_too_early(&Backups { running: 7, ..failed.clone() });
+        sleep(Duration::from_secs(29)).await;
+        assert!(spacing.is_too_early(&done) && !spacing.is_too_early(&failed));
+        sleep(Duration::from_secs(1)).await;
+        assert!(!spacing.is_too_early(&done));
+    }
+}

@@ -1,0 +1,171 @@
+//! Stops a node that does not belong in the cluster, also where the controller cannot refuse its
+//! registration.
+//!
+//! A node that fails one of these checks exits and deletes nothing.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_proto::bootstrap_v1::IdentifyResponse;
+use flotilla_proto::ctrl_v1::QueryRequest;
+use flotilla_raft_store::Store;
+use flotilla_shardctrler::fence_reason;
+use flotilla_types::NodeId;
+use futures::future::join_all;
+use tokio::time::sleep_until;
+use tracing::warn;
+
+use crate::controller::client::ControllerClient;
+use crate::controller::topology::Topology;
+use crate::error::NodeError;
+use crate::options::NodeIdentity;
+
+/// How often the node asks the controller nodes who they are.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How many other nodes it asks at a time, at its start and while the controller seems to have no quorum.
+const OTHER_NODES_MAX: usize = 8;
+
+/// The checks of one node.
+pub struct FenceChecks {
+    pub identity: NodeIdentity,
+    /// The node's `--controllers`.
+    pub controllers: Arc<[(NodeId, String)]>,
+    pub topology: Topology,
+    pub store: Arc<Store>,
+    pub client: ControllerClient,
+}
+
+impl FenceChecks {
+    /// Checks that the node may open its replicas. `listening` is the address of its gRPC listener.
+    ///
+    /// # Errors
+    /// Fails if the replicas have no bootstrap id, if the cached registry has fenced the disk, or if another
+    /// process is running on a copy of this data directory.
+    pub async fn before_opening(&self, listening: SocketAddr) -> Result<(), NodeError> {
+        let bootstrap = self.topology.bootstrap();
+        if bootstrap.id() == 0 && !self.store.replicas()?.is_empty() {
+            return Err(NodeError::BootstrapFileCorrupt { path: bootstrap.path() });
+        }
+        let (node, disk, cached) = (self.identity.node, self.identity.disk.get(), self.topology.current());
+        if let Some(reason) = fence_reason(&cached.registry, disk) {
+            return Err(NodeError::Fenced { reason });
+        }
+        // A copy has the member ids of the original, so it must not send a single Raft message.
+        let registered = cached.address(node).filter(|address| *address != listening.to_string());
+        if let Some(address) = registered
+            && let Ok(peer) = self.client.identify(address, disk).await
+            && peer.disk == disk
+            && peer.process != self.identity.process
+        {
+            return Err(NodeError::Fenced { reason: describe_copy(node.get(), address) });
+        }
+        Ok(())
+    }
+
+    /// Asks the controller nodes who they are, at once and then periodically, until that shows that this node
+    /// must stop. Returns the cause.
+    pub async fn run(self) -> NodeError {
+        let (mut reported, mut round) = (BTreeSet::new(), 0);
+        loop {
+            let checked = match self.check_controllers(&mut reported).await {
+                Ok(has_quorum) if has_quorum && round > 0 => Ok(()),
+                Ok(_) => self.ask_other_nodes(round).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = checked {
+                return error;
+            }
+            round += 1;
+            sleep_until(self.store.aligned_deadline(POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Asks a few of the registered nodes, others in each `round`, whether this node is fenced and what
+    /// topology they know. After a recovery, the controller may be on a node that this one never knew it on.
+    async fn ask_other_nodes(&self, round: usize) -> Result<(), NodeError> {
+        let registry = self.topology.current().registry;
+        let others: Vec<_> = registry.nodes.iter().filter(|it| it.node != self.identity.node.get()).collect();
+        let turn = others.iter().cycle().skip(round * OTHER_NODES_MAX % others.len().max(1));
+        let ask = |address: String| async move {
+            let peer = self.client.identify(&address, self.identity.disk.get()).await.ok()?;
+            if !peer.initialised || peer.bootstrap != self.topology.bootstrap().id() {
+                return None;
+            }
+            if !peer.fence_reason.is_empty() {
+                return Some(peer.fence_reason);
+            }
+            let request = QueryRequest { num: None, registry: true, stale: true };
+            let known = self.client.query_at(&address, request).await.ok()?;
+            self.topology.update(known.config, known.registry);
+            None
+        };
+        let addresses: Vec<String> =
+            turn.take(others.len().min(OTHER_NODES_MAX)).map(|record| record.address.clone()).collect();
+        let reason = join_all(addresses.into_iter().map(ask)).await.into_iter().flatten().next();
+        reason.map_or(Ok(()), |reason| Err(NodeError::Fenced { reason }))
+    }
+
+    /// Returns whether most of the controller's nodes responded. `reported` holds the addresses at which the
+    /// previous check found another bootstrap.
+    async fn check_controllers(&self, reported: &mut BTreeSet<String>) -> Result<bool, NodeError> {
+        let (own, cached) = (self.topology.bootstrap().id(), self.topology.current());
+        if own == 0 {
+            return Ok(true);
+        }
+        let replicas = cached.registry.group(0).map_or(&[][..], |group| &group.replicas);
+        let registered: Vec<&str> =
+            replicas.iter().filter_map(|replica| cached.address(NodeId(replica.node))).collect();
+        let listed: Vec<&str> = self.controllers.iter().map(|(_, address)| address.as_str()).collect();
+        let mut addresses: BTreeSet<&str> = registered.iter().chain(&listed).copied().collect();
+        addresses.remove(self.identity.address.as_str());
+        let identify =
+            async |address: &&str| self.client.identify(address, self.identity.disk.get()).await.ok();
+        let answers: Vec<Option<IdentifyResponse>> = join_all(addresses.iter().map(identify)).await;
+        let (mut foreign, mut missing) = (BTreeSet::new(), 0);
+        for (address, peer) in addresses.into_iter().zip(answers) {
+            let is_controller =
+                |peer: &IdentifyResponse| replicas.iter().any(|replica| replica.disk == peer.disk);
+            missing +=
+                usize::from(registered.contains(&address) && !peer.as_ref().is_some_and(is_controller));
+            match peer.filter(|peer| peer.initialised) {
+                Some(peer) if peer.bootstrap != own => drop(foreign.insert(address.to_owned())),
+                Some(peer) if !peer.fence_reason.is_empty() => {
+                    return Err(NodeError::Fenced { reason: peer.fence_reason });
+                }
+                _ => {}
+            }
+        }
+        // Stray nodes must not stop a cluster. This node is the odd one if so many of its own controller's
+        // nodes are foreign that no quorum remains, or if most of the nodes in `--controllers` are. That list
+        // counts only while it is current, because hosts that the controller has left may be used for
+        // anything.
+        let count =
+            |addresses: &[&str]| addresses.iter().filter(|address| foreign.contains(**address)).count();
+        let has_no_quorum = !replicas.is_empty() && 2 * count(&registered) >= replicas.len();
+        let is_listed = |node: u64| self.controllers.iter().any(|(listed, _)| listed.get() == node);
+        let is_list_current = replicas.iter().all(|replica| is_listed(replica.node));
+        if has_no_quorum || (is_list_current && 2 * count(&listed) > listed.len()) {
+            let peers = foreign.into_iter().collect::<Vec<_>>().join(", ");
+            return Err(NodeError::OtherBootstrap { peers });
+        }
+        for address in foreign.difference(reported) {
+            warn!(
+                address,
+                "a controller node has this cluster's id but was created by another flotilla init, so it is \
+                 ignored; to add it to this cluster, start it with an empty data directory"
+            );
+        }
+        *reported = foreign;
+        Ok(2 * missing < replicas.len())
+    }
+}
+
+/// Explains to a process that `node` is running at `address` with the same disk id.
+pub fn describe_copy(node: u64, address: &str) -> String {
+    format!(
+        "node {node} is already running at {address}, and this data directory is a copy of its own; never \
+         copy a data directory; to add a node, start it with a new --node id and an empty directory"
+    )
+}

@@ -1,0 +1,215 @@
+//! The upkeep of the node's disk: watches its free space, gives back the space of dead data, and scrubs.
+//!
+//! `flotilla_raft_store` has the mechanisms. This module runs them, for one replica at a time, and decides
+//! what a shortage of space refuses:
+//!
+//! | pressure | refused | by |
+//! |---|---|---|
+//! | `Low` | chunks of incoming shards, batches of a restore | the group's leader |
+//! | `Low` | dump files | the node that would stage them |
+//! | `Low` | new replicas | the scheduler |
+//! | `Full` | also clients' writes that add data | the group's leader |
+//!
+//! Reads, deletes, expiry and the controller's commands are never refused.
+
+mod scrub;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::Spawner;
+use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_proto::kv_v1::op::Kind as OpKind;
+use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply};
+use flotilla_raft_store::{DiskPressure, Group, Store, StoreError};
+use flotilla_shardkv::ShardKv;
+use flotilla_types::GroupId;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Status;
+use tracing::warn;
+
+use self::scrub::Scrub;
+use crate::options::NodeSettings;
+use crate::replica::{HostedReplica, Replicas};
+
+/// How often the free space is measured.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(600);
+/// The same while writes could reach the watermarks within [`MEASURE_INTERVAL`].
+const CLOSE_MEASURE_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the replicas are checked for dead data.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two warnings that space cannot be reclaimed.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs the upkeep of the disk, and reports on it. Cheap to clone.
+#[derive(Clone)]
+pub struct DiskUpkeep {
+    store: Arc<Store>,
+    replicas: Replicas,
+    scrub: Arc<Scrub>,
+    /// Held while space is being reclaimed.
+    reclaiming: Arc<Mutex<()>>,
+    /// A single permit, held by a `Compact` request.
+    requested: Arc<Semaphore>,
+}
+
+impl DiskUpkeep {
+    pub fn new(store: Arc<Store>, replicas: Replicas, settings: &NodeSettings) -> Self {
+        let (scrub, requested) = (Arc::new(Scrub::new(settings)), Arc::new(Semaphore::new(1)));
+        Self { store, replicas, scrub, reclaiming: Arc::default(), requested }
+    }
+
+    /// Spawns the background tasks.
+    pub fn start(&self, spawner: &Spawner, faults: Failpoints) {
+        spawner.spawn(measure(self.store.clone()));
+        spawner.spawn(self.clone().reclaim(faults));
+        spawner.spawn(self.scrub.clone().run(self.store.clone(), self.replicas.clone()));
+    }
+
+    /// Returns the latest measurement of the disk, and the progress of the scrub.
+    pub fn status(&self) -> DiskStatus {
+        let space = self.store.space();
+        let report = space.report().unwrap_or_default();
+        let state = match space.pressure() {
+            DiskPressure::None => "ok",
+            DiskPressure::Low => "low",
+            DiskPressure::Full => "full",
+        };
+        DiskStatus {
+            state: state.to_owned(),
+            total_bytes: report.total_bytes,
+            free_bytes: report.free_bytes,
+            reserved_bytes: report.reserved_bytes,
+            free_bytes_min: report.free_bytes_min,
+            shortfall_bytes: report.shortfall_bytes(),
+            refused_snapshot_bytes: space.refused_snapshot_bytes().unwrap_or(0),
+            scrub: Some(self.scrub.status()),
+        }
+    }
+
+    /// Compacts the replica of `gid`, or all replicas, and then the Raft log.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if there is no replica of `gid`, and `FailedPrecondition` if another request is
+    /// running.
+    pub async fn compact(&self, gid: Option<GroupId>) -> Result<CompactResponse, Status> {
+        let node = self.store.identity().node;
+        let mut replicas = self.replicas.all();
+        replicas.retain(|(id, _)| gid.is_none_or(|gid| id.gid == gid));
+        if let Some(gid) = gid.filter(|_| replicas.is_empty()) {
+            return Err(Status::not_found(format!("node {node} has no open replica of group {gid}")));
+        }
+        let _permit = self.requested.try_acquire().map_err(|_| {
+            Status::failed_precondition(format!(
+                "node {node} is already compacting: retry when it has finished"
+            ))
+        })?;
+        let before_bytes = self.store.directory_bytes();
+        let _reclaiming = self.reclaiming.lock().await;
+        let mut errors = Vec::new();
+        for (_, hosted) in replicas {
+            errors.extend(compact(&hosted).await.err());
+        }
+        errors.extend(self.store.compact_log(true).await.err());
+        Ok(CompactResponse {
+            before_bytes,
+            after_bytes: self.store.directory_bytes(),
+            free_bytes: self.store.space().refresh().unwrap_or_default().free_bytes,
+            errors: errors.iter().map(StoreError::to_string).collect(),
+        })
+    }
+
+    /// Gives back the space of dead data until the node stops.
+    async fn reclaim(self, faults: Failpoints) {
+        let mut pressure = self.store.space().watch();
+        let mut warned_at: Option<Instant> = None;
+        loop {
+            let _ = timeout_at(self.store.aligned_deadline(RECLAIM_INTERVAL), pressure.changed()).await;
+            let _reclaiming = self.reclaiming.lock().await;
+            let (mut is_quiet, mut errors) = (true, Vec::new());
+            if self.store.space().pressure() != DiskPressure::None {
+                // This is the quickest way to make room, also for the compactions that follow.
+                errors.extend(self.store.compact_log(false).await.err());
+            }
+            for (_, hosted) in self.replicas.all().into_iter().filter(|(_, hosted)| !hosted.has_stopped()) {
+                let reclaimed = match &hosted {
+                    _ if faults.fires(failpoint::FORCED_COMPACTION) => compact(&hosted).await.map(|()| true),
+                    HostedReplica::Controller(group) => group.reclaim_space().await,
+                    HostedReplica::Shards(group) => group.reclaim_space().await,
+                };
+                match reclaimed {
+                    Ok(was_quiet) => is_quiet &= was_quiet,
+                    Err(StoreError::Stopped { .. }) => {}
+                    Err(error) => errors.push(error),
+                }
+            }
+            if is_quiet {
+                errors.extend(self.store.compact_log(false).await.err());
+            }
+            if let Some(error) = errors.first()
+                && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+            {
+                warn!(%error, "cannot reclaim disk space; will retry");
+                warned_at = Some(Instant::now());
+            }
+        }
+    }
+}
+
+async fn compact(hosted: &HostedReplica) -> Result<(), StoreError> {
+    match hosted {
+        HostedReplica::Controller(group) => group.compact().await,
+        HostedReplica::Shards(group) => group.compact().await,
+    }
+}
+
+/// Keeps the store's measurement of the free space current until the node stops.
+async fn measure(store: Arc<Store>) {
+    loop {
+        let space = store.space();
+        let is_close =
+            space.refresh().is_some_and(|report| report.headroom_bytes() < 4 * report.free_bytes_min);
+        if is_close {
+            sleep(CLOSE_MEASURE_INTERVAL).await;
+        } else {
+            sleep_until(store.aligned_deadline(MEASURE_INTERVAL)).await;
+        }
+    }
+}
+
+/// Returns whether `op` may store a key or a value.
+pub fn adds_data(op: &Op) -> bool {
+    match &op.kind {
+        None | Some(OpKind::Get(_) | OpKind::Delete(_)) => false,
+        Some(OpKind::Put(_) | OpKind::Append(_)) => true,
+        Some(OpKind::CompareAndSet(cas)) => cas.new.is_some(),
+        Some(OpKind::Batch(batch)) => batch.ops.iter().any(adds_data),
+    }
+}
+
+/// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.
+pub fn write_refusal(group: &Group<ShardKv>) -> Option<Reply> {
+    let node = group.node_under_disk_pressure(DiskPressure::Full)?;
+    let message = format!(
+        "the disk of node {node} is nearly full (below disk-free-bytes-min), so writes that add data are \
+         refused: delete keys or free space on that disk; flotilla status shows how much"
+    );
+    refusal(group, message)
+}
+
+/// Returns the refusal of a shard's chunk or a restore's batch, if this replica leads a group with a disk
+/// that is low on space.
+pub fn bulk_refusal(group: &Group<ShardKv>) -> Option<Reply> {
+    let node = group.node_under_disk_pressure(DiskPressure::Low)?;
+    refusal(
+        group,
+        format!("the disk of node {node} is low on space: free some; flotilla status shows how much"),
+    )
+}
+
+// Any other replica redirects to the leader as usual. A deposed leader may no longer be a member.
+fn refusal(group: &Group<ShardKv>, message: String) -> Option<Reply> {
+    let is_leader = group.is_leader() && group.leader().is_some();
+    is_leader.then(|| Reply { gid: group.id().gid.get(), ..Reply::refused(Code::DiskFull, message) })
+}

@@ -1,0 +1,236 @@
+//! Paces the removal of expired keys by all groups that this node leads.
+//!
+//! An expired key is invisible whether or not its row exists, so removing it is never urgent. A shard may
+//! commit an `Expire` command when it gets a turn from either of two sources:
+//!
+//! - The node's base rate, which all shards share in order of arrival. It clears a backlog, such as a million
+//!   keys that expire together, slowly enough that clients do not notice. The next turn waits for the commit
+//!   of the last one, so commands cannot pile up on a slow host.
+//! - The shard's own rate, which is twice the rate at which clients are writing keys with a TTL to it. Expiry
+//!   therefore keeps up with any sustained load, at a cost proportional to that load.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Command, Op, command};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::{Action, KvLimits, Outcome, ShardKv};
+use flotilla_types::{ShardId, StateMachine};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::replica::reconciler::ActionError;
+
+/// The interval between two turns at the base rate, which makes about 5,000 small keys per second.
+const BASE_INTERVAL: Duration = Duration::from_millis(50);
+/// After a turn at the base rate, the node pauses for this multiple of the time that its commit took.
+const PAUSE_FACTOR: u32 = 3;
+/// The longest wait for that commit, and the longest pause. A group without a quorum must not stop others.
+const BASE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// How much faster than it gets keys with a TTL a shard may remove them.
+const CATCH_UP_FACTOR: f64 = 2.0;
+/// The time constant of the decaying average of a shard's TTL writes, in seconds.
+const RATE_SECONDS: f64 = 2.0;
+/// The most commands in one turn. A shard that is written faster than it can commit single commands needs
+/// more than one.
+const TURN_COMMANDS_MAX: f64 = 16.0;
+/// The longest time for which a shard's own rate accumulates into one turn.
+const TURN_TIME_MAX: Duration = Duration::from_millis(100);
+/// Keeps the wait for a shard's own turn finite when its rate has decayed to zero.
+const OWN_WAIT_SECONDS_MAX: f64 = 3600.0;
+
+/// Paces the `Expire` commands of one node. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct ExpiryPacer {
+    /// The time of the next turn at the base rate.
+    base: watch::Sender<Option<Instant>>,
+    /// The queue for that turn.
+    base_queue: Arc<tokio::sync::Mutex<()>>,
+    /// The shard that has had a turn at the base rate, and has not proposed its command yet.
+    base_holder: Arc<Mutex<Option<ShardId>>>,
+    /// At most one entry for each shard of the cluster.
+    shards: Arc<Mutex<BTreeMap<ShardId, ShardPace>>>,
+}
+
+/// A command at the base rate that is being committed. Dropping it schedules the next turn.
+pub struct BaseCommit {
+    base: watch::Sender<Option<Instant>>,
+    started: Instant,
+}
+
+impl Drop for BaseCommit {
+    fn drop(&mut self) {
+        let pause = (self.started.elapsed() * PAUSE_FACTOR).min(BASE_INTERVAL_MAX);
+        self.base.send_replace(Some((Instant::now() + pause).max(self.started + BASE_INTERVAL)));
+    }
+}
+
+struct ShardPace {
+    /// The `Expire` commands per second that the shard's TTL writes called for at `measured_at`.
+    rate: f64,
+    measured_at: Instant,
+    last_turn: Instant,
+}
+
+impl ShardPace {
+    fn rate_at(&self, now: Instant) -> f64 {
+        self.rate * (-(now - self.measured_at).as_secs_f64() / RATE_SECONDS).exp()
+    }
+}
+
+impl ExpiryPacer {
+    /// Counts the keys with a TTL that `op` has written to `shard`.
+    pub fn record_write(&self, shard: ShardId, op: &Op) {
+        let commands = commands_to_expire(op);
+        if commands == 0.0 {
+            return;
+        }
+        let (mut shards, now) = (self.shards.lock(), Instant::now());
+        let pace = shards.entry(shard).or_insert(ShardPace { rate: 0.0, measured_at: now, last_turn: now });
+        (pace.rate, pace.measured_at) = (pace.rate_at(now) + commands / RATE_SECONDS, now);
+    }
+
+    /// Executes [`Action::Expire`]. If the shard has expired keys, this first waits for its turn.
+    ///
+    /// # Errors
+    /// Fails if the turn has several commands and they cannot be committed.
+    pub async fn expire(&self, group: &Group<ShardKv>, shard: ShardId) -> Result<Outcome, ActionError> {
+        let due = |now_ms| group.machine().resolve(&Action::Expire { shard }, Outcome::Now(now_ms));
+        if due(group.command_timestamp().await).is_some() {
+            // The reconciler commits the turn's last command.
+            let extra = self.turn(shard).await - 1;
+            if extra > 0
+                && let Some(expire @ Command { kind: Some(command::Kind::Expire(_)) }) =
+                    due(group.command_timestamp().await)
+            {
+                let committed = group.propose_many(vec![expire; extra]).await;
+                committed.map_err(|error| ActionError(error.to_string()))?;
+            }
+        }
+        Ok(Outcome::Now(group.command_timestamp().await))
+    }
+
+    /// Reports that the last command of the shard's turn has been proposed. The caller must drop the result
+    /// when the proposal completes.
+    pub fn on_proposed(&self, shard: ShardId) -> Option<BaseCommit> {
+        self.base_holder.lock().take_if(|holder| *holder == shard)?;
+        Some(BaseCommit { base: self.base.clone(), started: Instant::now() })
+    }
+
+    /// Waits for the shard's turn, and returns how many commands it may commit, which is at least one.
+    async fn turn(&self, shard: ShardId) -> usize {
+        let own_turn = self.shards.lock().get(&shard).map(|pace| {
+            let seconds = 1.0 / (CATCH_UP_FACTOR * pace.rate_at(Instant::now()));
+            pace.last_turn + Duration::from_secs_f64(seconds.min(OWN_WAIT_SECONDS_MAX))
+        });
+        let base_turn = async {
+            let _first = self.base_queue.lock().await;
+            let mut next = self.base.subscribe();
+            loop {
+                let at = next.borrow_and_update().unwrap_or_else(Instant::now);
+                if timeout_at(at, next.changed()).await.is_err() {
+                    break;
+                }
+            }
+            self.base.send_replace(Some(Instant::now() + BASE_INTERVAL_MAX));
+            *self.base_holder.lock() = Some(shard);
+        };
+        match own_turn {
+            Some(at) => drop(timeout_at(at, base_turn).await),
+            None => base_turn.await,
+        }
+        let (mut shards, now) = (self.shards.lock(), Instant::now());
+        let Some(pace) = shards.get_mut(&shard) else { return 1 };
+        let waited = (now - std::mem::replace(&mut pace.last_turn, now)).min(TURN_TIME_MAX);
+        let commands = CATCH_UP_FACTOR * pace.rate_at(now) * waited.as_secs_f64();
+        commands.round().clamp(1.0, TURN_COMMANDS_MAX) as usize
+    }
+}
+
+/// Returns the fraction of an `Expire` command that removing the keys written by `op` will take.
+fn commands_to_expire(op: &Op) -> f64 {
+    let value_bytes = match &op.kind {
+        Some(Kind::Put(put)) if put.ttl_ms > 0 => put.value.len(),
+        Some(Kind::CompareAndSet(cas)) if cas.ttl_ms > 0 => cas.new.as_ref().map_or(0, |new| new.len()),
+        Some(Kind::Batch(batch)) => return batch.ops.iter().map(commands_to_expire).sum(),
+        _ => return 0.0,
+    };
+    let limits = KvLimits::default();
+    (value_bytes as f64 / limits.expire_bytes_max as f64).clamp(1.0 / limits.expire_keys_max as f64, 1.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use flotilla_proto::kv_v1::Put;
+    use futures::future::join_all;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const SECONDS: u64 = 10;
+    const COMMIT_TIME: Duration = Duration::from_millis(5);
+
+    /// Runs 64 shards with endless backlogs, while clients write `keys_per_second` keys with `ttl_ms` to
+    /// shard 0. Returns the keys removed per second by shard 0 and by all others.
+    async fn removal_rates(pacer: &ExpiryPacer, keys_per_second: u64, ttl_ms: u64) -> (u64, u64) {
+        let removed = [Cell::new(0), Cell::new(0)];
+        let expire = async |shard: u32| {
+            loop {
+                let keys = pacer.turn(ShardId(shard)).await * KvLimits::default().expire_keys_max;
+                removed[usize::from(shard > 0)].update(|removed| removed + keys as u64);
+                let _commit = pacer.on_proposed(ShardId(shard));
+                sleep(COMMIT_TIME).await;
+            }
+        };
+        let write = async {
+            let put = Op { kind: Some(Kind::Put(Put { ttl_ms, ..Put::default() })) };
+            loop {
+                (0..keys_per_second / 100).for_each(|_| pacer.record_write(ShardId(0), &put));
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let all = futures::future::join(write, join_all((0..64).map(&expire)));
+        assert!(timeout(Duration::from_secs(SECONDS), all).await.is_err());
+        (removed[0].get() / SECONDS, removed[1].get() / SECONDS)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_is_removed_at_the_base_rate_of_the_whole_node() {
+        let (first, others) = removal_rates(&ExpiryPacer::default(), 10_000, 0).await;
+        assert!(first > 0 && (4500..5500).contains(&(first + others)), "{first} and {others} keys/s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_commit_lengthens_the_pause_but_a_stuck_one_does_not_stop_other_shards() {
+        let (pacer, started) = (ExpiryPacer::default(), Instant::now());
+        let next_turn = async |shard| {
+            pacer.turn(ShardId(shard)).await;
+            (pacer.on_proposed(ShardId(shard)), started.elapsed().as_millis())
+        };
+        let (commit, _) = next_turn(0).await;
+        let finish_slowly = async {
+            sleep(Duration::from_millis(200)).await;
+            drop(commit);
+        };
+        let ((), (_stuck, second_ms)) = tokio::join!(finish_slowly, next_turn(1));
+        assert_eq!((second_ms, next_turn(2).await.1), (800, 1800));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn expiry_keeps_up_with_ttl_writes_and_slows_down_after_them() {
+        for written in [2_000, 100_000] {
+            let pacer = ExpiryPacer::default();
+            let (first, others) = removal_rates(&pacer, written, 1000).await;
+            assert!((written..3 * written).contains(&first), "{first} of {written} keys/s were removed");
+            assert!((2500..5500).contains(&others), "the other shards removed {others} keys/s");
+            sleep(Duration::from_secs(30)).await;
+            let (first, others) = removal_rates(&pacer, 0, 0).await;
+            assert!(first + others < 5500, "{first} and {others} keys/s after the writes");
+        }
+    }
+}

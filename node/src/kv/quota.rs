@@ -1,0 +1,118 @@
+//! Runs reads within the [`ClientQuota`] of their connection.
+//!
+//! A value is read only when its reply can be held, so thousands of pending gets of a large value take no
+//! memory. Small gets run at once, on the caller's thread. Scans, and the gets of a client that reads many
+//! large values, take turns and run off the async worker threads.
+
+use flotilla_env::Spawner;
+use flotilla_env::quota::{ClientQuota, Reservation, Work};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Code, Op, Reply};
+use flotilla_raft_store::{Group, blocking};
+use flotilla_shardkv::api::{Query, QueryResult};
+use flotilla_shardkv::{KvLimits, READ_ONLY_BATCH_BYTES_MAX, ShardKv};
+use flotilla_types::GroupId;
+
+use super::reply::{read_refusal, wrong_leader};
+
+/// The retry delay suggested to a client whose replies do not fit into memory.
+const RETRY_AFTER_MS: u64 = 100;
+
+/// Runs a get or a scan against the applied state of `group`.
+pub(super) async fn read_local(
+    quota: &ClientQuota,
+    spawner: &Spawner,
+    group: &Group<ShardKv>,
+    query: Query,
+) -> Result<QueryResult, Reply> {
+    let mut reply_bytes = 0;
+    if matches!(query, Query::Get { .. }) && quota.has_memory(0) && !quota.reads_need_turn() {
+        match attempt(quota, group, query.clone(), false)? {
+            Attempt::Done(result, _) => return Ok(result),
+            Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
+        }
+    }
+    // The caller is not polled while its client does not read, so it must not hold a turn itself.
+    let (gid, quota, group) = (group.id().gid, quota.clone(), group.clone());
+    let task = spawner.run(async move { read_in_turn(&quota, &group, query, reply_bytes).await });
+    let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
+    result.map(|(result, _reservation)| result)
+}
+
+async fn read_in_turn(
+    quota: &ClientQuota,
+    group: &Group<ShardKv>,
+    query: Query,
+    mut reply_bytes: usize,
+) -> Result<(QueryResult, Option<Reservation>), Reply> {
+    loop {
+        if !quota.wait_for_memory(reply_bytes).await {
+            return Err(out_of_memory(group.id().gid));
+        }
+        let _turn = quota.turn(Work::Read).await;
+        // The reads that had the earlier turns may have taken the memory.
+        if quota.has_memory(reply_bytes) {
+            match blocking(|| attempt(quota, group, query.clone(), true))? {
+                Attempt::Done(result, reservation) => return Ok((result, reservation)),
+                Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
+            }
+        }
+    }
+}
+
+#[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
+enum Attempt {
+    /// The result, and the reservation for a page. A get's value carries its own.
+    Done(QueryResult, Option<Reservation>),
+    /// The result was dropped, because a reply of this size cannot be held now.
+    NeedsMemory(usize),
+}
+
+fn attempt(
+    quota: &ClientQuota,
+    group: &Group<ShardKv>,
+    query: Query,
+    has_turn: bool,
+) -> Result<Attempt, Reply> {
+    let is_get = matches!(query, Query::Get { .. });
+    let (mut result, read_bytes) =
+        group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?;
+    if is_get {
+        quota.record_read(read_bytes, has_turn);
+    }
+    let reply_bytes = match &result {
+        QueryResult::Reply(reply) => reply.value.as_ref().map_or(0, |value| value.len()),
+        QueryResult::Page(page) => page.rows.iter().map(|row| row.key.len() + row.value.len()).sum(),
+        _ => 0,
+    };
+    if !quota.has_memory(reply_bytes) {
+        return Ok(Attempt::NeedsMemory(reply_bytes));
+    }
+    if let QueryResult::Reply(reply) = &mut result {
+        reply.value = reply.value.take().map(|value| quota.track(value));
+        return Ok(Attempt::Done(result, None));
+    }
+    Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
+}
+
+/// Reserves memory for the reply to `op` if it is a batch with gets. Such a reply is built by apply, which
+/// cannot wait.
+pub(super) async fn reserve_for_batch(
+    quota: &ClientQuota,
+    gid: GroupId,
+    op: &Op,
+) -> Result<Option<Reservation>, Reply> {
+    let Some(Kind::Batch(batch)) = &op.kind else { return Ok(None) };
+    let bytes = match batch.ops.iter().filter(|op| matches!(op.kind, Some(Kind::Get(_)))).count() {
+        0 => return Ok(None),
+        gets if gets == batch.ops.len() => READ_ONLY_BATCH_BYTES_MAX,
+        _ => KvLimits::default().batch_reads_bytes_max,
+    };
+    if quota.wait_for_memory(bytes).await { Ok(quota.reserve(bytes)) } else { Err(out_of_memory(gid)) }
+}
+
+fn out_of_memory(gid: GroupId) -> Reply {
+    let message = "the node holds too many replies that their clients have not received yet: read the \
+                   replies to earlier requests, then retry";
+    Reply { gid: gid.get(), retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
+}

@@ -1,0 +1,207 @@
+//! The gRPC service `RecoveryService`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_proto::ctrl_v1::{Recovery, RecoveryAction, RecoveryPhase, RefillSource};
+use flotilla_proto::kv_v1::{Code, Hint, Reply, command};
+use flotilla_proto::recovery_v1::recovery_service_server::RecoveryService;
+use flotilla_proto::recovery_v1::{
+    BackupSummary, BeginRequest, CommitResponse, FinishRequest, InspectRequest, InspectResponse,
+    InspectedReplica, StepRequest, StepResponse, VoterSet,
+};
+use flotilla_raft_store::{Group, Store};
+use flotilla_shardctrler::api::recovery::{Advance, Begin, Step};
+use flotilla_shardctrler::placement::Health;
+use flotilla_shardkv::api::recovery::{RecoveryStep, StepKind};
+use flotilla_types::{GroupId, StateMachine, Wire};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use super::driver::{RecoveryDriver, propose};
+use crate::cloud_migration::restore::refill;
+use crate::kv::reply::{commit, wrong_leader};
+use crate::options::NodeIdentity;
+use crate::replica::HostedReplica;
+use crate::replica::group_client::PeerResponse;
+
+/// Implements `RecoveryService`.
+pub struct RecoveryHandler {
+    identity: NodeIdentity,
+    store: Arc<Store>,
+    driver: RecoveryDriver,
+    /// Allows one check of a backup at a time, because each holds a manifest in memory.
+    backup_checks: Semaphore,
+}
+
+impl RecoveryHandler {
+    pub fn new(identity: NodeIdentity, store: Arc<Store>, driver: RecoveryDriver) -> Self {
+        Self { identity, store, driver, backup_checks: Semaphore::new(1) }
+    }
+
+    async fn check_backup(&self, source: &RefillSource) -> Result<BackupSummary, Status> {
+        let busy = |_| Status::resource_exhausted("this node is already checking a backup; retry");
+        let _permit = self.backup_checks.try_acquire().map_err(busy)?;
+        let opened = Box::pin(refill::check_backup(&self.driver.restorer, source)).await;
+        let manifest = opened.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let (cluster, frozen_at_ms, keys) =
+            (manifest.cluster, manifest.frozen_at_ms, manifest.sums.data.rows);
+        Ok(BackupSummary { cluster, frozen_at_ms, keys })
+    }
+
+    /// Checks a plan against what this node can see. The operator's tool may be cut off from live nodes.
+    async fn find_objection(&self, recovery: &Recovery) -> Option<String> {
+        let is_alive = |node: &&u64| self.driver.liveness.health(**node, Duration::ZERO) == Health::Alive;
+        if let Some(node) = recovery.lost_nodes.iter().find(is_alive) {
+            return Some(format!(
+                "node {node} is not lost: the controller receives its heartbeats; plan again"
+            ));
+        }
+        let overruled = || recovery.groups.iter().filter(|group| group.action() != RecoveryAction::Keep);
+        overruled().next()?;
+        let operator =
+            super::Operator::new(self.driver.restorer.env.clone(), vec![self.identity.address.clone()]);
+        let survey = match operator.survey().await {
+            Ok(survey) => survey,
+            Err(error) => return Some(error.to_string()),
+        };
+        let leaders = || survey.nodes.values().flat_map(|node| &node.replicas).filter(|it| it.leads_quorum);
+        let gid =
+            overruled().map(|group| group.gid).find(|gid| leaders().any(|leader| leader.gid == *gid))?;
+        Some(format!("group {gid} has a quorum, so it needs no recovery; plan again"))
+    }
+
+    async fn propose(&self, step: Step) -> Result<Response<CommitResponse>, Status> {
+        let Some(group) = self.driver.restorer.replicas.controller().filter(Group::is_leader) else {
+            return Ok(Response::new(CommitResponse::default()));
+        };
+        let response = propose(&group, step).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(CommitResponse { response: Some(response) }))
+    }
+}
+
+#[tonic::async_trait]
+impl RecoveryService for RecoveryHandler {
+    async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
+        let backup = match &request.get_ref().backup {
+            Some(source) => Some(self.check_backup(source).await?),
+            None => None,
+        };
+        let (replicas, mut topology) =
+            (&self.driver.restorer.replicas, self.driver.restorer.topology.current());
+        // The cache is not updated from a controller replica that has no leader, so the replica may be newer.
+        if let Some(machine) = replicas.controller().map(|group| group.machine())
+            && machine.registry().revision > topology.registry.revision
+        {
+            topology.registry = machine.registry().clone();
+            if machine.latest_config().num >= topology.config.num {
+                topology.config = machine.latest_config().clone();
+            }
+        }
+        let (mut errors, open) = (replicas.errors(), replicas.all());
+        for replica in self.store.replicas().map_err(|error| Status::unavailable(error.to_string()))? {
+            if open.iter().all(|(id, _)| id.gid != replica.gid) {
+                errors.entry(replica.gid).or_insert_with(|| "it is not open yet".to_owned());
+            }
+        }
+        let is_corrupt = |gid: &GroupId, error: &str| match open.iter().find(|(id, _)| id.gid == *gid) {
+            Some((_, hosted)) => hosted.is_corrupt(),
+            // Of a replica that failed to open, only the message of `StoreError::Corrupt` is left.
+            None => error.contains("is corrupt"),
+        };
+        let running = open.iter().filter(|(id, _)| !errors.contains_key(&id.gid));
+        let running = running.map(|(_, hosted)| match hosted {
+            HostedReplica::Controller(group) => {
+                let restore_open = group.machine().latest_restore().is_some_and(|restore| restore.is_open());
+                InspectedReplica { restore_open, ..inspect_log(group) }
+            }
+            HostedReplica::Shards(group) => {
+                let (copies, restore_open) = (group.machine().copy_report(), group.machine().is_restoring());
+                InspectedReplica { copies: copies.to_bytes(), restore_open, ..inspect_log(group) }
+            }
+        });
+        let stopped = |(gid, error): (&GroupId, &String)| InspectedReplica {
+            gid: gid.get(),
+            error: error.clone(),
+            corrupt: is_corrupt(gid, error),
+            ..InspectedReplica::default()
+        };
+        Ok(Response::new(InspectResponse {
+            cluster: self.identity.cluster.to_string(),
+            node: self.identity.node.get(),
+            disk: self.identity.disk.get(),
+            registry: Some((*topology.registry).clone()),
+            config: Some((*topology.config).clone()),
+            replicas: running.chain(errors.iter().map(stopped)).collect(),
+            waiting_for: self.driver.waiting_for(),
+            backup,
+        }))
+    }
+
+    async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<CommitResponse>, Status> {
+        let BeginRequest { recovery, revision } = request.into_inner();
+        if let Some(message) = Box::pin(self.find_objection(&recovery.clone().unwrap_or_default())).await {
+            let code = flotilla_proto::ctrl_v1::Code::Refused.into();
+            let response = flotilla_proto::ctrl_v1::Response { code, message, ..Default::default() };
+            return Ok(Response::new(CommitResponse { response: Some(response) }));
+        }
+        self.propose(Step::Begin(Box::new(Begin { recovery, revision, registry: None, config: None }))).await
+    }
+
+    async fn finish(&self, request: Request<FinishRequest>) -> Result<Response<CommitResponse>, Status> {
+        let from = RecoveryPhase::Replicating.into();
+        self.propose(Step::Advance(Advance { recovery: request.get_ref().recovery, from })).await
+    }
+
+    async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
+        let StepRequest { gid, incarnation, step } = request.into_inner();
+        let respond = |reply, copies| Ok(Response::new(StepResponse { reply: Some(reply), copies }));
+        let restorer = &self.driver.restorer;
+        let group = restorer.replicas.shard_group(GroupId(gid));
+        let Some(group) = group.filter(|group| group.id().incarnation.get() == incarnation) else {
+            return respond(wrong_leader(GroupId(gid), None), Default::default());
+        };
+        let step =
+            RecoveryStep::decode_from(step).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // A stray step would stop the group's moves for good, so the controller must have recorded it.
+        if restorer.topology.current().registry.active_recovery().is_none_or(|it| it.id != step.recovery) {
+            let message = format!("this node does not know recovery {} to be in progress", step.recovery);
+            return respond(Reply::refused(Code::NotReady, message), Default::default());
+        }
+        let step = RecoveryStep { now_ms: group.command_timestamp().await, ..step };
+        if step.now_ms == 0 && matches!(&step.kind, Some(StepKind::Reset(_))) {
+            let message = "its leader's clock disagrees with its other nodes; correct the clocks";
+            return respond(Reply::refused(Code::NotReady, message), Default::default());
+        }
+        match commit(&group, command::Kind::Recovery(step)).await {
+            Ok(()) => respond(Reply::ok(), group.machine().copy_report().to_bytes()),
+            Err(reply) => respond(reply, Default::default()),
+        }
+    }
+}
+
+fn inspect_log<M: StateMachine>(group: &Group<M>) -> InspectedReplica {
+    let (id, (last_term, last_index)) = (group.id(), group.last_log_id().unwrap_or_default());
+    let voter_set = |voters: Vec<flotilla_types::MemberId>| VoterSet {
+        members: voters.into_iter().map(|member| member.get()).collect(),
+    };
+    let committed = group.watch().borrow().committed.unwrap_or(0);
+    InspectedReplica {
+        gid: id.gid.get(),
+        incarnation: id.incarnation.get(),
+        member: id.member.get(),
+        last_term,
+        last_index,
+        committed,
+        voters: group.voter_sets().into_iter().map(voter_set).collect(),
+        leads_quorum: group.leader().is_some_and(|(leader, _)| leader == id.member),
+        ..InspectedReplica::default()
+    }
+}
+
+impl PeerResponse for StepResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
+        let reply = self.reply.as_ref();
+        reply.map_or((Code::Unspecified, None, "no reply"), |it| (it.code(), it.hint.as_ref(), &it.message))
+    }
+}

@@ -1,0 +1,264 @@
+//! The disk space of a group: whether all members have room for more data, and reclaiming dead data.
+//!
+//! Every member reports its [`DiskPressure`] in its replies. The leader refuses data if any responsive member
+//! is short of space, as etcd does, because that member would otherwise fill its disk and stop.
+//!
+//! A deleted key keeps its space until a compaction merges it with its tombstone, and RocksDB compacts only
+//! after enough writes. The old SSTs then stay linked in the Raft snapshot, and the old values in the Raft
+//! log. [`Group::reclaim_space`] releases all three. It compacts the database slice by slice and replaces the
+//! snapshot after each, so the temporary space does not grow with the database.
+//!
+//! Dead data is estimated from the state machine's [live size](PerformanceHints::live_bytes). RocksDB's count
+//! of tombstones would not do: it misses overwritten values, and says nothing about the size of what was
+//! deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+
+use bytes::Bytes;
+#[cfg(doc)]
+use flotilla_types::PerformanceHints;
+use flotilla_types::{MemberId, NodeId, StateMachine};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::Group;
+use crate::blocking::blocking;
+use crate::error::StoreError;
+use crate::space::DiskPressure;
+use crate::state::manual_compaction::SLICE_BYTES;
+
+/// A replica is quiet if it appended less than this between two calls of [`Group::reclaim_space`].
+const QUIET_BYTES_MAX: u64 = 1 << 20;
+/// The least space that is worth a snapshot or a compaction.
+const WORTHWHILE_BYTES_MIN: u64 = 4 << 20;
+/// A compaction rewrites the whole database, so the dead data must be at least its size divided by this.
+const DEAD_FRACTION_DIVISOR: u64 = 8;
+/// The same two limits on a full disk. The estimate of dead data is too rough for them, so they apply to the
+/// amount by which the live size has shrunk.
+const URGENT_BYTES_MIN: u64 = 1 << 20;
+const URGENT_FRACTION_DIVISOR: u64 = 100;
+/// The most that the compaction of one slice writes. The first slice also rewrites L0 and the base level.
+const SLICE_OUTPUT_BYTES_MAX: u64 = 3 * SLICE_BYTES;
+/// The lowest assumed ratio of stored to live bytes. With less, a few uncompressed writes would look like
+/// dead data in a database that compresses very well.
+const COMPRESSION_RATIO_MIN: f64 = 0.125;
+
+/// The other members whose disk is under pressure, as of their latest replies.
+#[derive(Default)]
+pub(crate) struct PeerDisks(Mutex<BTreeMap<MemberId, DiskPressure>>);
+
+impl PeerDisks {
+    pub fn record(&self, member: MemberId, pressure: DiskPressure) {
+        match pressure {
+            DiskPressure::None => self.0.lock().remove(&member),
+            _ => self.0.lock().insert(member, pressure),
+        };
+    }
+}
+
+/// Estimates the dead data in a database from its size and its live size.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeadDataEstimator {
+    /// The lowest ratio of stored to live bytes since the last compaction.
+    ratio: f64,
+    /// What the last compaction left beyond the live size. Another one would not remove it either.
+    overhead_bytes: u64,
+    /// The highest live size since the last compaction.
+    live_bytes_max: u64,
+}
+
+impl DeadDataEstimator {
+    pub fn new(live: u64) -> Self {
+        Self { ratio: 1.0, overhead_bytes: 0, live_bytes_max: live }
+    }
+
+    /// Returns whether enough has been deleted for a compaction on a full disk.
+    fn has_shrunk(&self, live: u64) -> bool {
+        let shrunk = self.live_bytes_max.saturating_sub(live);
+        shrunk >= URGENT_BYTES_MIN.max(self.live_bytes_max / URGENT_FRACTION_DIVISOR)
+    }
+
+    fn after_compaction(stored: u64, live: u64) -> Self {
+        let mut estimator = Self::new(live);
+        estimator.overhead_bytes = estimator.dead_bytes(stored, live);
+        estimator
+    }
+
+    fn dead_bytes(&mut self, stored: u64, live: u64) -> u64 {
+        self.live_bytes_max = self.live_bytes_max.max(live);
+        if live > 0 {
+            self.ratio = self.ratio.min(stored as f64 / live as f64).max(COMPRESSION_RATIO_MIN);
+        }
+        stored.saturating_sub((live as f64 * self.ratio) as u64).saturating_sub(self.overhead_bytes)
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// Returns a node of the group whose disk is under at least `pressure`: this one, or on the leader any
+    /// member that responds.
+    pub fn node_under_disk_pressure(&self, pressure: DiskPressure) -> Option<NodeId> {
+        if self.store().space().pressure() >= pressure {
+            return Some(self.store().identity().node);
+        }
+        let peers = &self.inner.peers.disks.0;
+        if peers.lock().values().all(|reported| *reported < pressure) {
+            return None;
+        }
+        let (active, members) = (self.active_members(self.member_timeout()), self.members());
+        let mut peers = peers.lock();
+        peers.retain(|member, _| active.contains(member));
+        let mut short = peers.iter().filter(|(_, reported)| **reported >= pressure);
+        short.find_map(|(member, _)| Some(members.voters.get(member).or(members.learners.get(member))?.node))
+    }
+
+    /// Gives back the space of dead data, if there is enough of it. Call it every few seconds, and not
+    /// concurrently with itself or [`Group::compact`].
+    ///
+    /// Returns `false` without doing anything if the replica is busy and the disk is not short of space.
+    /// Writes trigger snapshots and compactions by themselves.
+    ///
+    /// # Errors
+    /// The same as [`Group::compact`].
+    pub async fn reclaim_space(&self) -> Result<bool, StoreError> {
+        let pressure = self.store().space().pressure();
+        let (stored, dead) = self.stored_and_dead_bytes();
+        let is_busy =
+            self.inner.log.take_recent_bytes() > QUIET_BYTES_MAX || self.machine().is_bulk_loading();
+        if is_busy && pressure == DiskPressure::None {
+            return Ok(false);
+        }
+        let is_full = pressure == DiskPressure::Full;
+        let bytes_min = if is_full { URGENT_BYTES_MIN } else { WORTHWHILE_BYTES_MIN };
+        let live = self.machine().live_bytes();
+        let is_urgent = is_full && self.inner.dead_data.lock().has_shrunk(live);
+        // About what a snapshot has to flush. A flush that fails stops the replica.
+        let unflushed = self.inner.log.appended_bytes();
+        if is_urgent || dead >= WORTHWHILE_BYTES_MIN.max(stored / DEAD_FRACTION_DIVISOR) {
+            self.compact().await?;
+        } else if !self.store().space().has_room(unflushed) {
+            // Without dead data, too little is gained to spend the reserve on it.
+        } else if !is_busy && unflushed >= bytes_min {
+            self.run_until_stopped(|group| async move { group.snapshot_now().await }).await?;
+        } else if blocking(|| self.pinned_bytes()) >= bytes_min {
+            self.run_until_stopped(|group| async move { group.rebuild_snapshot() }).await?;
+        }
+        Ok(true)
+    }
+
+    /// Purges this replica's log and compacts all of its data. The purged entries keep their space until
+    /// [`crate::Store::compact_log`].
+    ///
+    /// # Errors
+    /// - [`StoreError::NoSpace`] if the disk has no room for the output of a compaction.
+    /// - [`StoreError::Stopped`] if the replica stops.
+    /// - [`StoreError::Io`] or [`StoreError::Corrupt`] if the compaction or a snapshot fails.
+    pub async fn compact(&self) -> Result<(), StoreError> {
+        self.run_until_stopped(|group| async move { group.compact_slices().await }).await
+    }
+
+    async fn compact_slices(&self) -> Result<(), StoreError> {
+        let needed_bytes = self.inner.log.appended_bytes();
+        if !self.store().space().make_room(needed_bytes) {
+            return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
+        }
+        self.snapshot_now().await?;
+        let mut next = Some(Bytes::new());
+        while let Some(start) = next {
+            let (stored, dead) = self.stored_and_dead_bytes();
+            let output_bytes = (stored - dead).min(SLICE_OUTPUT_BYTES_MAX);
+            let needed_bytes = output_bytes + output_bytes / 8;
+            if !self.store().space().make_room(needed_bytes) {
+                // The snapshot may be all that keeps the files of an earlier compaction.
+                if blocking(|| self.pinned_bytes()) > 0 {
+                    self.rebuild_snapshot()?;
+                }
+                return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
+            }
+            let db = self.inner.replica.view.read().db.clone();
+            let compacted = db.engine.compact_slice(start);
+            // Holding the database would keep the installation of a snapshot from deleting it.
+            drop(db);
+            let failed = |error| StoreError::from_engine(format!("replica {}", self.id()), error);
+            next = compacted.await.map_err(failed)?;
+            self.rebuild_snapshot()?;
+        }
+        let (stored, _) = self.stored_and_dead_bytes();
+        let live = self.machine().live_bytes();
+        *self.inner.dead_data.lock() = DeadDataEstimator::after_compaction(stored, live);
+        Ok(())
+    }
+
+    fn stored_and_dead_bytes(&self) -> (u64, u64) {
+        let db = self.inner.replica.view.read().db.clone();
+        let (stored, live) = (blocking(move || db.engine.size_bytes()), self.machine().live_bytes());
+        (stored, self.inner.dead_data.lock().dead_bytes(stored, live))
+    }
+
+    /// Returns the size of the SSTs that only the snapshot still links.
+    fn pinned_bytes(&self) -> u64 {
+        let replica = &self.inner.replica;
+        let Some(snapshot) = replica.snapshot.lock().clone() else { return 0 };
+        let live_path = replica.view.read().db.guard.path().to_owned();
+        let (Ok(live), Ok(linked)) = (snapshot.file_system().list(&live_path), snapshot.files()) else {
+            return 0;
+        };
+        let live: BTreeSet<String> = live.into_iter().map(|entry| entry.name).collect();
+        let pinned = linked.iter().filter(|(name, _)| name.ends_with(".sst") && !live.contains(name));
+        pinned.map(|(_, bytes)| bytes).sum()
+    }
+
+    fn rebuild_snapshot(&self) -> Result<(), StoreError> {
+        blocking(|| self.inner.replica.rebuild_snapshot())
+            .map_err(|error| StoreError::from_io(format!("the snapshot of replica {}", self.id()), error))
+    }
+
+    /// Runs `work` as one of the replica's tasks, so that it has let go of the replica's files before the
+    /// replica is closed. Dropping the returned future cancels it.
+    pub(crate) async fn run_until_stopped<T, F>(&self, work: impl FnOnce(Self) -> F) -> Result<T, StoreError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        let ((mut sender, receiver), work) = (oneshot::channel(), Box::pin(work(self.clone())));
+        if !self.inner.spawner.token().is_cancelled() {
+            self.inner.spawner.spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = sender.closed() => {}
+                    result = work => drop(sender.send(result)),
+                }
+            });
+            if let Ok(result) = receiver.await {
+                return result;
+            }
+        }
+        Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dead_data_is_found_although_the_rest_compresses_well() {
+        let mut estimator = DeadDataEstimator::new(0);
+        assert_eq!(estimator.dead_bytes(250, 1000), 0);
+        assert_eq!(estimator.dead_bytes(250, 400), 150);
+    }
+
+    #[test]
+    fn full_disk_is_compacted_after_deletes_but_not_after_growth() {
+        let mut estimator = DeadDataEstimator::new(0);
+        assert!(estimator.dead_bytes(210 << 20, 200 << 20) > 0);
+        assert_eq!([200, 199, 198].map(|live| estimator.has_shrunk(live << 20)), [false, false, true]);
+    }
+
+    #[test]
+    fn what_a_compaction_left_does_not_cause_another() {
+        assert_eq!(DeadDataEstimator::new(0).dead_bytes(900, 100), 800);
+        let mut estimator = DeadDataEstimator::after_compaction(900, 100);
+        assert_eq!([estimator.dead_bytes(900, 100), estimator.dead_bytes(900, 0)], [0, 100]);
+    }
+}

@@ -1,0 +1,346 @@
+//! The free space of a node's file system: two watermarks, and a reserve.
+//!
+//! ```text
+//!   free space
+//!       |  DiskPressure::None
+//!       +-- high watermark: 1.5 times the low watermark
+//!       |  DiskPressure::Low     no bulk data is accepted: shard moves, restores, dumps, new replicas
+//!       +-- low watermark
+//!       |  DiskPressure::Full    nor are writes that add data, until the high watermark is reached again
+//!       +-- half the reserve     half of the reserve is released
+//!       0
+//! ```
+//!
+//! The reserve is a preallocated file, which keeps space from other users of the file system. Half of it is
+//! released when the disk is about to run out. The other half is kept for a restart or a compaction, because
+//! a process that is still filling the disk would take whatever is released. The watermarks compare the space
+//! that is free with a complete reserve, so releasing it never admits more writes.
+//!
+//! This module only measures. The callers decide what to refuse.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use flotilla_proto::raft_v1::DiskPressure;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::blocking::blocking;
+use crate::disk::Disk;
+use crate::files::{FileSystemSpace, OpenMode};
+
+const RESERVE_FILE: &str = "reserve";
+/// The largest automatic reserve. It covers the recovery of the log's unflushed memtables.
+const RESERVE_BYTES_MAX: u64 = 128 << 20;
+/// The largest automatic low watermark. It covers the flushes and the L0 compaction of accepted writes.
+const LOW_WATERMARK_BYTES_MAX: u64 = 1 << 30;
+/// How long a refused snapshot is reported. The leader offers it again well within this time.
+const REFUSED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The size of the reserve and the low watermark. 0 derives a value from the size of the file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SpaceLimits {
+    /// The size of the reserve. 0 is an eighth of the file system, up to 128 MiB.
+    pub reserve_bytes: u64,
+    /// The low watermark. 0 is a quarter of the file system, up to 1 GiB.
+    pub free_bytes_min: u64,
+}
+
+/// A measurement of the file system, with the limits that apply to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SpaceReport {
+    /// The size of the file system.
+    pub total_bytes: u64,
+    /// The space that this process may use, without the reserve.
+    pub free_bytes: u64,
+    /// The current size of the reserve.
+    pub reserved_bytes: u64,
+    /// The size of a complete reserve.
+    pub reserve_bytes: u64,
+    /// The low watermark.
+    pub free_bytes_min: u64,
+}
+
+impl SpaceReport {
+    fn new(limits: SpaceLimits, space: FileSystemSpace, reserved_bytes: u64) -> Self {
+        let FileSystemSpace { total_bytes, free_bytes } = space;
+        let or_automatic = |bytes, automatic| if bytes == 0 { automatic } else { bytes };
+        Self {
+            total_bytes,
+            free_bytes,
+            reserved_bytes,
+            reserve_bytes: or_automatic(limits.reserve_bytes, RESERVE_BYTES_MAX.min(total_bytes / 8)),
+            free_bytes_min: or_automatic(limits.free_bytes_min, LOW_WATERMARK_BYTES_MAX.min(total_bytes / 4)),
+        }
+    }
+
+    /// Returns the space that would be free with a complete reserve.
+    fn spare_bytes(&self) -> u64 {
+        self.free_bytes.saturating_add(self.reserved_bytes).saturating_sub(self.reserve_bytes)
+    }
+
+    fn high_watermark_bytes(&self) -> u64 {
+        self.free_bytes_min.saturating_add(self.free_bytes_min / 2)
+    }
+
+    /// Returns how much may be written before the free space falls below the high watermark.
+    pub fn headroom_bytes(&self) -> u64 {
+        self.spare_bytes().saturating_sub(self.high_watermark_bytes())
+    }
+
+    /// Returns how much must be freed to complete the reserve and reach the high watermark.
+    pub fn shortfall_bytes(&self) -> u64 {
+        let needed = self.high_watermark_bytes().saturating_add(self.reserve_bytes);
+        needed.saturating_sub(self.free_bytes.saturating_add(self.reserved_bytes))
+    }
+
+    fn pressure(&self, before: DiskPressure) -> DiskPressure {
+        match self.spare_bytes() {
+            spare if spare >= self.high_watermark_bytes() => DiskPressure::None,
+            spare if spare < self.free_bytes_min || before == DiskPressure::Full => DiskPressure::Full,
+            _ => DiskPressure::Low,
+        }
+    }
+
+    /// Returns the size that the reserve should have under `pressure`.
+    fn wanted_reserve_bytes(&self, pressure: DiskPressure) -> u64 {
+        let half = self.reserve_bytes / 2;
+        match pressure {
+            DiskPressure::None | DiskPressure::Low => self.reserve_bytes,
+            DiskPressure::Full if self.free_bytes < half => self.reserved_bytes.min(half),
+            DiskPressure::Full => self.reserved_bytes.min(self.reserve_bytes),
+        }
+    }
+
+    /// Returns whether a snapshot of `bytes` may be received, which then replaces data of `replaced_bytes`.
+    ///
+    /// A snapshot that is small or no larger than the old data is accepted below the watermarks too. A
+    /// replica that has fallen behind could otherwise never learn of the deletes that would free its disk.
+    fn fits_snapshot(&self, bytes: u64, replaced_bytes: u64) -> bool {
+        let margin = self.free_bytes_min.min(self.free_bytes / 4);
+        let is_small = bytes <= self.free_bytes / 16;
+        is_small
+            || bytes <= self.free_bytes - margin
+                && bytes.saturating_sub(replaced_bytes) <= self.headroom_bytes()
+    }
+}
+
+/// Tracks the free space of a data directory's file system, and owns the reserve.
+pub struct DiskSpace {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    /// `None` if the space is not managed.
+    limits: Option<SpaceLimits>,
+    pressure: watch::Sender<DiskPressure>,
+    /// Held while the file system is measured and the reserve is resized.
+    reserve: Mutex<Reserve>,
+    report: Mutex<Option<SpaceReport>>,
+    refused_snapshot: Mutex<Option<(Instant, u64)>>,
+}
+
+#[derive(Default)]
+struct Reserve {
+    bytes: u64,
+    /// Whether the last attempt to resize the file failed, so that the failure is logged only once.
+    is_failing: bool,
+}
+
+impl DiskSpace {
+    /// Starts to track the data directory `dir`, which the caller has locked. Releases the whole reserve if
+    /// recovery might not fit without it.
+    pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path, limits: Option<SpaceLimits>) -> Self {
+        let file = disk.files().open(&dir.join(RESERVE_FILE), OpenMode::Read);
+        let bytes = file.and_then(|file| file.size()).unwrap_or(0);
+        let space = Self {
+            disk,
+            dir: dir.to_owned(),
+            limits,
+            pressure: watch::Sender::default(),
+            reserve: Mutex::new(Reserve { bytes, is_failing: false }),
+            report: Mutex::default(),
+            refused_snapshot: Mutex::default(),
+        };
+        if space.measure(bytes).is_some_and(|report| report.free_bytes < report.reserve_bytes) {
+            space.resize(&mut space.reserve.lock(), 0);
+        }
+        space
+    }
+
+    /// Returns the pressure as of the last [`DiskSpace::refresh`].
+    pub fn pressure(&self) -> DiskPressure {
+        *self.pressure.borrow()
+    }
+
+    /// Returns a watch channel of [`DiskSpace::pressure`].
+    pub fn watch(&self) -> watch::Receiver<DiskPressure> {
+        self.pressure.subscribe()
+    }
+
+    /// Returns the last measurement, or `None` if the space is not managed or cannot be measured.
+    pub fn report(&self) -> Option<SpaceReport> {
+        *self.report.lock()
+    }
+
+    /// Measures the file system, updates the pressure, and releases or refills the reserve. The holder of the
+    /// store must call this periodically.
+    pub fn refresh(&self) -> Option<SpaceReport> {
+        let mut reserve = self.reserve.lock();
+        let mut report = self.measure(reserve.bytes)?;
+        let pressure = report.pressure(self.pressure());
+        if self.resize(&mut reserve, report.wanted_reserve_bytes(pressure)) {
+            report = self.measure(reserve.bytes)?;
+        }
+        *self.report.lock() = Some(report);
+        if self.pressure.send_if_modified(|current| std::mem::replace(current, pressure) != pressure) {
+            log_pressure(pressure, &report);
+        }
+        Some(report)
+    }
+
+    /// Returns whether `bytes` could be written at the last measurement, without the reserve.
+    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+        self.report().is_none_or(|report| report.free_bytes >= bytes)
+    }
+
+    /// Returns whether `bytes` can be written now, after releasing the reserve if that makes the difference.
+    /// For work that frees more space than it takes.
+    pub(crate) fn make_room(&self, bytes: u64) -> bool {
+        let Some(report) = self.refresh() else { return true };
+        if report.free_bytes >= bytes {
+            return true;
+        }
+        // With less pressure, the next refresh would take the space back.
+        self.pressure() == DiskPressure::Full
+            && report.free_bytes + report.reserved_bytes >= bytes
+            && self.resize(&mut self.reserve.lock(), 0)
+    }
+
+    /// Returns whether to receive a snapshot of `bytes` that replaces data of `replaced_bytes`.
+    pub(crate) fn admit_snapshot(&self, bytes: u64, replaced_bytes: u64) -> bool {
+        if self.refresh().is_none_or(|report| report.fits_snapshot(bytes, replaced_bytes)) {
+            return true;
+        }
+        if self.refused_snapshot_bytes().is_none() {
+            tracing::warn!(bytes, "refusing a Raft snapshot until the disk has enough free space for it");
+        }
+        *self.refused_snapshot.lock() = Some((Instant::now(), bytes));
+        false
+    }
+
+    /// Returns the size of a snapshot that is being refused for lack of space, if there is one.
+    pub fn refused_snapshot_bytes(&self) -> Option<u64> {
+        let refused = *self.refused_snapshot.lock();
+        refused.filter(|(at, _)| at.elapsed() <= REFUSED_SNAPSHOT_AGE_MAX).map(|(_, bytes)| bytes)
+    }
+
+    /// Returns the current size of the reserve.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.reserve.lock().bytes
+    }
+
+    fn measure(&self, reserved_bytes: u64) -> Option<SpaceReport> {
+        let limits = self.limits?;
+        // Some network and FUSE file systems report no size at all.
+        let space = self.disk.files().space(&self.dir).ok().filter(|space| space.total_bytes > 0)?;
+        Some(SpaceReport::new(limits, space, reserved_bytes))
+    }
+
+    /// Gives the reserve a size of `bytes`, and returns whether that changed it.
+    fn resize(&self, reserve: &mut Reserve, bytes: u64) -> bool {
+        let before = reserve.bytes;
+        if bytes == before {
+            return false;
+        }
+        let (files, path) = (self.disk.files(), self.dir.join(RESERVE_FILE));
+        let resized = blocking(|| -> io::Result<()> {
+            let file =
+                files.open(&path, if files.is_file(&path) { OpenMode::Update } else { OpenMode::Create })?;
+            let resized = if bytes < before { file.set_len(bytes) } else { file.allocate(bytes) };
+            reserve.bytes = file.size()?;
+            resized
+        });
+        match &resized {
+            Ok(()) if bytes < before => {
+                tracing::warn!(bytes = before - bytes, "released reserved disk space")
+            }
+            Err(error) if !reserve.is_failing => {
+                tracing::warn!(path = %path.display(), %error, "cannot resize the disk reserve; will retry");
+            }
+            _ => {}
+        }
+        reserve.is_failing = resized.is_err();
+        reserve.bytes != before
+    }
+}
+
+fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
+    let (free_bytes, bytes_to_free) = (report.free_bytes, report.shortfall_bytes());
+    match pressure {
+        DiskPressure::None => tracing::info!(free_bytes, "the disk has enough free space again"),
+        DiskPressure::Low => tracing::warn!(
+            free_bytes,
+            bytes_to_free,
+            "the disk is low on space; refusing incoming shards, new replicas, backups and restores"
+        ),
+        DiskPressure::Full => tracing::warn!(
+            free_bytes,
+            bytes_to_free,
+            "the disk is nearly full; refusing writes that add data until keys are deleted or space is freed"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A reserve of 40, and watermarks of 100 and 150.
+    fn report(free_bytes: u64, reserved_bytes: u64) -> SpaceReport {
+        let limits = SpaceLimits { reserve_bytes: 40, free_bytes_min: 100 };
+        SpaceReport::new(limits, FileSystemSpace { total_bytes: 10_000, free_bytes }, reserved_bytes)
+    }
+
+    #[test]
+    fn writes_resume_only_at_the_high_watermark() {
+        use DiskPressure::{Full, Low, None};
+        let mut pressure = None;
+        let seen = [150, 149, 100, 99, 100, 149, 150].map(|free| {
+            pressure = report(free, 40).pressure(pressure);
+            pressure
+        });
+        assert_eq!(seen, [None, Low, Low, Full, Full, Full, None]);
+    }
+
+    #[test]
+    fn released_reserve_does_not_count_as_free() {
+        assert_eq!(report(189, 0).pressure(DiskPressure::Full), DiskPressure::Full);
+        assert_eq!((report(189, 0).shortfall_bytes(), report(0, 0).shortfall_bytes()), (1, 190));
+        assert_eq!(report(190, 0).pressure(DiskPressure::Full), DiskPressure::None);
+    }
+
+    #[test]
+    fn running_node_keeps_half_of_the_reserve() {
+        let wanted = |free, reserved| report(free, reserved).wanted_reserve_bytes(DiskPressure::Full);
+        assert_eq!([wanted(20, 40), wanted(19, 40), wanted(0, 20), wanted(90, 0)], [40, 20, 20, 0]);
+    }
+
+    #[test]
+    fn automatic_limits_are_small_on_any_disk() {
+        let limits = |total_bytes| {
+            let space = FileSystemSpace { total_bytes, free_bytes: 0 };
+            let report = SpaceReport::new(SpaceLimits::default(), space, 0);
+            (report.reserve_bytes >> 20, report.free_bytes_min >> 20)
+        };
+        assert_eq!([limits(256 << 20), limits(16 << 40)], [(32, 64), (128, 1024)]);
+    }
+
+    #[test]
+    fn snapshot_must_fit_above_the_watermarks_unless_it_replaces_as_much() {
+        assert!(report(1000, 40).fits_snapshot(850, 0) && !report(1000, 40).fits_snapshot(851, 0));
+        assert!(report(80, 40).fits_snapshot(5, 0) && !report(80, 40).fits_snapshot(6, 0));
+        assert!(report(80, 40).fits_snapshot(60, 60) && !report(80, 40).fits_snapshot(61, 500));
+    }
+}

@@ -1,0 +1,119 @@
+//! Measures the work of commands and queries by what they read, which their size does not tell: a one-byte
+//! append may read a value of 8 MiB.
+//!
+//! The measurement is local to a replica. It decides on which thread work runs and where an apply batch ends,
+//! never what a command does.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_types::engine::KvPairs;
+use flotilla_types::{EngineError, Reader};
+use tokio::time::Instant;
+
+/// The work, in bytes, that an apply batch may do on an async worker thread.
+const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The time for which an apply batch may run on an async worker thread. It catches small reads that go to the
+/// disk, and is far below an election timeout.
+const INLINE_TIME_MAX: Duration = Duration::from_millis(20);
+/// The number of reads and commands between two looks at the clock.
+const STEPS_PER_TIME_CHECK: u32 = 32;
+
+/// A reader that counts the bytes read through it. One that is *inline* fails once the work is too much for
+/// an async worker thread.
+pub(crate) struct MeteredReader<'a> {
+    inner: &'a dyn Reader,
+    bytes: Cell<usize>,
+    steps: Cell<u32>,
+    /// When inline work must end. `None` if the reader is not inline.
+    deadline: Cell<Option<Instant>>,
+    is_late: Cell<bool>,
+    is_interrupted: Cell<bool>,
+}
+
+impl<'a> MeteredReader<'a> {
+    pub fn new(inner: &'a dyn Reader, is_inline: bool) -> Self {
+        Self {
+            inner,
+            bytes: Cell::new(0),
+            steps: Cell::new(0),
+            deadline: Cell::new(is_inline.then(|| Instant::now() + INLINE_TIME_MAX)),
+            is_late: Cell::new(false),
+            is_interrupted: Cell::new(false),
+        }
+    }
+
+    /// Returns the work so far, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
+    /// Returns whether the work so far is too much for an async worker thread.
+    pub fn is_expensive(&self) -> bool {
+        self.bytes() > INLINE_BYTES_MAX || self.is_late.get()
+    }
+
+    /// Returns whether this reader has failed a read to interrupt inline work.
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted.get()
+    }
+
+    /// Counts one step of work that has handled `bytes`.
+    ///
+    /// # Errors
+    /// Fails if the reader is inline and the work has become expensive.
+    pub fn add(&self, bytes: usize) -> Result<(), EngineError> {
+        self.bytes.set(self.bytes.get().saturating_add(bytes));
+        let Some(deadline) = self.deadline.get() else { return Ok(()) };
+        self.steps.set(self.steps.get().wrapping_add(1));
+        if self.steps.get().is_multiple_of(STEPS_PER_TIME_CHECK) && Instant::now() > deadline {
+            self.is_late.set(true);
+        }
+        if self.is_expensive() { Err(self.interrupt()) } else { Ok(()) }
+    }
+
+    /// Runs `work` off the async worker thread, where it does not count against the inline limits.
+    pub fn run_blocking<T>(&self, work: impl FnOnce() -> T) -> T {
+        let Some(deadline) = self.deadline.take() else { return work() };
+        let (bytes, started) = (self.bytes(), Instant::now());
+        let result = crate::blocking::blocking(work);
+        self.bytes.set(bytes);
+        self.deadline.set(Some(deadline + started.elapsed()));
+        result
+    }
+
+    fn interrupt(&self) -> EngineError {
+        self.is_interrupted.set(true);
+        EngineError::new("apply on an async worker thread", "the work is too expensive")
+    }
+}
+
+impl Reader for MeteredReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let value = self.inner.get(key)?;
+        self.add(value.as_ref().map_or(0, Bytes::len))?;
+        Ok(value)
+    }
+
+    fn get_with(&self, key: &[u8], visit: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
+        let mut bytes = 0;
+        self.inner.get_with(key, &mut |value| {
+            bytes = value.len();
+            visit(value);
+        })?;
+        self.add(bytes)
+    }
+
+    fn scan<'b>(&'b self, start: &[u8], end: &[u8]) -> KvPairs<'b> {
+        // One step of a scan may skip any number of tombstones, so no scan runs inline.
+        if self.deadline.get().is_some() {
+            return Box::new(std::iter::once(Err(self.interrupt())));
+        }
+        Box::new(self.inner.scan(start, end).map(|pair| {
+            let (key, value) = pair?;
+            self.add(key.len() + value.len())?;
+            Ok((key, value))
+        }))
+    }
+}

@@ -1,0 +1,105 @@
+//! A small command that turns out to be expensive does not stall the runtime's only worker thread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use flotilla_env::Environment;
+use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Response, command};
+use flotilla_raft_store::{Group, GroupOptions, Peer, Store, StoreOptions};
+use flotilla_types::{EngineError, MemberId, NodeId, PerformanceHints, Reader, StateMachine, Txn};
+
+use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
+
+/// Like `APPEND`, but reads with a scan.
+const SCAN: u32 = 100;
+
+/// A state machine whose commands, other than `PUT`, read their key and then wait until another task has run.
+/// The length of the command's value is the timeout in milliseconds, and `Response::bytes` is 1 if the task
+/// ran.
+#[derive(Clone)]
+struct Waiter {
+    ticks: Arc<AtomicU64>,
+    applied: u64,
+}
+
+impl PerformanceHints<Command, ()> for Waiter {}
+
+impl StateMachine for Waiter {
+    type Options = Arc<AtomicU64>;
+    type Command = Command;
+    type Response = Response;
+    type Query = ();
+    type QueryResult = ();
+    type Action = ();
+    type Outcome = ();
+
+    fn open(ticks: &Arc<AtomicU64>, _: &dyn Reader) -> Result<Self, EngineError> {
+        Ok(Self { ticks: ticks.clone(), applied: 0 })
+    }
+
+    fn apply(&mut self, txn: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+        self.applied += 1;
+        match command.op {
+            PUT => {
+                txn.put(command.key, command.value);
+                return Ok(Response { applied: self.applied, bytes: 0 });
+            }
+            SCAN => drop(txn.scan(&command.key, b"").next().transpose()?),
+            _ => drop(txn.get(&command.key)?),
+        }
+        let deadline = Instant::now() + Duration::from_millis(command.value.len() as u64);
+        let before = self.ticks.load(Ordering::SeqCst);
+        let has_ticked = || self.ticks.load(Ordering::SeqCst) > before;
+        while !has_ticked() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(Response { applied: self.applied, bytes: has_ticked().into() })
+    }
+
+    fn query(&self, _: &dyn Reader, (): ()) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn actions(&self) -> Vec<()> {
+        Vec::new()
+    }
+
+    fn resolve(&self, (): &(), (): ()) -> Option<Command> {
+        None
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_while_a_small_command_scans_or_reads_a_large_value() {
+    let (dir, env) = (tempfile::tempdir().expect("temporary directory"), Environment::real());
+    let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).expect("store");
+    let ticks = Arc::new(AtomicU64::new(0));
+    let group = Group::<Waiter>::open(GroupOptions::new(replica(1), ticks.clone()), &store, &env).await;
+    let group = group.expect("group");
+    let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
+    group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
+    eventually("the replica is the leader", || group.is_leader()).await;
+    env.spawner.spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            ticks.fetch_add(1, Ordering::SeqCst);
+        }
+    });
+    let propose = async |command| {
+        let response: Response = group.propose(command).await.expect("the command commits");
+        (response.applied, response.bytes == 1)
+    };
+    let patience = || vec![0; TEST_TIMEOUT.as_millis() as usize];
+
+    let cheap = propose(command(APPEND, "key", vec![0; 50])).await;
+    assert_eq!(cheap, (1, false), "a cheap command must stay on the worker thread");
+    assert_eq!(propose(command(SCAN, "key", patience())).await, (2, true));
+    propose(command(PUT, "key", vec![7; 7_000_000])).await;
+    // The counts show that the interrupted attempts have left no trace.
+    assert_eq!(propose(command(APPEND, "key", patience())).await, (4, true));
+
+    group.shutdown().await;
+    env.spawner.stop().await;
+    store.close();
+}

@@ -1,0 +1,56 @@
+//! The `ResetClock` command, which undoes the effects of a clock excursion on the controller.
+//!
+//! Two things depend on the controller's time: the leases of named locks, and the timestamps of cloud
+//! migrations. Request deduplication counts requests, and the leases of freezes and job owners are timed by
+//! monotonic clocks.
+
+use flotilla_cloud_migration::{Job, RestoreRecord};
+use flotilla_types::clock::{ResetRefusal, check_reset, excursion_ms};
+
+use crate::api::Code;
+use crate::api::command::ResetClock;
+use crate::refusal::{CommandOutput, CommandResult, Refusal};
+use crate::rows::LockRecord;
+use crate::txn::CtrlerTxn;
+
+/// Sets the controller's time back to `now_ms` if it is an excursion ahead. Returns that excursion as
+/// `count`.
+pub(crate) fn reset(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ResetClock, now_ms: u64) -> CommandResult {
+    check_reset(now_ms, request.clock_ms).map_err(|refusal| {
+        let code = if refusal == ResetRefusal::Untrusted { Code::Paused } else { Code::Invalid };
+        Refusal::new(code, refusal.to_string())
+    })?;
+    let Some(ahead_ms) = excursion_ms(txn.time_ms(), now_ms) else { return Ok(CommandOutput::default()) };
+    shift_locks(txn, now_ms);
+    let jobs: Vec<Job> = txn.migrations.values().filter(|job| job.updated_ms > now_ms).cloned().collect();
+    jobs.into_iter().for_each(|job| txn.put_migration(clamp_job(job, now_ms)));
+    if let Some(restore) = txn.latest_restore.as_deref().cloned() {
+        let (opened_ms, ended_ms) = (restore.opened_ms.min(now_ms), restore.ended_ms.min(now_ms));
+        txn.put_restore(RestoreRecord { opened_ms, ended_ms, ..restore });
+    }
+    Ok(CommandOutput { count: ahead_ms, ..CommandOutput::default() })
+}
+
+/// Moves the time and all leases back together. A held lock keeps the rest of its lease and its token, and an
+/// expired lock stays expired.
+fn shift_locks(txn: &mut CtrlerTxn<'_, '_, '_>, now_ms: u64) {
+    let shift_ms = txn.counters.time_ms.saturating_sub(now_ms);
+    txn.counters_mut().time_ms -= shift_ms;
+    for (name, lock) in txn.locks.clone().iter() {
+        let expires_at_ms = lock.expires_at_ms.saturating_sub(shift_ms);
+        txn.put_lock(name, LockRecord { expires_at_ms, ..lock.clone() });
+    }
+}
+
+/// Replaces the job's timestamps that are in the future by `now_ms`. Their true values are unknown.
+fn clamp_job(mut job: Job, now_ms: u64) -> Job {
+    let freeze = job.freeze.iter_mut().flat_map(|freeze| {
+        [&mut freeze.started_ms, &mut freeze.complete_ms, &mut freeze.ended_ms, &mut freeze.thawed_ms]
+    });
+    let events = job.timeline.iter_mut().map(|event| &mut event.at_ms);
+    for at_ms in [&mut job.created_ms, &mut job.updated_ms].into_iter().chain(freeze).chain(events) {
+        *at_ms = now_ms.min(*at_ms);
+    }
+    job.revision += 1;
+    job
+}

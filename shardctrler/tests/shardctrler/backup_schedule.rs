@@ -1,0 +1,297 @@
+//! The backup schedule and its retention. `TestCtrler` also checks after every command that a restart would
+//! load the same state, and that a refused command changed nothing.
+
+use flotilla_cloud_migration::command::{
+    Assign, BackupDeleted, CompensationDone, Create, Empty, FileDone, FileDumped, FilePlan, FilesPlanned,
+    GroupFrozen, GroupRef, Kind, NodeRef, RestoreAction, RunSchedule, SetProgress, SetSchedule,
+};
+use flotilla_cloud_migration::{
+    BackupRecord, BackupSchedule, Backups, Command, FileMeta, FreezeAck, FreezeUntil, Job, JobFailure,
+    JobOptions, JobState, JobTarget, limits,
+};
+use flotilla_shardctrler::api::command::{self, Join, NewGroup, Report};
+use flotilla_shardctrler::{Code, Options, Response};
+use flotilla_shardctrler_testkit::TestCtrler;
+
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+/// 2024-02-29 00:00:00 UTC.
+const MIDNIGHT: u64 = 1_709_164_800_000;
+
+/// A controller with one group, and its leader's clock.
+struct Cluster {
+    ctrler: TestCtrler,
+    now_ms: u64,
+}
+
+fn target(url: &str) -> Option<JobTarget> {
+    Some(JobTarget { url: url.to_owned(), credentials_file: String::new() })
+}
+
+fn hourly(url: &str, keep: u32) -> BackupSchedule {
+    BackupSchedule { target: target(url), options: None, interval_ms: HOUR, offset_ms: 0, keep }
+}
+
+fn failure() -> JobFailure {
+    JobFailure { code: "target_denied".to_owned(), ..JobFailure::default() }
+}
+
+fn ids(records: &[BackupRecord]) -> Vec<u64> {
+    records.iter().map(|record| record.job).collect()
+}
+
+impl Cluster {
+    /// Returns a cluster at midnight, with an hourly schedule that keeps `keep` backups.
+    fn new(keep: u32) -> Self {
+        let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
+        ctrler.apply(command::Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
+        let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
+        let (incarnation, member) = (group.incarnation, group.replicas[0].member);
+        let report = Report { gid: 1, incarnation, initialised: true, settled: 1, member };
+        assert_eq!(ctrler.apply(command::Kind::Report(report)).code(), Code::Ok);
+        let mut cluster = Self { ctrler, now_ms: MIDNIGHT };
+        cluster.set(Some(hourly("s3://b/p/", keep)));
+        cluster
+    }
+
+    fn try_apply(&mut self, id: u64, kind: Kind) -> Response {
+        let kind = Some(command::Kind::Migration(Command { id, epoch: 1, kind: Some(kind) }));
+        self.ctrler.apply_command(command::Command { request_id: 0, now_ms: self.now_ms, kind })
+    }
+
+    fn apply(&mut self, id: u64, kind: Kind) -> Response {
+        let response = self.try_apply(id, kind.clone());
+        assert_eq!(response.code(), Code::Ok, "{kind:?}: {}", response.message);
+        response
+    }
+
+    fn backups(&self) -> Backups {
+        (**self.ctrler.state_machine.backups()).clone()
+    }
+
+    fn job(&self, id: u64) -> &Job {
+        &self.ctrler.state_machine.migrations()[&id]
+    }
+
+    fn set(&mut self, schedule: Option<BackupSchedule>) {
+        self.apply(0, Kind::SetSchedule(SetSchedule { schedule }));
+    }
+
+    /// Runs the schedule at `now_ms`, and returns the id of the job that it started.
+    fn run_at(&mut self, now_ms: u64) -> Option<u64> {
+        self.now_ms = now_ms;
+        let response = self.try_apply(0, Kind::RunSchedule(RunSchedule::default()));
+        (response.code() == Code::Ok && response.migration > 0).then_some(response.migration)
+    }
+
+    fn start_manual(&mut self) -> u64 {
+        self.apply(0, Kind::Create(Create { target: target("s3://b/p/manual"), options: None })).migration
+    }
+
+    /// Takes the job through all its states. The cleanup of the node's local files stays pending.
+    fn complete(&mut self, id: u64) {
+        let enter =
+            |state: JobState| Kind::SetProgress(SetProgress { state: state.into(), ..Default::default() });
+        self.apply(id, Kind::Claim(NodeRef { node: 1 }));
+        self.apply(id, enter(JobState::Setup));
+        let freeze = self.apply(id, Kind::PinConfig(Empty {})).token;
+        let (blake3, row_checksum) = (vec![1; 32].into(), vec![1; 64].into());
+        let meta = FileMeta { length: 9, rows: 1, raw_bytes: 9, blake3, row_checksum, ..FileMeta::default() };
+        for kind in [
+            Kind::GroupFrozen(GroupFrozen { gid: 1, freeze, ack: Some(FreezeAck::default()) }),
+            enter(JobState::Dump),
+            Kind::Assign(Assign { gid: 1, node: 1, previous_assignment: 0 }),
+            Kind::FilesPlanned(FilesPlanned {
+                gid: 1,
+                offset: 0,
+                files: vec![FilePlan::default()],
+                last: true,
+            }),
+            Kind::FileDumped(FileDumped { file: 0, meta: Some(meta) }),
+            Kind::FreezeVerified(GroupRef { gid: 1 }),
+            Kind::CompensationDone(CompensationDone { kind: 0, id: 1, thaw_unconfirmed: false }),
+            enter(JobState::Upload),
+            Kind::FileDone(FileDone { file: 0, etag: "e".to_owned() }),
+            enter(JobState::Done),
+        ] {
+            self.apply(id, kind);
+        }
+    }
+
+    fn fail(&mut self, id: u64) {
+        self.apply(id, Kind::Claim(NodeRef { node: 1 }));
+        self.apply(id, Kind::Fail(failure()));
+    }
+
+    fn back_up_at(&mut self, now_ms: u64) -> u64 {
+        let id = self.run_at(now_ms).expect("a backup is due");
+        self.complete(id);
+        id
+    }
+}
+
+#[test]
+fn each_due_time_starts_exactly_one_backup() {
+    let mut cluster = Cluster::new(9);
+    let first = cluster.run_at(MIDNIGHT + 3_723_000).expect("the first backup is due at once");
+    let url = cluster.job(first).target.clone().unwrap_or_default().url;
+    assert_eq!(url, "s3://b/p/20240229T010203Z-m1-a1-01234567");
+    assert_eq!(cluster.run_at(MIDNIGHT + 3_723_000), None, "a duplicate command");
+    cluster.complete(first);
+    cluster.ctrler.reopen();
+    assert_eq!(cluster.run_at(MIDNIGHT + 3_723_000), None, "a late duplicate");
+    assert_eq!(cluster.run_at(MIDNIGHT + 2 * HOUR - 1), None);
+    cluster.back_up_at(MIDNIGHT + 2 * HOUR + 900);
+    assert_eq!(cluster.backups().due_ms, MIDNIGHT + 3 * HOUR, "a late start does not shift the schedule");
+
+    cluster.set(Some(BackupSchedule {
+        interval_ms: 24 * HOUR,
+        offset_ms: 3 * HOUR,
+        ..hourly("s3://b/p", 9)
+    }));
+    assert_eq!(cluster.backups().due_ms, MIDNIGHT + 27 * HOUR, "03:00 today is too soon after 02:00");
+}
+
+#[test]
+fn downtime_and_clock_jumps_cause_neither_a_burst_nor_a_gap() {
+    let mut cluster = Cluster::new(9);
+    cluster.back_up_at(MIDNIGHT);
+    let next_year = MIDNIGHT + 365 * 24 * HOUR;
+    cluster.back_up_at(next_year - MINUTE);
+    assert_eq!(cluster.run_at(next_year), None, "neither the missed times nor one a minute later are due");
+
+    assert_eq!(cluster.run_at(MIDNIGHT + 10 * MINUTE), None, "setting the clock back starts nothing");
+    assert_eq!(cluster.run_at(MIDNIGHT + HOUR - 1), None);
+    cluster.back_up_at(MIDNIGHT + HOUR);
+    assert_eq!(cluster.backups().last_good.map(|last| last.taken_ms), Some(MIDNIGHT + HOUR));
+    assert_eq!(cluster.run_at(0), None, "the leader does not trust its clock");
+    assert_eq!(cluster.backups().due_ms, MIDNIGHT + 2 * HOUR);
+}
+
+#[test]
+fn failed_backup_is_retried_with_backoff_and_cancelled_one_is_skipped() {
+    let mut cluster = Cluster::new(1);
+    let mut delays = Vec::new();
+    for attempt in 0..11 {
+        if attempt % 2 == 0 {
+            let id = cluster.run_at(cluster.now_ms).expect("the retry is due");
+            cluster.fail(id);
+        } else {
+            cluster.apply(0, Kind::RunSchedule(RunSchedule { failed_check: Some(failure()) }));
+        }
+        let (failed_ms, retry_ms) = (cluster.now_ms, cluster.backups().retry_ms);
+        assert_eq!(cluster.run_at(retry_ms - 1), None);
+        delays.push((retry_ms - failed_ms) / 1000);
+        cluster.now_ms = retry_ms;
+    }
+    assert_eq!(delays, [10, 20, 40, 80, 160, 320, 640, 1280, 2560, 3600, 3600]);
+    assert_eq!((cluster.backups().failures, cluster.backups().last_failure), (11, Some(failure())));
+    cluster.back_up_at(MIDNIGHT + 5 * HOUR);
+    assert_eq!((cluster.backups().failures, cluster.backups().last_failure), (0, None));
+
+    let id = cluster.run_at(MIDNIGHT + 6 * HOUR).expect("a backup is due");
+    cluster.apply(id, Kind::Cancel(Empty {}));
+    assert_eq!(cluster.run_at(MIDNIGHT + 7 * HOUR - 1), None);
+    cluster.set(Some(hourly("s3://b/p", 1)));
+    assert!(cluster.run_at(cluster.now_ms).is_some(), "setting the schedule again retries at once");
+}
+
+#[test]
+fn only_own_backups_expire_and_only_after_a_newer_one_succeeded() {
+    let mut cluster = Cluster::new(2);
+    let manual = cluster.start_manual();
+    assert_eq!((cluster.run_at(MIDNIGHT), cluster.backups().failures), (None, 0), "it waits its turn");
+    cluster.complete(manual);
+    let [first, second] = [0, 1].map(|hour| cluster.back_up_at(MIDNIGHT + hour * HOUR));
+    cluster.set(Some(hourly("s3://b/p", 1)));
+    let failed = cluster.run_at(MIDNIGHT + 2 * HOUR).expect("a backup is due");
+    cluster.fail(failed);
+    let manual = cluster.start_manual();
+    cluster.complete(manual);
+    assert_eq!(
+        (ids(&cluster.backups().kept), ids(&cluster.backups().expired)),
+        (vec![first, second], vec![])
+    );
+
+    let third = cluster.back_up_at(MIDNIGHT + 3 * HOUR);
+    assert_eq!(
+        (ids(&cluster.backups().kept), ids(&cluster.backups().expired)),
+        (vec![third], vec![first, second])
+    );
+    let deleted = |error: &str| Kind::BackupDeleted(BackupDeleted { error: error.to_owned() });
+    assert_eq!(cluster.try_apply(third, deleted("")).code(), Code::NotFound);
+    cluster.apply(first, deleted("denied"));
+    assert_eq!(ids(&cluster.backups().expired), [second, first], "a failure does not block the others");
+    cluster.apply(second, deleted(""));
+    assert!(cluster.backups().delete_error.ends_with("denied"));
+    cluster.apply(first, deleted(""));
+    assert_eq!((cluster.backups().expired, cluster.backups().delete_error), (vec![], String::new()));
+}
+
+#[test]
+fn backups_of_a_removed_or_redirected_schedule_never_expire() {
+    for replacement in [None, Some(hourly("s3://b/other", 1))] {
+        let mut cluster = Cluster::new(1);
+        cluster.back_up_at(MIDNIGHT);
+        let running = cluster.run_at(MIDNIGHT + HOUR).expect("a backup is due");
+        cluster.set(replacement);
+        cluster.complete(running);
+        assert_eq!(cluster.backups().last_good.map(|last| last.job), Some(running));
+        cluster.set(Some(hourly("s3://b/p", 1)));
+        let new = cluster.back_up_at(MIDNIGHT + HOUR);
+        assert_eq!((ids(&cluster.backups().kept), cluster.backups().expired), (vec![new], vec![]));
+    }
+}
+
+#[test]
+fn last_good_backup_outlives_its_job() {
+    let mut cluster = Cluster::new(1);
+    let good = cluster.back_up_at(MIDNIGHT);
+    cluster.apply(good, Kind::CompensationDone(CompensationDone { kind: 1, id: 1, thaw_unconfirmed: false }));
+    for _ in 0..limits::JOBS_MAX {
+        let id = cluster.start_manual();
+        cluster.fail(id);
+    }
+    assert!(!cluster.ctrler.state_machine.migrations().contains_key(&good));
+    assert_eq!(cluster.backups().last_good.map(|last| (last.job, last.taken_ms)), Some((good, MIDNIGHT)));
+}
+
+#[test]
+fn node_that_never_cleans_up_does_not_stop_the_schedule() {
+    let mut cluster = Cluster::new(1);
+    for hour in 0..=limits::JOBS_MAX as u64 {
+        let id = cluster.back_up_at(MIDNIGHT + hour * HOUR);
+        assert!(cluster.job(id).is_cleanup_pending());
+    }
+}
+
+#[test]
+fn schedule_waits_for_an_open_restore() {
+    let mut cluster = Cluster::new(1);
+    let config = cluster.apply(0, Kind::Restore(RestoreAction { restore: 7, ..Default::default() })).token;
+    assert_eq!((cluster.run_at(MIDNIGHT), cluster.backups().failures), (None, 0));
+    cluster.apply(0, Kind::Restore(RestoreAction { restore: 7, step: 1, config, ..Default::default() }));
+    cluster.back_up_at(MIDNIGHT);
+}
+
+#[test]
+fn invalid_schedules_are_refused() {
+    let mut cluster = Cluster::new(1);
+    let valid = || hourly("s3://b/p", 1);
+    let with = |options| BackupSchedule { options: Some(options), ..valid() };
+    let keep_files = JobOptions { keep_files: true, ..JobOptions::default() };
+    for (schedule, expected) in [
+        (hourly("s3://b/p", 0), "keep: 0"),
+        (hourly("s3://key:secret@b/p", 1), "target.url"),
+        (hourly("https://store", 1), "migration store"),
+        (BackupSchedule { interval_ms: 999, ..valid() }, "interval_ms"),
+        (BackupSchedule { interval_ms: u64::MAX, ..valid() }, "interval_ms"),
+        (BackupSchedule { offset_ms: HOUR, ..valid() }, "offset_ms"),
+        (with(JobOptions { keep_objects: true, ..JobOptions::default() }), "keep_objects"),
+        (with(JobOptions { freeze_until: FreezeUntil::Done.into(), ..keep_files }), "freeze_until done"),
+    ] {
+        let response = cluster.try_apply(0, Kind::SetSchedule(SetSchedule { schedule: Some(schedule) }));
+        assert_eq!(response.code(), Code::Invalid, "{expected}");
+        assert!(response.message.contains(expected) && !response.message.contains("secret"), "{response:?}");
+    }
+}

@@ -1,0 +1,52 @@
+//! The fingerprint of an operation, by which a session tells a retry from another operation under the same
+//! write id.
+//!
+//! Fingerprints are stored in session rows and therefore in dumps, so the fingerprint of an existing
+//! operation must never change. Hash a new field only if it is set.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::api::op::{Append, Batch, CompareAndSet, Delete, Expected, Get, Kind, Put};
+
+/// Returns the fingerprint of `op`. Two different operations have the same one with probability 2^-32.
+pub(crate) fn fingerprint(op: &Kind) -> u32 {
+    Hash(0).op(op).0 as u32
+}
+
+/// A chain of XXH3 hashes, each of which is the seed of the next.
+struct Hash(u64);
+
+impl Hash {
+    fn bytes(self, bytes: &[u8]) -> Self {
+        Self(xxh3_64_with_seed(bytes, self.0))
+    }
+
+    fn number(self, number: u64) -> Self {
+        self.bytes(&number.to_le_bytes())
+    }
+
+    // The patterns name every field, so that a new field does not compile until it is hashed.
+    fn op(self, op: &Kind) -> Self {
+        match op {
+            Kind::Get(Get { key }) => self.number(1).bytes(key),
+            Kind::Put(Put { key, value, ttl_ms }) => self.number(2).bytes(key).bytes(value).number(*ttl_ms),
+            Kind::Append(Append { key, suffix }) => self.number(3).bytes(key).bytes(suffix),
+            Kind::Delete(Delete { key }) => self.number(4).bytes(key),
+            Kind::CompareAndSet(CompareAndSet { key, expected, new, ttl_ms }) => {
+                let hash = self.number(5).bytes(key).number(*ttl_ms);
+                let hash = match expected {
+                    None => hash.number(0),
+                    Some(Expected::Value(value)) => hash.number(1).bytes(value),
+                    Some(Expected::Version(version)) => hash.number(2).number(*version),
+                };
+                match new {
+                    None => hash.number(0),
+                    Some(value) => hash.number(1).bytes(value),
+                }
+            }
+            Kind::Batch(Batch { ops }) => {
+                ops.iter().filter_map(|op| op.kind.as_ref()).fold(self.number(6), Self::op)
+            }
+        }
+    }
+}

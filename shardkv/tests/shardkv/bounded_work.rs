@@ -1,0 +1,186 @@
+//! The work of a command, a log entry and a page of a scan is bounded by the stored data that it touches, not
+//! by the size of the request.
+
+use flotilla_shardkv::api::command::{Kind, Tick, Write};
+use flotilla_shardkv::api::op::{Kind as OpKind, Op};
+use flotilla_shardkv::api::{Code, Command, Query, QueryResult, Reply, ShardStatus, WriteId};
+use flotilla_shardkv::{Action, Options, ShardKv};
+use flotilla_shardkv_testkit::cluster::{append, batch, cas, delete, get, put};
+use flotilla_types::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_types::{
+    Bytes, ConfigNum, Engine, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, Txn, shard_of_key,
+};
+
+const NOW_MS: u64 = 1_000_000;
+const MIB: usize = 1024 * 1024;
+
+/// A group that serves every shard.
+struct Group {
+    kv: ShardKv,
+    engine: MemEngine,
+}
+
+impl Group {
+    fn new(shards: u32) -> Self {
+        let engine = MemEngine::default();
+        let kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), shards), &engine.view());
+        let mut group = Self { kv: kv.expect("an empty engine opens"), engine };
+        group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1; shards as usize] }));
+        group
+    }
+
+    /// Returns a group with one shard whose keys `[0]`, `[1]` and so on have values of 1 MiB.
+    fn with_large_values(count: u8, ttl_ms: u64) -> Self {
+        let mut group = Self::new(1);
+        for key in 0..count {
+            let reply = group.apply(write(key.into(), put(&[key], &vec![7; MIB], ttl_ms)));
+            assert_eq!(reply.code(), Code::Ok);
+        }
+        group
+    }
+
+    /// Applies log entries as one apply batch.
+    fn apply_entries(&mut self, entries: Vec<Vec<Kind>>) -> Vec<Reply> {
+        let view = self.engine.view();
+        let (mut txn, mut replies) = (Txn::new(&view), Vec::new());
+        for entry in entries {
+            txn.begin_entry();
+            for kind in entry {
+                let response = self.kv.apply(&mut txn, Command { kind: Some(kind) });
+                replies.extend(response.expect("MemEngine is infallible").reply);
+            }
+        }
+        self.kv.finish_batch(&mut txn);
+        self.engine.write(txn.into_batch()).expect("MemEngine is infallible");
+        replies
+    }
+
+    fn apply(&mut self, kind: Kind) -> Reply {
+        self.apply_entries(vec![vec![kind]]).remove(0)
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        self.kv.query(&self.engine.view(), query).expect("MemEngine is infallible")
+    }
+
+    fn status(&self) -> ShardStatus {
+        let QueryResult::Status(mut status) = self.query(Query::Status) else { panic!("not a status") };
+        status.shards.remove(0)
+    }
+
+    fn value(&self, key: &'static [u8]) -> Bytes {
+        let result = self.query(Query::Get { shard: ShardId(0), key: key.into(), now_ms: 0 });
+        let QueryResult::Reply(reply) = result else { panic!("not a reply") };
+        reply.value.expect("the key exists")
+    }
+}
+
+fn write(client: u64, op: OpKind) -> Kind {
+    write_at(0, client, NOW_MS, op)
+}
+
+fn write_at(shard: u32, client: u64, now_ms: u64, op: OpKind) -> Kind {
+    let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms });
+    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms })
+}
+
+#[test]
+fn appends_of_a_batch_extend_one_copy_and_leave_earlier_reads_intact() {
+    let mut group = Group::new(1);
+    let len = VALUE_BYTES_MAX - BATCH_OPS_MAX;
+    group.apply(write(1, put(b"large", &vec![7; len], 0)));
+    let before = group.value(b"large");
+    let suffix: Vec<u8> = (0..BATCH_OPS_MAX).map(|index| index as u8).collect();
+    let appends = suffix.iter().map(|byte| append(b"large", &[*byte])).collect();
+    assert_eq!(group.apply(write(2, batch(appends))).code(), Code::Ok);
+    assert!(before.len() == len && group.value(b"large") == [&before[..], &suffix].concat());
+
+    let ops = vec![append(b"k", b"a"), get(b"k"), append(b"k", b"b"), append(b"k", b"c"), get(b"k")];
+    let replies = group.apply(write(3, batch(ops))).batch;
+    assert_eq!(replies.into_iter().filter_map(|reply| reply.value).collect::<Vec<_>>(), ["a", "abc"]);
+}
+
+#[test]
+fn batch_that_touches_too_much_stored_data_is_refused_and_changes_nothing() {
+    let mut group = Group::with_large_values(33, 0);
+    let digest = group.query(Query::Digest);
+    let expects_version = |key: &[u8]| {
+        let version = flotilla_shardkv::api::op::Expected::Version(u64::from(key[0]) + 1);
+        cas(key, Some(version), Some(b"x"))
+    };
+    let ops: [fn(&[u8]) -> OpKind; 4] =
+        [|key| append(key, b"x"), |key| put(key, b"x", 0), delete, expects_version];
+    for op in ops {
+        let reply = group.apply(write(100, batch((0..33).map(|key| op(&[key])).collect())));
+        assert!(reply.code() == Code::TooLarge && reply.message.contains("33554432 bytes"), "{reply:?}");
+        assert_eq!(group.query(Query::Digest), digest);
+    }
+    let at_limit = group.apply(write(100, batch((0..32).map(|key| delete(&[key])).collect())));
+    assert_eq!((at_limit.code(), group.status().keys), (Code::Ok, 1));
+}
+
+#[test]
+fn entry_budget_refuses_the_same_writes_however_entries_are_batched() {
+    let entry = || (100..140).map(|client| write(client, append(&[0], b""))).collect::<Vec<_>>();
+    let (mut together, mut apart) = (Group::with_large_values(1, 0), Group::with_large_values(1, 0));
+    let replies = together.apply_entries(vec![entry(), entry()]);
+    assert_eq!(replies, [apart.apply_entries(vec![entry()]), apart.apply_entries(vec![entry()])].concat());
+    assert_eq!(together.query(Query::Digest), apart.query(Query::Digest));
+
+    let codes: Vec<Code> = replies.iter().map(Reply::code).collect();
+    assert_eq!(codes, [vec![Code::Ok; 32], vec![Code::Overloaded; 8], vec![Code::Ok; 40]].concat());
+    assert_eq!(together.status().version, 1 + 40, "with the retries, each write is applied once");
+}
+
+#[test]
+fn expire_command_removes_few_large_values_at_a_time() {
+    let mut group = Group::with_large_values(3, 10);
+    let keys_left = [(); 4].map(|()| {
+        group.apply(Kind::Expire(Tick { shard: 0, now_ms: NOW_MS + 10 }));
+        group.status().keys
+    });
+    assert_eq!(keys_left, [2, 1, 0, 0]);
+}
+
+#[test]
+fn page_ends_after_reading_large_values_that_it_does_not_return() {
+    let mut group = Group::with_large_values(20, 10);
+    let page = |group: &Group, keys_only| {
+        let (start, end) = (Bytes::new(), Bytes::new());
+        let (shard, rows_max, now_ms, include_sealed) = (ShardId(0), 0, 0, false);
+        let query = Query::Scan { shard, start, end, rows_max, keys_only, now_ms, include_sealed };
+        let QueryResult::Page(page) = group.query(query) else { panic!("not a page") };
+        (page.rows.len(), page.next)
+    };
+    assert_eq!(page(&group, true), (8, Some(vec![8].into())));
+    group.apply(Kind::Tick(Tick { shard: 0, now_ms: NOW_MS + 10 }));
+    assert_eq!(page(&group, false), (0, Some(vec![8].into())), "the keys have expired");
+}
+
+#[test]
+fn log_entry_evicts_one_batch_of_expired_sessions() {
+    let mut group = Group::new(1);
+    let entry = |clients: std::ops::Range<u64>, now_ms| {
+        clients.map(|client| write_at(0, client, now_ms, put(b"k", b"v", 0))).collect::<Vec<_>>()
+    };
+    group.apply_entries(vec![entry(0..1000, NOW_MS)]);
+    let later_ms = NOW_MS + 2 * 3_600_000;
+    group.apply_entries(vec![entry(1000..1100, later_ms)]);
+    assert_eq!(group.status().sessions, 1000 + 100 - 64);
+    group.apply_entries((1100..1120).map(|client| entry(client..client + 1, later_ms)).collect());
+    assert_eq!(group.status().sessions, 120, "later entries evict the rest");
+}
+
+#[test]
+fn leader_attends_to_the_shards_that_expire_first() {
+    let (shards, mut group) = (200, Group::new(200));
+    for shard in 0..shards {
+        let mut keys = (0u32..).map(|number| number.to_string());
+        let key = keys.find(|key| shard_of_key(key.as_bytes(), shards).get() == shard).expect("a key");
+        group.apply(write_at(shard, 1, NOW_MS, put(key.as_bytes(), b"v", u64::from(1000 - shard))));
+    }
+    let expiring = |action| if let Action::Expire { shard } = action { Some(shard.get()) } else { None };
+    let mut listed: Vec<u32> = group.kv.actions().into_iter().filter_map(expiring).collect();
+    listed.sort_unstable();
+    assert_eq!(listed, (shards - 64..shards).collect::<Vec<_>>());
+}

@@ -1,0 +1,87 @@
+//! Backup and restore with a directory as the target. These tests need no S3 server.
+
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use flotilla_e2e::cluster::{Cluster, binary, eventually};
+use flotilla_e2e::rows::{assert_scan, make_rows, put_all};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_to_directory_survives_a_restart_and_restores() {
+    let cluster = Cluster::builder().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
+    let rows = make_rows("row", 200, 500);
+    put_all(&client, &rows).await;
+    let in_data_dir = cluster.node(2).data_dir().join("backup");
+    cluster.flotilla(&["backup", &in_data_dir.display().to_string()]).await.expect(1, &["data directory"]);
+    assert!(!in_data_dir.exists());
+    cluster.flotilla(&["backup", "/etc/flotilla-backup"]).await.expect(1, &["--backup-dirs"]);
+
+    // A cancelled backup leaves only what was there before.
+    let kept = tempfile::tempdir().expect("a temporary directory");
+    let path = kept.path().display().to_string();
+    fs::write(kept.path().join("notes.txt"), "precious").expect("written");
+    let slow = ["backup", &path, "--codec", "none", "--upload-bytes-per-second"];
+    let wait_for_upload = async || {
+        eventually("the upload has started", Duration::from_secs(60), async || {
+            let status = cluster.flotilla(&["--json", "migration", "status"]).await.expect(0, &[]).json();
+            let is_past_dump = status["state"] == "upload" || status["state"] == "done";
+            is_past_dump.then_some(()).ok_or(status.to_string())
+        })
+        .await
+    };
+    cluster.flotilla(&[&slow[..], &["100"]].concat()).await.expect(0, &[]);
+    wait_for_upload().await;
+    cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    cluster.flotilla(&["migration", "watch"]).await.expect(1, &["cancelled"]);
+    cluster.flotilla(&["migration", "gc", &path]).await.expect(0, &["no orphans"]);
+
+    cluster.flotilla(&[&slow[..], &["20000"]].concat()).await.expect(0, &[]);
+    wait_for_upload().await;
+    cluster.kill9(&[1, 2, 3]);
+    cluster.restart(&[1, 2, 3]);
+    cluster.flotilla(&["migration", "watch"]).await.expect(0, &[]);
+    binary::run(&["migration", "verify", "--deep", &path]).await.expect(0, &["200 keys", "backup is valid"]);
+    cluster.flotilla(&["migration", "gc", &path]).await.expect(0, &["no orphans"]);
+    cluster.flotilla(&["backup", &path]).await.expect(1, &["already exists"]);
+    assert_eq!(fs::read(kept.path().join("notes.txt")).expect("exists"), b"precious");
+    cluster.finish().await;
+
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1])]).await;
+    cluster.flotilla(&["restore", &cluster.backup_url("none")]).await.expect(1, &["no complete backup"]);
+    cluster.flotilla(&["restore", &format!("file://{path}")]).await.expect(0, &["restored 200 keys"]);
+    assert_scan(&client, "", &rows).await;
+    cluster.finish().await;
+}
+
+/// `/proc/self/cwd` is one path that leads to a different directory in each process, as a path on local disks
+/// does on different machines.
+#[tokio::test(flavor = "multi_thread")]
+async fn preflight_refuses_directory_that_the_nodes_do_not_share() {
+    let cluster = Cluster::builder().nodes(2).controllers(1).start().await;
+    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let mut processes = Vec::new();
+    for node in [1, 2] {
+        let pid = cluster.node(node).pid().expect("the node runs").as_raw_nonzero();
+        let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("the process exists");
+        cluster.kill9(&[node]);
+        let cwd = cluster.dir().join(format!("disk-{node}"));
+        fs::create_dir(&cwd).expect("created");
+        let mut command =
+            tokio::process::Command::from(binary::command_with_pdeathsig(&binary::flotilla_path()));
+        command.args(command_line.split_terminator('\0').skip(1)).current_dir(cwd).stderr(Stdio::null());
+        processes.push(command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the node starts"));
+    }
+    eventually("a shared directory passes on both nodes", Duration::from_secs(60), async || {
+        let checked = cluster.flotilla(&["migration", "preflight", &cluster.backup_url("shared")]).await;
+        let passed = checked.exit_code == 0 && !checked.stdout.contains("did not respond");
+        passed.then_some(()).ok_or(format!("{checked:?}"))
+    })
+    .await;
+    cluster.flotilla(&["backup", "/proc/self/cwd/b"]).await.expect(1, &["node 2", "not the same directory"]);
+    assert_eq!(fs::read_dir(cluster.dir().join("disk-1/b")).expect("exists").count(), 0);
+}

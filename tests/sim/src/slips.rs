@@ -1,0 +1,261 @@
+//! An operator's slips (`--slips`): duplicate node ids, a duplicate address, a replaced node that returns,
+//! and a second bootstrap.
+//!
+//! Each slip starts a *stray* node, which the world's operator and monitor do not know. The slips replace the
+//! nemesis, because a node that it keeps down for long enough may rightly be replaced. Clients keep running,
+//! so the history checkers see any damage.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_checker::history::Fault;
+use flotilla_client::{Client, GroupState, Registry};
+use flotilla_env::{Environment, Rng};
+use flotilla_node::{Node, NodeOptions, error_chain};
+use flotilla_raft_store::{Disk, LogWriterMode};
+use flotilla_types::{GroupId, NodeId};
+use futures::FutureExt as _;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::disk::SimDisk;
+use crate::net::{HostId, HostNetwork, address};
+use crate::observe;
+use crate::run::RunError;
+use crate::world::World;
+
+/// The host of a stray that has an address of its own.
+const STRAY_HOST: HostId = 200;
+/// A host on which nothing listens.
+const UNUSED_HOST: HostId = 201;
+/// The first client number whose clock and RNG the strays use.
+const FIRST_STRAY_CLIENT: u64 = 700;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Stray {
+    world: Arc<World>,
+    host: HostId,
+    alive: CancellationToken,
+    node: Result<Node, String>,
+}
+
+impl Stray {
+    async fn start(world: &Arc<World>, host: HostId, options: NodeOptions, disk: Arc<dyn Disk>) -> Self {
+        let alive = CancellationToken::new();
+        let network = Arc::new(HostNetwork::new(world.net.clone(), host, alive.clone()));
+        let env = Environment { network, ..world.client_env(FIRST_STRAY_CLIENT + host) };
+        let listen = address(host).parse().expect("a node's address is a valid socket address");
+        let node = Node::start_on(NodeOptions { listen, ..options }, env, disk, LogWriterMode::Task).await;
+        Self { world: world.clone(), host, alive, node: node.map_err(|error| error_chain(&error)) }
+    }
+
+    async fn stop(self) {
+        if let Ok(node) = self.node {
+            node.stop().await;
+        }
+        self.world.net.fence(self.host, true);
+        self.alive.cancel();
+    }
+
+    /// Checks that the node exits by itself, with a message that contains `cause`.
+    async fn expect_exit(self, cause: &str) -> Result<(), String> {
+        let message = match &self.node {
+            Ok(node) => match timeout(WAIT_TIMEOUT, node.stopped()).await {
+                Ok(result) => result.err().map(|error| error_chain(&error)).unwrap_or_default(),
+                Err(_) => "it is still running".to_owned(),
+            },
+            Err(message) => message.clone(),
+        };
+        self.world.count("strays_refused", 1);
+        self.stop().await;
+        let failure = || format!("a stray node should have exited with {cause:?}, but: {message}");
+        message.contains(cause).then_some(()).ok_or_else(failure)
+    }
+}
+
+/// Returns the error that ends a run after a slip had an effect.
+pub fn violation(message: String) -> RunError {
+    RunError::new("slips", message)
+}
+
+fn empty_disk(rng: &Rng) -> Arc<dyn Disk> {
+    SimDisk::new(rng.fork("disk", rng.next_u64())).open()
+}
+
+async fn wait_for_registry(
+    client: &Client,
+    description: &str,
+    condition: impl Fn(&Registry) -> bool,
+) -> Result<Registry, String> {
+    let poll = async {
+        loop {
+            match client.admin().registry().await {
+                Ok(registry) if condition(&registry) => return registry,
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    timeout(WAIT_TIMEOUT, poll).await.map_err(|_| format!("timed out waiting until {description}"))
+}
+
+/// Returns the directories of the replicas on a host's disk.
+fn replica_dirs(world: &World, id: HostId) -> BTreeSet<String> {
+    let paths = world.host(id).disk.paths();
+    let dirs = paths.iter().filter_map(|path| path.split_once("/data/")?.1.split('/').next());
+    dirs.map(str::to_owned).collect()
+}
+
+/// Makes the slips that must not affect the running cluster.
+///
+/// # Errors
+/// Describes the first slip that was not refused as it should be.
+pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
+    let (rng, at_ns) = (world.rng.fork("slips", 0), world.stopwatch.now_ns());
+    duplicate_identities(world, client, &rng).await.map_err(violation)?;
+    return_after_replacement(world, client, &rng).await.map_err(violation)?;
+    world.record_fault(Fault {
+        at_ns,
+        until_ns: Some(world.stopwatch.now_ns()),
+        kind: "slips".to_owned(),
+        nodes: world.host_ids(),
+        detail: "duplicate ids, a duplicate address and a replaced disk".to_owned(),
+        evidence: "every stray node exited".to_owned(),
+    });
+    Ok(())
+}
+
+async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) -> Result<(), String> {
+    let before = wait_for_registry(client, "the controller answers", |_| true).await?;
+    let leader = || observe::find_leader(&observe::poll_nodes(world, false), 0).map(|(node, _)| node);
+    let other_than_leader = || {
+        let others: Vec<HostId> = world.host_ids().into_iter().filter(|id| Some(*id) != leader()).collect();
+        rng.one_of(&others)
+    };
+
+    // The registration reaches a new leader, which has heard from no node yet.
+    let victim = other_than_leader();
+    if let Some(leader) = leader() {
+        world.crash(leader, true);
+        world.start(leader);
+    }
+    let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;
+    stray.expect_exit("is already running").await?;
+
+    // The node's heartbeats arrive, but nobody can reach it.
+    let victim = other_than_leader();
+    world.net.swap_names(Some((victim, UNUSED_HOST)));
+    let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;
+    let refused = stray.expect_exit("is already running").await;
+    world.net.swap_names(None);
+    refused?;
+
+    let victim = rng.one_of(&world.host_ids());
+    let advertise = Some(address(victim));
+    let options = NodeOptions { node: NodeId(STRAY_HOST), advertise, ..world.node_options(victim) };
+    Stray::start(world, STRAY_HOST, options, empty_disk(rng))
+        .await
+        .expect_exit("correct --advertise")
+        .await?;
+
+    let after = wait_for_registry(client, "the controller answers", |_| true).await?;
+    let disks = |registry: &Registry| registry.nodes.iter().map(|it| (it.node, it.disk)).collect::<Vec<_>>();
+    let changed =
+        || format!("a stray node changed the registry from {:?} to {:?}", before.nodes, after.nodes);
+    (disks(&before) == disks(&after)).then_some(()).ok_or_else(changed)
+}
+
+/// Replaces a dead node by one on another host, and then starts it on its old disk.
+async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng) -> Result<(), String> {
+    let id = world.plan.disk_loss_host;
+    let disk_of = |registry: &Registry| registry.node(id).map(|record| record.disk);
+    // A group that is torn down during a replica change never finishes it.
+    let has_no_changes = |registry: &Registry| {
+        registry.groups.iter().all(|group| group.change.is_none() || group.state() == GroupState::TornDown)
+    };
+    let old_disk = disk_of(&wait_for_registry(client, "no replica is changing", has_no_changes).await?);
+    world.crash(id, true);
+    let successor = Stray::start(world, STRAY_HOST, world.node_options(id), empty_disk(rng)).await;
+    let is_replaced = |registry: &Registry| disk_of(registry) != old_disk && has_no_changes(registry);
+    wait_for_registry(client, "the dead node is replaced", is_replaced).await?;
+
+    let replicas = replica_dirs(world, id);
+    let returned = Stray::start(world, id, world.node_options(id), world.host(id).disk.open()).await;
+    returned.expect_exit("was replaced").await?;
+    if !replicas.is_subset(&replica_dirs(world, id)) {
+        return Err(format!("the replaced node deleted some of its replicas {replicas:?}"));
+    }
+    world.count("replicas_kept_by_strays", replicas.len() as u64);
+
+    successor.stop().await;
+    world.host(id).disk.crash(false);
+    world.wipe_disk(id);
+    world.start(id);
+    let is_back = |registry: &Registry| registry.node(id).is_some_and(|record| record.address == address(id));
+    wait_for_registry(client, "the node is back on its own host", is_back).await.map(drop)
+}
+
+/// Ends the cluster, creates another with the same id on new disks in all controller nodes but one, and
+/// starts that one again.
+///
+/// # Errors
+/// Describes how the two bootstraps mixed, or that the old node lost data.
+pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), String> {
+    let (rng, old) = (world.rng.fork("second bootstrap", 0), world.plan.controllers);
+    // The admins may have moved the controller to nodes that are not wiped.
+    let registry = wait_for_registry(client, "the controller answers", |_| true).await?;
+    let controllers = registry.group(0).map_or(&[][..], |group| &group.replicas);
+    let keeps_quorum =
+        2 * controllers.iter().filter(|replica| replica.node >= old).count() > controllers.len();
+    for id in world.host_ids() {
+        world.crash(id, true);
+    }
+    let start_wiped = async |listed: u64| {
+        let mut strays = Vec::new();
+        for id in 1..old {
+            let mut options = world.node_options(id);
+            options.controllers.retain(|(node, _)| node.get() <= listed);
+            strays.push(Stray::start(world, id, options, empty_disk(&rng)).await);
+        }
+        sleep(POLL_INTERVAL).await;
+        let created = strays[0].node.as_ref()?.init(world.shards()).await;
+        Ok::<_, String>((strays, created))
+    };
+    let (strays, created) = start_wiped(old).await?;
+    if created.is_ok() {
+        return Err("init succeeded while a listed controller node was down".to_owned());
+    }
+    futures::future::join_all(strays.into_iter().map(Stray::stop)).await;
+    let (strays, created) = start_wiped(old - 1).await?;
+    created.map_err(|status| format!("init with the shorter list failed: {status}"))?;
+
+    // The old node returns while the new cluster is still electing its first leader, or later.
+    sleep(rng.millis(0, rng.one_of(&[10, 3_000]))).await;
+    let replicas = replica_dirs(world, old);
+    let returned = Stray::start(world, old, world.node_options(old), world.host(old).disk.open()).await;
+    if keeps_quorum {
+        if let Ok(result) = timeout(Duration::from_secs(20), returned.node.as_ref()?.stopped()).await {
+            return Err(format!("the old node exited although its own cluster can continue: {result:?}"));
+        }
+        returned.stop().await;
+    } else {
+        returned.expect_exit("another flotilla init").await?;
+    }
+    if !replicas.is_subset(&replica_dirs(world, old)) {
+        return Err(format!("the old node deleted some of its replicas {replicas:?}"));
+    }
+    sleep(Duration::from_secs(10)).await;
+    let mut digests = BTreeSet::new();
+    for stray in &strays {
+        let node = stray.node.as_ref()?;
+        if node.stopped().now_or_never().is_some() || node.status().config != 0 {
+            return Err(format!("the old node affected new node {}", stray.host));
+        }
+        digests.insert(node.digest(GroupId::CONTROLLER));
+    }
+    futures::future::join_all(strays.into_iter().map(Stray::stop)).await;
+    world.count("second_bootstraps", 1);
+    let differ = || format!("the new controller's replicas differ: {digests:?}");
+    (digests.len() == 1 && !digests.contains(&None)).then_some(()).ok_or_else(differ)
+}

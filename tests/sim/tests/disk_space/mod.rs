@@ -1,0 +1,151 @@
+//! Scripted runs in which another process fills a node's disk. A simulated disk has a reserve of 64 KiB and
+//! watermarks of 128 and 192 KiB.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Batch, Client, Code, ErrorKind, Expected, GroupId, ShardId};
+use flotilla_node::NodeSettings;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use flotilla_sim::{observe, run};
+use tokio::time::sleep;
+
+const KIB: u64 = 1024;
+/// Simulated time in which every node notices a change.
+const SETTLE: Duration = Duration::from_secs(10);
+
+/// Runs `script` on four nodes with one shard. Group 1 on nodes 1 to 3 owns it, and node 4 is empty.
+fn simulate(settings: NodeSettings, script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
+    let plan =
+        SimPlan { nodes: 4, controllers: 3, shards: 1, groups: vec![(1, vec![1, 2, 3])], settings, ..plan };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let world =
+            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+        client.put("kept", "value").await.expect("a write");
+        script(world, client).await;
+    }));
+}
+
+async fn fill(world: &World, node: u64, free_bytes: u64) {
+    world.host(node).disk.fill(free_bytes);
+    sleep(SETTLE).await;
+}
+
+fn follower(world: &World) -> u64 {
+    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 1).expect("a leader");
+    leader % 3 + 1
+}
+
+#[test]
+fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
+    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
+    simulate(settings, async |world, client| {
+        let node = follower(&world);
+        fill(&world, node, 170 * KIB).await;
+        client.put("doomed", "value").await.expect("a write between the watermarks");
+
+        fill(&world, node, 100 * KIB).await;
+        let errors = [
+            client.put("new", "value").await.map(drop),
+            client.append("kept", "more").await.map(drop),
+            client.compare_and_set("new", Expected::Absent, Some("value".into())).await.map(drop),
+            client.batch(Batch::new().delete("kept").put("new", "value")).await.map(drop),
+        ];
+        for error in errors.map(|result| result.expect_err("a write that adds data")) {
+            assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
+            assert!(
+                error.is_retryable() && error.to_string().contains(&format!("disk of node {node}")),
+                "{error}"
+            );
+        }
+        assert_eq!(client.get("kept").await.expect("a read").expect("the key").value, "value");
+        assert!(client.delete("doomed").await.expect("a delete").is_some());
+        client.batch(Batch::new().get("kept").delete("doomed")).await.expect("a batch that adds nothing");
+        assert_ne!(observe::find_leader(&observe::poll_nodes(&world, false), 1).expect("a leader").0, node);
+
+        fill(&world, node, 170 * KIB).await;
+        client.put("new", "value").await.expect_err("the disk is still below the high watermark");
+        fill(&world, node, 250 * KIB).await;
+        client.put("new", "value").await.expect("writes resume");
+
+        fill(&world, node, 100 * KIB).await;
+        world.crash(node, true);
+        sleep(SETTLE).await;
+        client.put("new", "value").await.expect("a node that is down holds nothing up");
+    });
+}
+
+#[test]
+fn reserve_lets_nodes_restart_on_disks_filled_to_the_last_byte() {
+    for (disk_reserve_bytes, restarts) in [(0, true), (1, false)] {
+        simulate(NodeSettings { disk_reserve_bytes, ..NodeSettings::default() }, async |world, client| {
+            for node in 1..=3 {
+                world.crash(node, true);
+                world.host(node).disk.fill(0);
+                world.start(node);
+            }
+            sleep(SETTLE).await;
+            assert_eq!(client.delete("kept").await.is_ok_and(|deleted| deleted.is_some()), restarts);
+        });
+    }
+}
+
+#[test]
+fn snapshot_that_does_not_fit_waits_for_space_without_holding_up_writes() {
+    simulate(NodeSettings { snapshot_log_entries: 10, ..NodeSettings::default() }, async |world, client| {
+        for key in 0..40 {
+            client.put(format!("key-{key}"), vec![7; 10_000]).await.expect("a write");
+        }
+        let is_changing = async || {
+            let registry = client.admin().registry().await.expect("the registry");
+            registry.group(1).expect("group 1").change.is_some()
+        };
+        fill(&world, 4, 450 * KIB).await;
+        client.admin().change_replicas(GroupId(1), 4, 0).await.expect("a replica on node 4");
+        sleep(SETTLE).await;
+        let disk = world.host(4).with_node(|node| node.status().disk_status).flatten().expect("a status");
+        assert!(disk.state == "ok" && disk.refused_snapshot_bytes > 300 * KIB, "{disk:?}");
+        assert!(is_changing().await);
+        client.put("new", "value").await.expect("a write");
+
+        world.heal_disk(4);
+        sleep(SETTLE).await;
+        assert!(!is_changing().await);
+    });
+}
+
+#[test]
+fn disk_that_is_low_on_space_takes_no_shard_and_no_replica() {
+    simulate(NodeSettings::default(), async |world, client| {
+        let serving_group = async || client.put("kept", "value").await.expect("a write").gid;
+        fill(&world, 4, 170 * KIB).await;
+        let refusal = client.admin().change_replicas(GroupId(1), 4, 0).await;
+        let refusal = refusal.expect_err("a replica on node 4").to_string();
+        assert!(refusal.contains("disk of node 4 is low on space"), "{refusal}");
+
+        let group = flotilla_proto::ctrl_v1::NewGroup { gid: 2, nodes: vec![4] };
+        client.admin().join(vec![group]).await.expect("a second group");
+        client.admin().move_shard(ShardId(0), GroupId(2)).await.expect("a move");
+        sleep(SETTLE).await;
+        assert_eq!(serving_group().await, 1);
+        client.admin().cancel_move(ShardId(0)).await.expect("a rollback");
+        sleep(SETTLE).await;
+        let (config, registry) = (client.admin().query(None).await, client.admin().registry().await);
+        let settled = registry.expect("the registry").group(2).expect("group 2").settled;
+        assert_eq!(settled, config.expect("the config").latest, "the rollback needs no space");
+
+        client.admin().move_shard(ShardId(0), GroupId(2)).await.expect("a move");
+        world.heal_disk(4);
+        sleep(SETTLE).await;
+        assert_eq!(serving_group().await, 2);
+    });
+}
