@@ -162,7 +162,7 @@ impl Scan {
         Ok(page.map(|page| page.into_iter().map(|row| (row.key, row.found)).collect()))
     }
 
-    /// Returns the shards, in ascending order, that a stale scan has given up so far. Some or all of their
+    /// Returns the shards, in ascending order, that a stale scan has skipped so far. Some or all of their
     /// keys are missing from the scan. A linearizable scan never skips a shard.
     pub fn missing_shards(&self) -> &[ShardId] {
         &self.missing_shards

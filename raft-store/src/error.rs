@@ -106,7 +106,7 @@ pub enum StoreError {
         "replica {0} was removed from this disk and cannot be recreated: add a member with a new id instead"
     )]
     Destroyed(ReplicaId),
-    /// The disk has no room for the files that a compaction writes before it deletes the old ones.
+    /// The disk has no space for the files that a compaction writes before it deletes the old ones.
     #[error(
         "the compaction of replica {replica} needs {} MiB of free disk space for a moment: delete more keys \
          or free some space",

@@ -201,13 +201,13 @@ impl DiskSpace {
     }
 
     /// Returns whether `bytes` could be written at the last measurement, without the reserve.
-    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+    pub(crate) fn can_write(&self, bytes: u64) -> bool {
         self.report().is_none_or(|report| report.free_bytes >= bytes)
     }
 
     /// Returns whether `bytes` can be written now, after releasing the reserve if that makes the difference.
     /// For work that frees more space than it takes.
-    pub(crate) fn make_room(&self, bytes: u64) -> bool {
+    pub(crate) fn can_write_with_reserve(&self, bytes: u64) -> bool {
         let Some(report) = self.refresh() else { return true };
         if report.free_bytes >= bytes {
             return true;

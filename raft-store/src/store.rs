@@ -340,8 +340,10 @@ impl Store {
             // Wait for the purges in the queue.
             self.writer.write(Vec::new()).await.map_err(failed)?;
         }
-        let has_room = |bytes| if force { self.space.make_room(bytes) } else { self.space.has_room(bytes) };
-        blocking(|| self.log.compact(force, &has_room)).map_err(failed)
+        let can_write = |bytes| {
+            if force { self.space.can_write_with_reserve(bytes) } else { self.space.can_write(bytes) }
+        };
+        blocking(|| self.log.compact(force, &can_write)).map_err(failed)
     }
 
     /// Returns a function that identifies the log write in progress, if any. While it returns the same

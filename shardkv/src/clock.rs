@@ -163,7 +163,7 @@ fn add_ranges(ranges: &mut Vec<TimeRange>, more: impl IntoIterator<Item = TimeRa
     });
     while ranges.len() > RANGES_MAX {
         // If a gap is a jump of the clocks, the true time leaves it when the wrong clocks have advanced by
-        // its length. Give up the gap for which that happens first.
+        // its length. Drop the gap for which that happens first.
         let useful_until_ms = |index: &usize| {
             let (start_ms, end_ms) = (ranges[index - 1].last_ms, ranges[*index].first_ms);
             end_ms.saturating_add(end_ms - start_ms)

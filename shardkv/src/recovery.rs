@@ -33,7 +33,7 @@ use crate::state_machine::{ShardKv, ok_reply};
 
 /// The retry delay suggested to clients whose shard is being recovered.
 const RECOVERY_RETRY_MS: u64 = 200;
-/// The limit of a version floor. It leaves the write counters room to grow without overflow.
+/// The limit of a version floor. It keeps the write counters far from overflow.
 const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
 impl ShardKv {

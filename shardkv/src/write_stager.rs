@@ -25,8 +25,8 @@ pub(crate) struct WriteStager<'s, 'w, 't> {
 #[derive(Default)]
 struct StagedKeys {
     single: Option<(Bytes, StagedKey)>,
-    /// All keys, once there are two or more. Values are boxed because a B-tree node always allocates room for
-    /// eleven of them.
+    /// All keys, once there are two or more. Values are boxed because a B-tree node always allocates space
+    /// for eleven of them.
     multiple: BTreeMap<Bytes, Box<StagedKey>>,
 }
 

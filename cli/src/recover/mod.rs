@@ -229,7 +229,7 @@ fn confirm(plan: &Plan) -> Result<()> {
     if answer.trim() == "recover" { Ok(()) } else { Err(exit::failure("not confirmed; nothing has changed")) }
 }
 
-/// Waits until the latest recovery has reached `phase`. Gives up after `--timeout` without any progress.
+/// Waits until the latest recovery has reached `phase`. Fails after `--timeout` without any progress.
 async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase) -> Result<Recovery> {
     let progress = Progress::spinner();
     let (mut last_state, mut deadline) = (None, Instant::now());

@@ -31,7 +31,7 @@ pub fn problems(view: &ClusterView) -> Vec<String> {
         }
         if disk.refused_snapshot_bytes > 0 {
             problems.push(format!(
-                "the disk of node {node} ({free}) has no room for a snapshot of {}: free or add space, or \
+                "the disk of node {node} ({free}) has no space for a snapshot of {}: free or add space, or \
                  move the replica that needs it to another node",
                 format_bytes(disk.refused_snapshot_bytes)
             ));

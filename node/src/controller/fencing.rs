@@ -137,7 +137,7 @@ impl FenceChecks {
                 _ => {}
             }
         }
-        // Stray nodes must not stop a cluster. This node is the odd one if so many of its own controller's
+        // Stray nodes must not stop a cluster. This node is the odd one if enough of its own controller's
         // nodes are foreign that no quorum remains, or if most of the nodes in `--controllers` are. That list
         // counts only while it is current, because hosts that the controller has left may be used for
         // anything.

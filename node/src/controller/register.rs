@@ -20,7 +20,7 @@ use crate::controller::topology::TopologySnapshot;
 use crate::error::NodeError;
 use crate::options::NodeIdentity;
 
-/// How long the controller may report heartbeats from this node's predecessor before this node gives up. It
+/// How long the controller may report heartbeats from this node's predecessor before this node exits. It
 /// is well above the heartbeat timeout, so the predecessor has sent a heartbeat since this node started.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -129,7 +129,7 @@ impl DiskUpkeep {
             let _reclaiming = self.reclaiming.lock().await;
             let (mut is_quiet, mut errors) = (true, Vec::new());
             if self.store.space().pressure() != DiskPressure::None {
-                // This is the quickest way to make room, also for the compactions that follow.
+                // This is the quickest way to free space, also for the compactions that follow.
                 errors.extend(self.store.compact_log(false).await.err());
             }
             for (_, hosted) in self.replicas.all().into_iter().filter(|(_, hosted)| !hosted.has_stopped()) {

@@ -227,7 +227,7 @@ impl ReplicaManager {
     }
 
     /// Checks that the limit on open files allows one more replica, and gives it a share of the entry caches.
-    fn make_room(&self, replica: ReplicaId) -> Result<(), StoreError> {
+    fn admit_replica(&self, replica: ReplicaId) -> Result<(), StoreError> {
         let replicas = self.replicas.running.read().len() + 1;
         limits::check_open_files(self.settings.open_files_limit, replicas).map_err(|error| {
             StoreError::Io { what: format!("open replica {replica}"), source: std::io::Error::other(error) }
@@ -238,7 +238,7 @@ impl ReplicaManager {
     }
 
     async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
-        self.make_room(replica)?;
+        self.admit_replica(replica)?;
         let hosted = if replica.gid == GroupId::CONTROLLER {
             let group = self
                 .open_group::<ShardCtrler>(replica, flotilla_shardctrler::Options::default(), None)

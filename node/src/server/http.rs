@@ -29,7 +29,7 @@ use crate::cloud_migration::metrics::MigrationMetrics;
 /// The largest request body. A request holds a URL, a path and a few numbers.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// The number of log lines that this process could not write. Whoever installs the logger counts them.
+/// The number of log lines that this process could not write. The logger increments it.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// The sources of the readiness and metrics pages.

@@ -1,4 +1,4 @@
-//! The disk space of a group: whether all members have room for more data, and reclaiming dead data.
+//! The disk space of a group: whether all members have space for more data, and reclaiming dead data.
 //!
 //! Every member reports its [`DiskPressure`] in its replies. The leader refuses data if any responsive member
 //! is short of space, as etcd does, because that member would otherwise fill its disk and stop.
@@ -136,7 +136,7 @@ impl<M: StateMachine> Group<M> {
         let unflushed = self.inner.log.appended_bytes();
         if is_urgent || dead >= WORTHWHILE_BYTES_MIN.max(stored / DEAD_FRACTION_DIVISOR) {
             self.compact().await?;
-        } else if !self.store().space().has_room(unflushed) {
+        } else if !self.store().space().can_write(unflushed) {
             // Without dead data, too little is gained to spend the reserve on it.
         } else if !is_busy && unflushed >= bytes_min {
             self.run_until_stopped(|group| async move { group.snapshot_now().await }).await?;
@@ -150,7 +150,7 @@ impl<M: StateMachine> Group<M> {
     /// [`crate::Store::compact_log`].
     ///
     /// # Errors
-    /// - [`StoreError::NoSpace`] if the disk has no room for the output of a compaction.
+    /// - [`StoreError::NoSpace`] if the disk has no space for the output of a compaction.
     /// - [`StoreError::Stopped`] if the replica stops.
     /// - [`StoreError::Io`] or [`StoreError::Corrupt`] if the compaction or a snapshot fails.
     pub async fn compact(&self) -> Result<(), StoreError> {
@@ -159,7 +159,7 @@ impl<M: StateMachine> Group<M> {
 
     async fn compact_slices(&self) -> Result<(), StoreError> {
         let needed_bytes = self.inner.log.appended_bytes();
-        if !self.store().space().make_room(needed_bytes) {
+        if !self.store().space().can_write_with_reserve(needed_bytes) {
             return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
         }
         self.snapshot_now().await?;
@@ -168,7 +168,7 @@ impl<M: StateMachine> Group<M> {
             let (stored, dead) = self.stored_and_dead_bytes();
             let output_bytes = (stored - dead).min(SLICE_OUTPUT_BYTES_MAX);
             let needed_bytes = output_bytes + output_bytes / 8;
-            if !self.store().space().make_room(needed_bytes) {
+            if !self.store().space().can_write_with_reserve(needed_bytes) {
                 // The snapshot may be all that keeps the files of an earlier compaction.
                 if blocking(|| self.pinned_bytes()) > 0 {
                     self.rebuild_snapshot()?;

@@ -35,12 +35,12 @@ pub trait LogEngine: Send + Sync + 'static {
     fn size_bytes(&self) -> u64;
 
     /// Gives back the space of deleted keys: with `force` always, and otherwise if it is worthwhile.
-    /// `has_room` returns whether that many more bytes may be written. Blocks on the disk, and must not run
+    /// `can_write` returns whether that many more bytes may be written. Blocks on the disk, and must not run
     /// concurrently with itself.
     ///
     /// # Errors
-    /// Fails if the disk fails or has no room.
-    fn compact(&self, _force: bool, _has_room: &dyn Fn(u64) -> bool) -> io::Result<()> {
+    /// Fails if the disk fails or has no space.
+    fn compact(&self, _force: bool, _can_write: &dyn Fn(u64) -> bool) -> io::Result<()> {
         Ok(())
     }
 }

@@ -185,14 +185,14 @@ impl LogEngine for RocksLog {
         crate::rocks::size_bytes(&self.db) + self.ssts.bytes()
     }
 
-    fn compact(&self, force: bool, has_room: &dyn Fn(u64) -> bool) -> io::Result<()> {
+    fn compact(&self, force: bool, can_write: &dyn Fn(u64) -> bool) -> io::Result<()> {
         let has_purged = self.has_purged.swap(false, Ordering::Relaxed);
         if !force && (!has_purged || OsFileSystem.tree_bytes(self.db.path()) < COMPACTION_DIR_BYTES_MIN) {
             return Ok(());
         }
         self.truncate_recycled_wals()?;
         // A flush that fails makes all later writes fail.
-        if !has_room(self.property("rocksdb.cur-size-all-mem-tables").min(PURGED_FLUSH_BYTES_MAX)) {
+        if !can_write(self.property("rocksdb.cur-size-all-mem-tables").min(PURGED_FLUSH_BYTES_MAX)) {
             self.has_purged.store(true, Ordering::Relaxed);
             return Err(io::ErrorKind::StorageFull.into());
         }

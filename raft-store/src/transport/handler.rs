@@ -216,7 +216,9 @@ impl GroupHandler {
         let bytes = begin.files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
         if !blocking(|| self.space.admit_snapshot(bytes, self.replica.db().engine.size_bytes())) {
             tokio::time::sleep(SNAPSHOT_REFUSAL_DELAY).await;
-            return Err(Status::unavailable(format!("the disk has no room for a snapshot of {bytes} bytes")));
+            return Err(Status::unavailable(format!(
+                "the disk has no space for a snapshot of {bytes} bytes"
+            )));
         }
         let guard = self.replica.dir().guard(self.replica.dir().temp_path());
         let receive =

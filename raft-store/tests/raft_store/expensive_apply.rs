@@ -90,14 +90,14 @@ async fn other_tasks_run_while_a_small_command_scans_or_reads_a_large_value() {
         let response: Response = group.propose(command).await.expect("the command commits");
         (response.applied, response.bytes == 1)
     };
-    let patience = || vec![0; TEST_TIMEOUT.as_millis() as usize];
+    let long_wait = || vec![0; TEST_TIMEOUT.as_millis() as usize];
 
     let cheap = propose(command(APPEND, "key", vec![0; 50])).await;
     assert_eq!(cheap, (1, false), "a cheap command must stay on the worker thread");
-    assert_eq!(propose(command(SCAN, "key", patience())).await, (2, true));
+    assert_eq!(propose(command(SCAN, "key", long_wait())).await, (2, true));
     propose(command(PUT, "key", vec![7; 7_000_000])).await;
     // The counts show that the interrupted attempts have left no trace.
-    assert_eq!(propose(command(APPEND, "key", patience())).await, (4, true));
+    assert_eq!(propose(command(APPEND, "key", long_wait())).await, (4, true));
 
     group.shutdown().await;
     env.spawner.stop().await;

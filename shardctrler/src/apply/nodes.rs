@@ -194,7 +194,7 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     })?;
     ensure(!address::is_wildcard(&request.address), || {
         format!(
-            "address: {} is a wildcard, which nobody can connect to; set --advertise to the node's own \
+            "address: {} is a wildcard, which no peer can connect to; set --advertise to the node's own \
              address",
             request.address
         )

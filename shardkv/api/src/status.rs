@@ -48,7 +48,7 @@ pub struct ShardStatus {
     /// The progress of the shard's move. Absent if it is not moving.
     #[prost(message, optional, tag = "8")]
     pub moving: Option<MoveStatus>,
-    /// The shard's replicated time as Unix milliseconds, or 0 if it has none here. It stands still while the
+    /// The shard's replicated time as Unix milliseconds, or 0 if it has none here. It is paused while the
     /// shard is idle. If it is ahead of the clocks, the shard needs `ResetClock`.
     #[prost(uint64, tag = "15")]
     pub time_ms: u64,

@@ -172,8 +172,8 @@ async fn strike(world: &Arc<World>, client: &Client, rng: &Rng) -> (BTreeSet<Hos
         }
         sleep(rng.millis(100, 4_000)).await;
     }
-    let impatient = client.with_timeout(Duration::from_millis(300)).admin();
-    if let Ok(lock) = impatient.lock("before", "operator", Duration::from_secs(1), Duration::ZERO).await {
+    let short_timeout = client.with_timeout(Duration::from_millis(300)).admin();
+    if let Ok(lock) = short_timeout.lock("before", "operator", Duration::from_secs(1), Duration::ZERO).await {
         token = lock.token;
     }
     for host in &lost {

@@ -143,7 +143,7 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
     let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;
     stray.expect_exit("is already running").await?;
 
-    // The node's heartbeats arrive, but nobody can reach it.
+    // The node's heartbeats arrive, but it is unreachable.
     let victim = other_than_leader();
     world.net.swap_names(Some((victim, UNUSED_HOST)));
     let stray = Stray::start(world, STRAY_HOST, world.node_options(victim), empty_disk(rng)).await;

@@ -21,7 +21,7 @@ use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Mutant};
 
-/// The highest freeze id that `SkipFreezeIds` accepts, which leaves room for all further ids.
+/// The highest freeze id that `SkipFreezeIds` accepts, which leaves enough ids above it.
 const SKIPPED_FREEZE_ID_MAX: u64 = 1 << 62;
 
 /// The result of an applied command.

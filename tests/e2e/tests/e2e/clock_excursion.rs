@@ -47,7 +47,7 @@ async fn clock_excursion_is_reported_and_reset_clock_undoes_it() {
     cluster.restart(NODES);
     put_with_short_ttl(&client, &during).await;
     assert_eq!(cluster.command(&[1], &append(write_id(3, 1), &log, "x")).await.code(), Code::SessionExpired);
-    assert!(client.get(during.clone()).await.unwrap().is_some(), "the shard's time stands still");
+    assert!(client.get(during.clone()).await.unwrap().is_some(), "the shard's time is paused");
     expect_report(&cluster).await;
 
     cluster.flotilla(&["ctl", "reset-clock"]).await.expect(0, &["the controller and shard 1,", "ahead"]);

@@ -40,7 +40,7 @@ async fn commands_notice_mixed_clusters_and_skip_a_hung_endpoint() {
     let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let endpoints = format!("{},{one}", hung.local_addr().expect("a bound address"));
     for command in [&["ctl", "settings"][..], &["migration", "list"]] {
-        // The timeout is shorter than the time in which HTTP/2 keepalive gives up on the hung endpoint.
+        // The timeout is shorter than the time in which HTTP/2 keepalive detects the hung endpoint.
         eventually("the command succeeds", WAIT_TIMEOUT, async || {
             let output =
                 binary::run(&[&["--endpoints", &endpoints, "--timeout", "2s"], command].concat()).await;
@@ -73,7 +73,7 @@ async fn node_with_stalled_disk_exits_and_names_the_cause() {
     let Ok(mut strace) = tokio::process::Command::from(strace).kill_on_drop(true).spawn() else {
         return skip();
     };
-    let has_exited = eventually("the node gives up on its disk", WAIT_TIMEOUT, async || {
+    let has_exited = eventually("the node exits because of its disk", WAIT_TIMEOUT, async || {
         if node.log_text().contains("the disk has stalled") {
             return Ok(true);
         }

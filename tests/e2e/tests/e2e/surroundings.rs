@@ -40,7 +40,7 @@ async fn assert_stops_gracefully(mut node: Child) {
     assert!(status.success(), "{status}");
 }
 
-/// Returns a socket on which every write blocks, and the end that nobody reads.
+/// Returns a socket on which every write blocks, and its unread end.
 fn stalled_destination() -> (OwnedFd, UnixStream) {
     let (mut writer, reader) = UnixStream::pair().expect("a socket pair");
     writer.set_nonblocking(true).expect("a socket");
@@ -129,9 +129,9 @@ async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
         point(name, node);
         cluster.proxy(name).cut_all();
     }
-    let impatient = client.with_timeout(std::time::Duration::from_secs(1));
+    let short_timeout = client.with_timeout(std::time::Duration::from_secs(1));
     eventually("the client and the nodes have connected to the wrong node", WAIT_TIMEOUT, async || {
-        let error = impatient.get("key").await.err().map(|error| error.to_string()).unwrap_or_default();
+        let error = short_timeout.get("key").await.err().map(|error| error.to_string()).unwrap_or_default();
         let has_noticed = |node| cluster.node(node).log_text().contains("the wrong server answered");
         if error.contains("wrong node") && has_noticed(2) && has_noticed(3) { Ok(()) } else { Err(error) }
     })

@@ -1,5 +1,5 @@
-//! Valid requests that are small on the wire, but large in memory: gets of a large value whose replies nobody
-//! reads, appends to it, and messages with millions of empty elements.
+//! Valid requests that are small on the wire, but large in memory: gets of a large value whose replies no
+//! client reads, appends to it, and messages with millions of empty elements.
 
 use std::time::{Duration, Instant};
 

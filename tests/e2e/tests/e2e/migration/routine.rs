@@ -178,8 +178,8 @@ async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
         let expected = ["not healthy: groups 1, 2 have been frozen", until, "are paused", "migration thaw"];
         cluster.flotilla(&["status"]).await.expect(1, &expected);
         // The first freeze refuses a write at once, and the second when the write's time is up.
-        let patience = if until == "done" { TIMEOUT * 10 } else { Duration::from_secs(3) };
-        let error = client.with_timeout(patience).put("k", "refused").await.expect_err("the group is frozen");
+        let timeout = if until == "done" { TIMEOUT * 10 } else { Duration::from_secs(3) };
+        let error = client.with_timeout(timeout).put("k", "refused").await.expect_err("the group is frozen");
         assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{until}: {error}");
 
         cluster.flotilla(&["migration", "thaw"]).await.expect(0, &["cancelled migration"]);
