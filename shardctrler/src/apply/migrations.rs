@@ -115,6 +115,9 @@ impl JobStore for CtrlerTxn<'_, '_, '_> {
 
     fn skip_freeze_ids(&mut self, id: u64) {
         self.counters_mut().last_freeze_id = self.counters.last_freeze_id.max(id);
+        // Nodes refuse a freeze id that is more than 2^32 above the latest migration id.
+        self.counters_mut().last_migration_id =
+            self.counters.last_migration_id.max(id.saturating_sub(1 << 31));
     }
 
     fn backups(&self) -> Backups {

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_cloud_migration::Backups;
 use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
 use flotilla_types::limits::{GROUPS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{EngineError, ShardConfig};
@@ -152,6 +153,10 @@ fn begin(
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };
     drop(migrations::apply(txn, &cancel, now_ms)?);
+    // The backups so far may hold the only copy of what this recovery loses, so retention forgets them.
+    if planned.groups.iter().any(|entry| entry.gid != 0 && entry.action() != RecoveryAction::Keep) {
+        txn.put_backups(Backups { kept: Vec::new(), expired: Vec::new(), ..(*txn.backups).clone() });
+    }
     for entry in &planned.groups {
         let Some(mut group) = txn.registry.group(entry.gid).cloned() else { continue };
         match entry.action() {

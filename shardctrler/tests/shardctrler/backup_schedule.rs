@@ -10,6 +10,8 @@ use flotilla_cloud_migration::{
     JobOptions, JobState, JobTarget, limits,
 };
 use flotilla_shardctrler::api::command::{self, Join, NewGroup, Report};
+use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
+use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, Response};
 use flotilla_shardctrler_testkit::TestCtrler;
 
@@ -294,4 +296,35 @@ fn invalid_schedules_are_refused() {
         assert_eq!(response.code(), Code::Invalid, "{expected}");
         assert!(response.message.contains(expected) && !response.message.contains("secret"), "{response:?}");
     }
+}
+
+#[test]
+fn backups_from_before_a_recovery_never_expire() {
+    let mut cluster = Cluster::new(1);
+    cluster.back_up_at(MIDNIGHT);
+    cluster.back_up_at(MIDNIGHT + HOUR);
+    let registry = cluster.ctrler.state_machine.registry().clone();
+    let group = registry.group(1).expect("the group has joined");
+    let forced = RecoveredGroup {
+        gid: 1,
+        incarnation: group.incarnation,
+        action: RecoveryAction::Force.into(),
+        survivor: Some(group.replicas[0]),
+        replicas_wanted: 1,
+    };
+    let recovery = Some(Recovery { id: 2, plan: 1, groups: vec![forced], ..Recovery::default() });
+    let begin = Begin { recovery, revision: registry.revision, ..Begin::default() };
+    let response = cluster.ctrler.apply(command::Kind::Recover(Recover { step: Some(Step::Begin(begin)) }));
+    assert_eq!(response.code(), Code::Ok, "{}", response.message);
+    let backups = cluster.backups();
+    assert_eq!((ids(&backups.kept), ids(&backups.expired)), (vec![], vec![]));
+    assert!(backups.last_good.is_some() && backups.schedule.is_some());
+}
+
+#[test]
+fn migration_ids_follow_skipped_freeze_ids() {
+    let mut cluster = Cluster::new(1);
+    cluster.apply(0, Kind::SkipFreezeIds(1 << 40));
+    let id = cluster.back_up_at(MIDNIGHT);
+    assert!(cluster.ctrler.state_machine.last_freeze_id() - id < 1 << 32, "nodes would refuse the freeze");
 }

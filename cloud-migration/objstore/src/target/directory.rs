@@ -179,6 +179,11 @@ impl Directory {
         self.run_at("write", key, PartialFile::create).await
     }
 
+    /// Makes the name of an existing file durable. The attempt that published it may have failed before that.
+    pub async fn sync_name(&self, key: &str) -> Result<(), ObjstoreError> {
+        self.run_at("write", key, |root, path| sync_parents(root, &path)).await
+    }
+
     /// Deletes a file if it exists, and then the subdirectories that this leaves empty.
     pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
         self.run_at("delete", key, |root, path| {
@@ -308,8 +313,7 @@ impl PartialFile {
             fs::rename(&self.temporary, &self.path)?;
         }
         self.file = None;
-        // Another writer may have created the directories and not have fsynced them yet.
-        self.path.ancestors().skip(1).take_while(|dir| dir.starts_with(&self.root)).try_for_each(sync_dir)
+        sync_parents(&self.root, &self.path)
     }
 }
 
@@ -361,6 +365,12 @@ fn create_dirs(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => sync_dir(parent),
     }
+}
+
+/// Fsyncs all directories from `path` up to `root`, because another writer may have created them and not have
+/// fsynced them yet.
+fn sync_parents(root: &Path, path: &Path) -> io::Result<()> {
+    path.ancestors().skip(1).take_while(|dir| dir.starts_with(root)).try_for_each(sync_dir)
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -250,7 +250,12 @@ impl Target {
             None => self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), true).await.map(drop),
         };
         match found {
-            Err(ObjstoreError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => Ok(()),
+            Err(ObjstoreError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => {
+                match self.directory() {
+                    Some(directory) => directory.sync_name(MANIFEST_NAME).await,
+                    None => Ok(()),
+                }
+            }
             other => other,
         }
     }

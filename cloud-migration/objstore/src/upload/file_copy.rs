@@ -27,6 +27,7 @@ impl Uploader {
         let _permit = self.concurrency.acquire().await;
         let copied = UploadedObject { etag: job.blake3.to_string(), length: job.length, reused_bytes: 0 };
         if has_copy(directory, job).await? {
+            directory.sync_name(&job.key).await?;
             return Ok(UploadedObject { reused_bytes: job.length, ..copied });
         }
         let local_error = |source| ObjstoreError::Local { path: job.path.clone(), source };
