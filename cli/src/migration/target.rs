@@ -18,11 +18,32 @@ pub struct TargetArgs {
     pub credentials_file: Option<PathBuf>,
 }
 
+/// Commands of `flotilla migration`. `flotilla backup cancel` must not start a backup into `./cancel`.
+const COMMAND_NAMES: [&str; 12] = [
+    "cancel",
+    "forget",
+    "gc",
+    "list",
+    "preflight",
+    "restore",
+    "retry",
+    "start",
+    "status",
+    "thaw",
+    "verify",
+    "watch",
+];
+
 /// Parses a target on the command line. A plain path becomes an absolute `file://` URL.
 pub fn parse_url(text: &str) -> Result<String, String> {
     // A mistyped URL such as `s3:/bucket` must not become a directory. Opening it reports the error.
     if text.is_empty() || text.split('/').next().is_some_and(|first| first.contains(':')) {
         return Ok(text.to_owned());
+    }
+    if COMMAND_NAMES.contains(&text) {
+        return Err(format!(
+            "did you mean `flotilla migration {text}`? For a directory of this name, write ./{text}"
+        ));
     }
     let path = std::path::absolute(text).map_err(|error| error.to_string())?;
     // Parsing the URL again removes `..` and a trailing slash.

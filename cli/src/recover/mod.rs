@@ -182,6 +182,15 @@ fn read_plan(path: &Path) -> Result<Plan> {
 
 async fn apply(global: &GlobalArgs, operator: &Operator, args: ApplyArgs) -> Result<()> {
     let plan = read_plan(&args.plan)?;
+    let known = operator.survey().await.map(|survey| survey.registry.recoveries).unwrap_or_default();
+    let has_ended =
+        |known: &&Recovery| known.plan == plan.recovery.plan && known.phase() > RecoveryPhase::Replicating;
+    if let Some(Recovery { id, .. }) = known.iter().find(has_ended) {
+        return Err(exit::failure(format!(
+            "this plan was already carried out as recovery {id}, which has ended; if a quorum has been lost \
+             since, run flotilla recover plan"
+        )));
+    }
     match (plan.controller_survivor().map(|survivor| survivor.node), &args.dir) {
         (Some(node), None) => {
             return Err(exit::usage_error(format!(

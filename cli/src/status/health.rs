@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_node::READY_LAG_MAX;
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
+use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Replica};
 use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 
 use crate::probe::ClusterView;
@@ -99,7 +99,17 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
     let unreachable = group.replicas.iter().filter(|replica| !reachable.contains(&replica.node)).count();
     if view.leader(group.gid).is_none() {
         let total = group.replicas.len();
+        let has_other_disk = |replica: &&Replica| {
+            let mut statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
+            statuses.any(|status| status.node == replica.node && status.disk != replica.disk)
+        };
+        let wiped = group.replicas.iter().filter(has_other_disk).count();
         health.problems.push(match unreachable {
+            _ if wiped > 0 && 2 * (unreachable + wiped) >= total => format!(
+                "{name} has no leader: {wiped} of its {total} replicas are on nodes that run with another data \
+                 directory; mount the disks or correct --dir, or see `flotilla recover --help` if the data is \
+                 gone for good"
+            ),
             0 => format!("{name} has no leader (an election may be in progress)"),
             _ if 2 * unreachable >= total => format!(
                 "{name} has no leader: {unreachable} of its {total} replicas are unreachable; start their nodes, \

@@ -52,3 +52,8 @@ async fn commands_report_a_node_with_another_protocol_version() {
         assert_fails(&arguments, EXIT_FAILURE, &["incompatible version", "upgrade the client"]);
     }
 }
+
+#[test]
+fn guessed_subcommand_of_backup_is_not_taken_for_a_directory() {
+    assert_fails(&["backup", "cancel"], EXIT_USAGE, &["flotilla migration cancel", "./cancel"]);
+}

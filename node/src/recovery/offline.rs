@@ -26,12 +26,13 @@ use crate::error::NodeError;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Makes the controller replica in the data directory `dir` the controller's only voter, and commits the
-/// beginning of the recovery there. The recovery continues when the node is started. Repeating the call with
-/// the same plan changes nothing.
+/// beginning of the recovery there. The recovery continues when the node is started. Until then, repeating
+/// the call with the same plan changes nothing.
 ///
 /// # Errors
 /// Fails without changing anything if the plan does not recover the controller, if `dir` is not the data
-/// directory of the planned survivor or is in use, or if the node has seen a newer topology than the plan.
+/// directory of the planned survivor or is in use, or if the node has run since this plan was applied or has
+/// seen a newer topology.
 pub async fn recover_controller(dir: &Path, plan: &Plan) -> Result<(), RecoveryError> {
     // Opening a store would create a data directory where there is none.
     if Store::peek_identity(dir).map_err(NodeError::from)?.is_none() {
@@ -85,8 +86,13 @@ async fn force(
         ));
     }
     let cached = Topology::open(store.disk().clone(), dir)?.current().registry;
-    if cached.recoveries.iter().any(|known| known.plan == plan.recovery.plan) {
-        return Ok(());
+    // The cache has the recovery only if the node has run since the plan was applied.
+    if let Some(known) = cached.recoveries.iter().find(|known| known.plan == plan.recovery.plan) {
+        return refused(format!(
+            "this plan was already carried out as recovery {}, so nothing has changed; start the node, and plan \
+             again if a quorum has been lost since",
+            known.id
+        ));
     }
     if cached.revision > plan.registry.revision {
         return refused(

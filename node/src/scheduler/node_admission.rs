@@ -73,7 +73,8 @@ fn check_takeover(
     let duplicate = || {
         format!(
             "node {node} is already running at {address} with another data directory; give this node an id \
-             of its own with --node, or stop the other process first if this one is to replace it"
+             of its own with --node and an empty --dir, or stop the other process first if this one is to \
+             replace it"
         )
     };
     match at_old {

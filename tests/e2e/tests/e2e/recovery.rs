@@ -110,6 +110,26 @@ async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_node
     assert!(cluster.registry(&client).await.groups.iter().all(|group| group.replicas.len() == 3));
     assert_eq!(read(&client, moving).await.as_deref(), Some("new"));
     assert!(client.get(key_in_shard(moving, SHARDS, 99)).await.unwrap().is_some());
+
+    // The old plan does not pass for the answer to a second disaster, which status recognizes.
+    cluster.kill9(&[2, 3]);
+    [2, 3].into_iter().for_each(|node| cluster.node(node).wipe());
+    cluster.restart(&[2, 3]);
+    eventually("status reports the empty data directories", Duration::from_secs(60), async || {
+        let status = cluster.flotilla(&["status"]).await.stdout;
+        status.contains("another data directory; mount").then_some(()).ok_or(status)
+    })
+    .await;
+    recover(&cluster, "apply", &["--yes"]).await.expect(1, &["already carried out"]);
+    cluster.stop(&[1]).await;
+    recover(&cluster, "apply", &["--yes", "--dir", &dir]).await.expect(1, &["already carried out"]);
+    cluster.restart(&[1]);
+    plan(&cluster, &["--lost", "2,3"], &["continue from node 1"]).await;
+    cluster.stop(&[1]).await;
+    recover(&cluster, "apply", &["--yes", "--dir", &dir]).await.expect(0, &["Start node 1"]);
+    cluster.restart(&[1]);
+    assert_eq!(read(&client, moving).await.as_deref(), Some("new"));
+    cluster.flotilla(&["recover", "verify"]).await.expect(0, &["complete"]);
     cluster.finish().await;
 }
 
