@@ -4,8 +4,10 @@
 //! killed finds its port still free when it restarts.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
+use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use rand::Rng;
 
@@ -35,6 +37,9 @@ pub fn allocate_with_offsets(span: u16, offsets: &[u16]) -> u16 {
     panic!("no free ports between {} and {}", PORT_RANGE.start, PORT_RANGE.end);
 }
 
+/// Connects instead of listening. A child that another thread spawns meanwhile would inherit the listener,
+/// and keep the port in use until it executes its program.
 fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
+    let probe = TcpStream::connect_timeout(&([127, 0, 0, 1], port).into(), Duration::from_secs(1));
+    probe.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
