@@ -170,8 +170,11 @@ async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>) -> 
     timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }
 
+/// As with the default settings, what is left to copy after the seal fits in one chunk.
 fn small_chunks() -> NodeSettings {
-    NodeSettings { chunk_bytes: 4096, ..NodeSettings::default() }
+    let mut settings = NodeSettings { chunk_bytes: 4096, ..NodeSettings::default() };
+    settings.kv_limits.seal_threshold_bytes = 4096;
+    settings
 }
 
 #[tokio::test(start_paused = true)]
