@@ -313,7 +313,7 @@ fn backups_from_before_a_recovery_never_expire() {
         replicas_wanted: 1,
     };
     let recovery = Some(Recovery { id: 2, plan: 1, groups: vec![forced], ..Recovery::default() });
-    let begin = Begin { recovery, revision: registry.revision, ..Begin::default() };
+    let begin = Box::new(Begin { recovery, revision: registry.revision, ..Begin::default() });
     let response = cluster.ctrler.apply(command::Kind::Recover(Recover { step: Some(Step::Begin(begin)) }));
     assert_eq!(response.code(), Code::Ok, "{}", response.message);
     let backups = cluster.backups();
