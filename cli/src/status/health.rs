@@ -97,19 +97,20 @@ fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
     let reachable: BTreeSet<u64> =
         view.nodes.iter().filter(|probed| probed.status.is_ok()).map(|probed| probed.node).collect();
     let unreachable = group.replicas.iter().filter(|replica| !reachable.contains(&replica.node)).count();
-    if view.leader(group.gid).is_none() {
-        let total = group.replicas.len();
-        let has_other_disk = |replica: &&Replica| {
-            let mut statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
-            statuses.any(|status| status.node == replica.node && status.disk != replica.disk)
-        };
-        let wiped = group.replicas.iter().filter(has_other_disk).count();
+    let has_other_disk = |replica: &&Replica| {
+        let mut statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
+        statuses.any(|status| status.node == replica.node && status.disk != replica.disk)
+    };
+    let (wiped, total) = (group.replicas.iter().filter(has_other_disk).count(), group.replicas.len());
+    // A survivor may still report itself as the leader.
+    if wiped > 0 && 2 * (unreachable + wiped) >= total {
+        health.problems.push(format!(
+            "{name} has no quorum: {wiped} of its {total} replicas are on nodes that run with another data \
+             directory; mount the disks or correct --dir, or see `flotilla recover --help` if the data is gone \
+             for good"
+        ));
+    } else if view.leader(group.gid).is_none() {
         health.problems.push(match unreachable {
-            _ if wiped > 0 && 2 * (unreachable + wiped) >= total => format!(
-                "{name} has no leader: {wiped} of its {total} replicas are on nodes that run with another data \
-                 directory; mount the disks or correct --dir, or see `flotilla recover --help` if the data is \
-                 gone for good"
-            ),
             0 => format!("{name} has no leader (an election may be in progress)"),
             _ if 2 * unreachable >= total => format!(
                 "{name} has no leader: {unreachable} of its {total} replicas are unreachable; start their nodes, \
