@@ -110,6 +110,9 @@ pub fn run(workers: Option<usize>, command: impl Future<Output = Result<()>>) ->
 fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -> Result<()> {
     raise_open_file_limit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    // Idle blocking threads take turns, so with the default of 10 seconds a node's periodic disk checks would
+    // keep dozens of them alive after a burst.
+    runtime.thread_keep_alive(std::time::Duration::from_secs(1));
     if let Some(workers) = workers {
         runtime.worker_threads(workers);
     }
