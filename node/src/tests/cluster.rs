@@ -35,7 +35,13 @@ pub struct TestCluster {
     /// One staging area per node, separate from the node's own. Its worker would clean that one up, because
     /// the controller has no jobs for these tests' migrations.
     staging_areas: Vec<StagingArea>,
-    next_id: AtomicU64,
+}
+
+/// Returns a client or request id that no cluster of this process has used. A restore carries the sessions
+/// over, so the new cluster would refuse an id that the old one had used for another write.
+fn next_id() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
@@ -93,7 +99,7 @@ impl TestCluster {
             StagingArea::open(disk.clone(), &dir.path().join("test")).expect("open the staging area")
         });
         let staging_areas = staging_areas.collect();
-        let cluster = Self { nodes, shards, groups, dirs, staging_areas, next_id: AtomicU64::new(1) };
+        let cluster = Self { nodes, shards, groups, dirs, staging_areas };
         cluster.join_groups().await;
         cluster
     }
@@ -111,7 +117,7 @@ impl TestCluster {
             for controller in self.nodes.iter().filter_map(|node| node.replicas().controller()) {
                 // The controller refuses the join until every node has registered, and caches the refusal by
                 // request id. Each attempt therefore needs a new id.
-                let request_id = self.next_id.fetch_add(1, Ordering::Relaxed);
+                let request_id = next_id();
                 let command = Command { request_id, now_ms: now_ms(), kind: Some(kind.clone()) };
                 match controller.propose(command).await {
                     Ok(response) if response.config == 1 => return true,
@@ -161,7 +167,7 @@ impl TestCluster {
     /// Executes one operation on `node`, as if a client had sent it there.
     pub async fn execute_on(&self, node: usize, key: &str, op: op::Kind) -> Reply {
         let commands = &self.nodes[node].commands;
-        let client = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let client = next_id();
         let id = WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms() };
         let gid = self.owner(key.as_bytes()).get();
         let op = Some(Op { kind: Some(op) });
