@@ -29,7 +29,7 @@ SOAK_MINUTES ?= 480
 TEST := cargo test --workspace $(CARGO_FLAGS)
 
 .PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs \
-	deny fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
+	deny audit fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
@@ -63,7 +63,7 @@ test-large: bootstrap-tests ## dump 2 GB under load to an S3 server and restore 
 	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes \
 		-- --ignored --nocapture --test-threads 1
 
-check: fmt-check clippy docs deny ## check formatting, lints, documentation, licences and advisories
+check: fmt-check clippy docs deny ## check formatting, lints, documentation and the dependencies' licences
 	@echo "check: all passed"
 
 check-long: check ## run check and fuzz, then simulate for SIM_MINUTES (5); needs cargo-fuzz
@@ -81,9 +81,10 @@ docs: bootstrap-lab
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items $(CARGO_FLAGS)
 
 deny:
-	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; else \
-		echo "deny: cargo-deny is not installed, so licences and advisories were NOT checked" \
-			"(cargo install --locked cargo-deny)"; fi
+	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check bans licenses sources
+
+audit: ## check the dependencies for security advisories; downloads the RustSec database from GitHub
+	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check advisories
 
 fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10); needs cargo-fuzz
 	@scripts/fuzz.sh $(FUZZ_SECONDS)

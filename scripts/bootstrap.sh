@@ -5,7 +5,7 @@
 #
 #   scripts/bootstrap.sh          the flotilla binary's prerequisites: Rust, g++, libclang, RocksDB
 #   scripts/bootstrap.sh --lab    also protoc, which only the etcd client of flotilla-lab needs
-#   scripts/bootstrap.sh --tests  as --lab, plus a word list, chromium and the fault injection tools
+#   scripts/bootstrap.sh --tests  as --lab, plus a word list, curl, openssl, chromium and fault injection tools
 #   scripts/bootstrap.sh --bench  as --lab, plus etcd-server and redis-server
 #
 # Host-specific cargo settings are written to .tools/cargo.toml, which .cargo/config.toml includes. Apart from
@@ -281,6 +281,14 @@ check_words() {
         "install it as root:  apt-get install -y wamerican"
 }
 
+# The third-party clients of the gateway and TLS tests. scripts/tool.sh installs the others on first use.
+check_clients() {
+    require_tool curl curl "tests call the HTTP API with it"
+    require_tool openssl openssl "tests check the TLS listeners with it"
+    python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv ||
+        log "python3-venv is missing: the test of the Python example will be skipped"
+}
+
 # Optional. Without chromium, the tests that open HTML reports are skipped.
 check_chromium() {
     have chromium || have chromium-browser || apt_install chromium \
@@ -324,7 +332,7 @@ check_rust
 check_libclang
 check_disk
 [ -z "$MODE" ] || check_protoc
-if [ "$MODE" = --tests ]; then check_words && check_chromium && check_fault_tools; fi
+if [ "$MODE" = --tests ]; then check_words && check_clients && check_chromium && check_fault_tools; fi
 if [ "$MODE" = --bench ]; then check_peers; fi
 
 if [ "$problems" -gt 0 ]; then

@@ -8,7 +8,9 @@ use clap::{Parser, Subcommand};
 
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
-use crate::data::{CasArgs, GetArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
+use crate::data::{
+    CasArgs, ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs, WriteKeyArgs,
+};
 use crate::down::DownArgs;
 use crate::duration;
 use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
@@ -28,6 +30,7 @@ Exit codes:
   2  invalid command line, setting or input
   3  cluster unreachable or timeout; the error message says if a write may have been applied
   4  the output of `scan --stale` or `export --stale` is incomplete; the error message names the shards
+  5  access denied: the credentials are missing or refused, or lack a permission; the request had no effect
 
 Durations, sizes and rates accept units: 500ms, 10m, 64MiB, 100MB, 100MiB/s. A bare number is in the unit \
 that the flag's name states. If the name states none, a duration is in seconds.
@@ -37,7 +40,7 @@ With --json, keys and values that are valid UTF-8 are printed as \"key\" and \"v
 
 Benchmarks, chaos tests, history checks and reports are in a separate binary, flotilla-lab (make lab).";
 
-const GLOBAL_HEADING: &str = "Global options";
+pub(crate) const GLOBAL_HEADING: &str = "Global options";
 
 /// Appends a default to the help text of a flag, in clap's format.
 ///
@@ -59,6 +62,16 @@ pub struct GlobalArgs {
     #[arg(long, global = true, env = "FLOTILLA_TIMEOUT", help_heading = GLOBAL_HEADING)]
     #[arg(value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
     pub timeout: Duration,
+    /// When to call a node through an endpoint instead of at its advertised address: auto (while that address
+    /// does not work, as behind NAT or a forwarded port), always or never
+    #[arg(long, global = true, env = "FLOTILLA_RELAY", help_heading = GLOBAL_HEADING)]
+    #[arg(value_name = "WHEN", default_value = "auto", value_parser = crate::connect::parse_relay)]
+    pub relay: flotilla_client::Relay,
+    #[command(flatten)]
+    pub(crate) credential_flags: crate::credentials::CredentialFlags,
+    /// The credentials that [`GlobalArgs::load_credentials`] has read.
+    #[arg(skip)]
+    pub credentials: flotilla_env::Credentials,
     /// Print JSON instead of text
     #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     pub json: bool,
@@ -87,14 +100,24 @@ pub enum Command {
     Node(Box<NodeArgs>),
     /// Create a cluster from running nodes, once
     Init(InitArgs),
+    /// Create a certificate authority, and certificates for nodes and users
+    Cert(crate::cert::CertArgs),
     /// Print the value of a key, followed by a newline
     Get(GetArgs),
     /// Set a key to a value
     Put(PutArgs),
     /// Append to the value of a key, creating the key if it does not exist
     Append(WriteArgs),
+    /// Add to the integer in a key and print the result; a missing key counts as 0
+    Increment(IncrementArgs),
+    /// Set or refresh the time to live of a key
+    Expire(ExpireArgs),
+    /// Remove the time to live of a key
+    Persist(WriteKeyArgs),
+    /// Print the remaining time to live of a key in seconds, or `none`
+    Ttl(KeyArgs),
     /// Delete a key
-    Delete(KeyArgs),
+    Delete(WriteKeyArgs),
     /// Compare and set: set a key to NEW only if its value is OLD
     ///
     /// If the comparison fails, the `version` field of the `--json` output is the key's version, or the
@@ -108,6 +131,10 @@ pub enum Command {
     Export(ExportArgs),
     /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),
+    /// Manage users, their tokens and revoked certificates
+    User(crate::users::UserArgs),
+    /// Manage roles, which grant permissions on key prefixes
+    Role(crate::users::RoleArgs),
     /// Back up the cluster to object storage or a shared directory (same as `migration start`)
     Backup(Box<BackupArgs>),
     /// Restore a backup into an empty cluster (same as `migration restore`)

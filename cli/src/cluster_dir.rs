@@ -3,6 +3,8 @@
 //! ```text
 //! DIR/cluster.toml     the cluster's parameters, fixed at creation, and the creation stage
 //! DIR/lock             locked while `up` or `down` is running
+//! DIR/certs/           with --secure: the CA, and the certificates of the nodes and of root
+//! DIR/client.env       with --secure: the shell exports with which the CLI acts as root
 //! DIR/node-<i>/pid     the node's process id; removed when the node is stopped deliberately
 //! DIR/node-<i>/log     the node's stdout and stderr
 //! DIR/node-<i>/data/   the node's data directory
@@ -53,6 +55,9 @@ pub struct ClusterRecord {
     pub shards: u32,
     /// Node `i` serves gRPC on `base_port + i`.
     pub base_port: u16,
+    /// Whether the nodes use TLS and enforce access control.
+    #[serde(default)]
+    pub secure: bool,
     /// The progress of the cluster's creation.
     pub stage: CreationStage,
 }
@@ -60,7 +65,8 @@ pub struct ClusterRecord {
 impl ClusterRecord {
     /// Returns the record of a cluster that is yet to be created.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
-        Self { format: FORMAT_VERSION, cluster, nodes, groups, shards, base_port, stage: CreationStage::New }
+        let stage = CreationStage::New;
+        Self { format: FORMAT_VERSION, cluster, nodes, groups, shards, base_port, secure: false, stage }
     }
 
     /// Returns the number of controller replicas. They run on the nodes with the lowest ids.
@@ -155,6 +161,16 @@ impl ClusterDir {
     /// Returns the directory of `node`.
     pub fn node_dir(&self, node: u32) -> PathBuf {
         self.path.join(format!("node-{node}"))
+    }
+
+    /// Returns the directory of a secure cluster's certificates.
+    pub fn certs_dir(&self) -> PathBuf {
+        self.path.join("certs")
+    }
+
+    /// Returns the file with the shell exports for a secure cluster.
+    pub fn client_env(&self) -> PathBuf {
+        self.path.join("client.env")
     }
 
     /// Returns the node ids, which start at 1.

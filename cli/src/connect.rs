@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
+use flotilla_client::{Client, ClientOptions, Relay};
 
 use crate::GlobalArgs;
 use crate::exit;
@@ -13,6 +12,16 @@ use crate::exit;
 const OPERATION_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The extra time that the client library gets to report its own, more specific timeout error.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
+
+/// Parses the value of `--relay`.
+pub fn parse_relay(text: &str) -> Result<Relay, String> {
+    match text {
+        "auto" => Ok(Relay::Auto),
+        "always" => Ok(Relay::Always),
+        "never" => Ok(Relay::Never),
+        _ => Err("expected auto, always or never".to_owned()),
+    }
+}
 
 /// Returns a client for a single operation. Connecting and the operation share one `--timeout`.
 pub async fn for_one_operation(global: &GlobalArgs) -> Result<Client> {
@@ -32,8 +41,8 @@ pub async fn for_many_operations(global: &GlobalArgs, in_flight: usize) -> Resul
 
 async fn connect(global: &GlobalArgs, options: ClientOptions) -> Result<Client> {
     let endpoints = global.endpoints.0.clone();
-    let options = ClientOptions { endpoints, timeout: global.timeout, ..options };
-    let environment = Environment::real();
+    let options = ClientOptions { endpoints, timeout: global.timeout, relay: global.relay, ..options };
+    let environment = global.credentials.environment();
     let connecting = Box::pin(Client::connect_with(options, &environment));
     match tokio::time::timeout(global.timeout + TIMEOUT_GRACE, connecting).await {
         Ok(client) => Ok(client?),

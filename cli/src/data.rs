@@ -1,4 +1,5 @@
-//! The key-value commands: `get`, `put`, `append`, `delete`, `cas` and `scan`.
+//! The key-value commands: `get`, `put`, `append`, `increment`, `expire`, `persist`, `ttl`, `delete`, `cas`
+//! and `scan`.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{
-    CasResult, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
+    CasResult, Client, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
 };
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use serde_json::{Map, Value, json};
@@ -25,6 +26,49 @@ pub struct KeyArgs {
     key: OsString,
 }
 
+/// The key argument of a command that writes, and the flags of all such commands.
+#[derive(clap::Args, Debug)]
+pub struct WriteKeyArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// Name for this write, of up to 255 bytes. Repeating the command with the same name within 10 minutes
+    /// prints the first result and writes nothing [default: none]
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
+    idempotency_key: Option<OsString>,
+}
+
+impl WriteKeyArgs {
+    /// Returns the key, and a client that sends the idempotency key.
+    async fn connect(self, global: &GlobalArgs) -> Result<(Bytes, Client)> {
+        let client = connect::for_one_operation(global).await?;
+        let keyed = self.idempotency_key.map(|name| client.with_idempotency_key(argument_bytes(name)));
+        Ok((argument_bytes(self.key.key), keyed.unwrap_or(client)))
+    }
+}
+
+/// Arguments of `flotilla increment`.
+#[derive(clap::Args, Debug)]
+pub struct IncrementArgs {
+    #[command(flatten)]
+    key: WriteKeyArgs,
+    /// Number to add, which may be negative
+    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    delta: i64,
+    /// Time to live if this command creates the key, such as 60s [default: no expiry]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    ttl: Option<Duration>,
+}
+
+/// Arguments of `flotilla expire`.
+#[derive(clap::Args, Debug)]
+pub struct ExpireArgs {
+    #[command(flatten)]
+    key: WriteKeyArgs,
+    /// Time to live from now, such as 500ms, 10m or 30d
+    #[arg(value_name = "DURATION", value_parser = duration::parse_ttl)]
+    ttl: Duration,
+}
+
 /// Arguments of `flotilla get`.
 #[derive(clap::Args, Debug)]
 pub struct GetArgs {
@@ -39,7 +83,7 @@ pub struct GetArgs {
 #[derive(clap::Args, Debug)]
 pub struct WriteArgs {
     #[command(flatten)]
-    key: KeyArgs,
+    key: WriteKeyArgs,
     /// Value: up to 8MiB; `-` reads it from stdin
     #[arg(allow_hyphen_values = true)]
     value: OsString,
@@ -51,7 +95,7 @@ pub struct PutArgs {
     #[command(flatten)]
     write: WriteArgs,
     /// Set the key only if it does not exist; otherwise exit with 1
-    #[arg(long, conflicts_with = "ttl")]
+    #[arg(long)]
     if_absent: bool,
     /// Time to live, such as 500ms, 10m or 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
@@ -62,7 +106,7 @@ pub struct PutArgs {
 #[derive(clap::Args, Debug)]
 pub struct CasArgs {
     #[command(flatten)]
-    key: KeyArgs,
+    key: WriteKeyArgs,
     /// Expected value; `-` reads it from stdin
     #[arg(allow_hyphen_values = true)]
     old: OsString,
@@ -98,22 +142,20 @@ pub async fn get(global: &GlobalArgs, args: GetArgs) -> Result<()> {
     match found {
         Some(found) if global.json => output::json(&versioned_json(&key, Some(&found))),
         Some(found) => output::raw(&[&found.value, b"\n"]),
-        None => {
-            if global.json {
-                output::json(&versioned_json(&key, None))?;
-            }
-            Err(no_such_key(&key))
-        }
+        None => report_missing(global, &key),
     }
 }
 
 /// Runs `flotilla put`.
 pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
     let WriteArgs { key, value } = args.write;
-    let (key, value) = (argument_bytes(key.key), read_value(value)?);
-    let client = connect::for_one_operation(global).await?;
+    let value = read_value(value)?;
+    let (key, client) = key.connect(global).await?;
     if args.if_absent {
-        let outcome = client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?;
+        let outcome = match args.ttl {
+            Some(ttl) => client.compare_and_set_with_ttl(key.clone(), Expected::Absent, value, ttl).await?,
+            None => client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?,
+        };
         return report_cas(global, &key, outcome, |version| format!("it already exists (version {version})"));
     }
     let written = match args.ttl {
@@ -125,24 +167,80 @@ pub async fn put(global: &GlobalArgs, args: PutArgs) -> Result<()> {
 
 /// Runs `flotilla append`.
 pub async fn append(global: &GlobalArgs, args: WriteArgs) -> Result<()> {
-    let (key, suffix) = (argument_bytes(args.key.key), read_value(args.value)?);
-    let client = connect::for_one_operation(global).await?;
+    let suffix = read_value(args.value)?;
+    let (key, client) = args.key.connect(global).await?;
     print_written(global, &key, &client.append(key.clone(), suffix).await?)
 }
 
-/// Runs `flotilla delete`.
-pub async fn delete(global: &GlobalArgs, args: KeyArgs) -> Result<()> {
-    let key = argument_bytes(args.key);
-    let client = connect::for_one_operation(global).await?;
-    match client.delete(key.clone()).await? {
-        Some(written) => print_written(global, &key, &written),
-        None => {
-            if global.json {
-                output::json(&versioned_json(&key, None))?;
-            }
-            Err(no_such_key(&key))
-        }
+/// Runs `flotilla increment`.
+pub async fn increment(global: &GlobalArgs, args: IncrementArgs) -> Result<()> {
+    let (key, client) = args.key.connect(global).await?;
+    let result = match args.ttl {
+        Some(ttl) => client.increment_with_ttl(key.clone(), args.delta, ttl).await?,
+        None => client.increment(key.clone(), args.delta).await?,
+    };
+    if !global.json {
+        return output::line(result.value);
     }
+    let mut object = written_json(&key, &result.written);
+    // Text, as in the output of `get`. Many JSON parsers round numbers above 2^53.
+    object.insert("value".into(), result.value.to_string().into());
+    object.insert("ttl_ms".into(), ttl_json(result.ttl));
+    output::json(&object.into())
+}
+
+/// Runs `flotilla expire`.
+pub async fn expire(global: &GlobalArgs, args: ExpireArgs) -> Result<()> {
+    let (key, client) = args.key.connect(global).await?;
+    report_if_found(global, &key, client.expire(key.clone(), args.ttl).await?)
+}
+
+/// Runs `flotilla persist`.
+pub async fn persist(global: &GlobalArgs, args: WriteKeyArgs) -> Result<()> {
+    let (key, client) = args.connect(global).await?;
+    report_if_found(global, &key, client.persist(key.clone()).await?)
+}
+
+/// Runs `flotilla ttl`.
+pub async fn ttl(global: &GlobalArgs, args: KeyArgs) -> Result<()> {
+    let key = argument_bytes(args.key);
+    let read = connect::for_one_operation(global).await?.read(key.clone()).await?;
+    if read.value.is_none() {
+        return report_missing(global, &key);
+    }
+    if global.json {
+        let mut object = Map::new();
+        put_bytes(&mut object, "key", &key);
+        object.insert("found".into(), true.into());
+        object.insert("version".into(), read.version.into());
+        object.insert("ttl_ms".into(), ttl_json(read.ttl));
+        return output::json(&object.into());
+    }
+    output::line(read.ttl.map_or_else(|| "none".to_owned(), |ttl| format!("{:.3}s", ttl.as_secs_f64())))
+}
+
+fn ttl_json(ttl: Option<Duration>) -> Value {
+    ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)).into()
+}
+
+/// Runs `flotilla delete`.
+pub async fn delete(global: &GlobalArgs, args: WriteKeyArgs) -> Result<()> {
+    let (key, client) = args.connect(global).await?;
+    report_if_found(global, &key, client.delete(key.clone()).await?)
+}
+
+fn report_if_found(global: &GlobalArgs, key: &Bytes, written: Option<WriteResult>) -> Result<()> {
+    match written {
+        Some(written) => print_written(global, key, &written),
+        None => report_missing(global, key),
+    }
+}
+
+fn report_missing(global: &GlobalArgs, key: &Bytes) -> Result<()> {
+    if global.json {
+        output::json(&versioned_json(key, None))?;
+    }
+    Err(exit::failure(format!("no such key: {}", abbreviate(key))))
 }
 
 /// Runs `flotilla cas`.
@@ -150,9 +248,8 @@ pub async fn cas(global: &GlobalArgs, args: CasArgs) -> Result<()> {
     if args.old == "-" && args.new == "-" {
         return Err(exit::usage_error("only one of OLD and NEW can be read from stdin"));
     }
-    let key = argument_bytes(args.key.key);
     let (old, new) = (read_value(args.old)?, read_value(args.new)?);
-    let client = connect::for_one_operation(global).await?;
+    let (key, client) = args.key.connect(global).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
     // The result does not say whether the key exists, so its version may be the shard's write counter.
     report_cas(global, &key, outcome, |_| "it does not exist or its value differs from OLD".to_owned())
@@ -215,7 +312,7 @@ pub fn ensure_complete(scan: &Scan) -> Result<()> {
     )))
 }
 
-fn row_json(ScannedKey { key, found, expires_at_ms }: &ScannedKey, keys_only: bool) -> Value {
+fn row_json(ScannedKey { key, found, expires_at_ms, .. }: &ScannedKey, keys_only: bool) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     if !keys_only {
@@ -252,6 +349,10 @@ fn print_written(global: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Res
     if !global.json {
         return output::line("ok");
     }
+    output::json(&written_json(key, written).into())
+}
+
+fn written_json(key: &Bytes, written: &WriteResult) -> Map<String, Value> {
     let WriteResult { version, config, gid, .. } = written;
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
@@ -259,7 +360,7 @@ fn print_written(global: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Res
     object.insert("version".into(), (*version).into());
     object.insert("config".into(), (*config).into());
     object.insert("gid".into(), (*gid).into());
-    output::json(&object.into())
+    object
 }
 
 /// Reports a compare-and-set. After a failed compare, the JSON field `version` and the argument of `reason`
@@ -282,10 +383,6 @@ fn report_cas(
         output::json(&object.into())?;
     }
     Err(exit::failure(format!("key {} was not changed: {}", abbreviate(key), reason(version))))
-}
-
-fn no_such_key(key: &Bytes) -> anyhow::Error {
-    exit::failure(format!("no such key: {}", abbreviate(key)))
 }
 
 /// Returns the raw bytes of an argument, which need not be UTF-8.

@@ -3,16 +3,12 @@
 
 use std::time::Duration;
 
+use flotilla_env::duration::TTL_DAYS_MAX;
+pub(crate) use flotilla_env::duration::parse_with_unit;
+
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The longest timeout. A longer one is assumed to be a typo.
 const TIMEOUT_DAYS_MAX: u64 = 7;
-/// The longest time to live of a key.
-const TTL_DAYS_MAX: u64 = 3650;
-/// Longer input is rejected unparsed, because `humantime` 2.4 panics on some sums just above `u64::MAX`
-/// seconds.
-const TEXT_BYTES_MAX: usize = 24;
-/// The accepted units. `humantime` knows more, and would read `10M` as ten months.
-const UNITS: [&str; 5] = ["ms", "s", "m", "h", "d"];
 
 /// Parses a timeout or another waiting time. A bare number is in seconds.
 ///
@@ -32,17 +28,6 @@ fn parse_up_to(text: &str, days_max: u64) -> Result<Duration, String> {
     parse_with_unit(text, "s").filter(|duration| range.contains(duration)).ok_or_else(|| {
         format!("expected a duration from 1ms to {days_max}d in ms, s, m, h or d, such as 10s or 1h30m")
     })
-}
-
-/// Parses a duration of any length. `bare_unit` is the unit of a bare number, such as `"ms"`.
-pub(crate) fn parse_with_unit(text: &str, bare_unit: &str) -> Option<Duration> {
-    let mut units = text.split(|c: char| !c.is_alphabetic()).filter(|unit| !unit.is_empty());
-    if text.len() > TEXT_BYTES_MAX || !units.all(|unit| UNITS.contains(&unit)) {
-        return None;
-    }
-    let is_bare = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let suffix = if is_bare { bare_unit } else { "" };
-    humantime::parse_duration(&format!("{text}{suffix}")).ok()
 }
 
 /// Formats a measured duration, rounded for display: `13 ms`, `4.2 s`, `2 min 5 s`.

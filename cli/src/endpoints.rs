@@ -3,7 +3,7 @@
 /// The addresses of the first three nodes of a default `flotilla up` cluster.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,7102,7103";
 
-/// The gRPC addresses of one or more nodes.
+/// The client addresses of one or more nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Endpoints(pub Vec<String>);
 

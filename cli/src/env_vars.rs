@@ -4,7 +4,7 @@
 //! because the environment is shared with other programs and other versions of this one.
 
 use clap::CommandFactory;
-use flotilla_objstore::{INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR};
+use flotilla_objstore::{INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 
 use crate::args::Args;
 
@@ -12,8 +12,14 @@ const PREFIX: &str = "FLOTILLA_";
 /// An empty value of this variable is meaningful: it keeps `flotilla up` from supplying a default.
 const MAY_BE_EMPTY: &str = "FLOTILLA_BACKUP_DIRS";
 /// The variables that belong to no flag. The last two configure the build.
-const WITHOUT_FLAG: [&str; 5] =
-    ["FLOTILLA_LOG", STORE_TOKEN_VAR, INSTANCE_PROFILE_VAR, "FLOTILLA_CACHE", "FLOTILLA_ROCKSDB"];
+const WITHOUT_FLAG: [&str; 6] = [
+    "FLOTILLA_LOG",
+    STORE_TOKEN_VAR,
+    STORE_URL_VAR,
+    INSTANCE_PROFILE_VAR,
+    "FLOTILLA_CACHE",
+    "FLOTILLA_ROCKSDB",
+];
 
 /// Returns a warning for each variable that no command reads, or that gives a flag an empty value. Values are
 /// never included, because they may be secrets.

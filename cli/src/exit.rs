@@ -18,6 +18,8 @@ pub(crate) enum ExitStatus {
     Unreachable = 3,
     /// A stale scan or export has written its output, but some shards are missing from it.
     Incomplete = 4,
+    /// Access control denied a request, which therefore had no effect.
+    Denied = 5,
 }
 
 /// An error with an explicit exit code.
@@ -67,6 +69,19 @@ pub(crate) fn incomplete(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Incomplete, message: message.into() }.into()
 }
 
+/// Returns an error with exit code 5: access control denied the request.
+pub(crate) fn denied(message: impl Into<String>) -> anyhow::Error {
+    ExitError { code: ExitStatus::Denied, message: message.into() }.into()
+}
+
+/// Fails with exit code 5 if `reason`, the message of a failed RPC, is a denial by access control.
+pub(crate) fn stop_if_denied(reason: &str) -> anyhow::Result<()> {
+    match reason.starts_with(flotilla_proto::identity::ACCESS_DENIED) {
+        true => Err(denied(reason)),
+        false => Ok(()),
+    }
+}
+
 /// Prints `error` to stderr and returns its exit code. A broken pipe on stdout, as with `| head`, counts as
 /// success.
 pub(crate) fn report(error: &anyhow::Error) -> u8 {
@@ -108,6 +123,7 @@ fn client_exit_status(error: &ClientError) -> ExitStatus {
         ErrorKind::Unreachable | ErrorKind::Timeout | ErrorKind::Unknown | ErrorKind::NotFlotilla => {
             ExitStatus::Unreachable
         }
+        ErrorKind::Denied => ExitStatus::Denied,
         _ => ExitStatus::Failure,
     }
 }

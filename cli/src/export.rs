@@ -127,7 +127,7 @@ async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name
     write(format!("{HEADER}\n").as_bytes())?;
     while let Some(page) = scan.next_page_with_expiry().await? {
         text.clear();
-        for ScannedKey { key, found, expires_at_ms } in &page {
+        for ScannedKey { key, found, expires_at_ms, .. } in &page {
             lines::format_line(&mut text, key, &found.value, *expires_at_ms);
             totals.bytes += (key.len() + found.value.len()) as u64;
         }
@@ -147,8 +147,8 @@ async fn copy(scan: &mut Scan, expected: Option<u64>, out: &mut impl Write, name
 /// Returns the number of keys that the group leaders report. It only sizes the progress bar, so errors are
 /// ignored.
 async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
-    let view =
-        probe::cluster_view(&global.endpoints.0, global.timeout.min(Duration::from_secs(2))).await.ok()?;
+    let global = global.with(&global.endpoints.0, global.timeout.min(Duration::from_secs(2)));
+    let view = probe::cluster_view(&global).await.ok()?;
     Some(status::key_count(&view)).filter(|keys| *keys > 0)
 }
 

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
@@ -68,8 +67,8 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
 /// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Also returns the address that served
 /// it.
 async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, InitResponse)> {
-    let (progress, started, prober) = (Progress::spinner(), Instant::now(), Prober::new(global.timeout));
-    let (endpoints, env) = (&global.endpoints.0, Environment::real());
+    let (progress, started, prober) = (Progress::spinner(), Instant::now(), Prober::new(global));
+    let (endpoints, env) = (&global.endpoints.0, global.environment());
     Box::pin(flotilla_client::discover(endpoints, args.cluster, global.timeout, &env)).await?;
     loop {
         let statuses = join_all(endpoints.iter().map(|address| prober.status(address))).await;
@@ -78,10 +77,12 @@ async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str,
         let answering =
             endpoints.iter().zip(&statuses).filter_map(|(at, status)| Some((at, status.as_ref().ok()?)));
         let reason = match answering.min_by_key(|(_, status)| status.revision == 0) {
-            Some((address, _)) => match request(address, args.cluster, args.shards).await {
+            Some((address, _)) => match request(global, address, args.cluster, args.shards).await {
                 Ok(created) => return Ok((address, created)),
                 Err(status) if is_final(&status) => return Err(exit::failure(status.message())),
-                Err(status) => status.message().to_owned(),
+                Err(status) => {
+                    exit::stop_if_denied(status.message()).map(|()| status.message().to_owned())?
+                }
             },
             None => {
                 let errors =
@@ -102,8 +103,13 @@ async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str,
 }
 
 /// Calls `Init` once, on the node at `address`.
-pub async fn request(address: &str, cluster: Option<ClusterId>, shards: u32) -> Result<InitResponse, Status> {
-    let service = Environment::real().network.connect(address, ConnectionClass::Client);
+pub async fn request(
+    global: &GlobalArgs,
+    address: &str,
+    cluster: Option<ClusterId>,
+    shards: u32,
+) -> Result<InitResponse, Status> {
+    let service = global.environment().network.connect(address, ConnectionClass::Client);
     let service = service.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut node = BootstrapServiceClient::new(service);
     match timeout(ATTEMPT_TIMEOUT, node.init(with_identity(InitRequest { shards }, cluster))).await {
@@ -114,14 +120,17 @@ pub async fn request(address: &str, cluster: Option<ClusterId>, shards: u32) -> 
 
 /// Returns whether repeating an `Init` that failed with `status` would not help.
 fn is_final(status: &Status) -> bool {
+    if flotilla_env::tls::mentions_tls_failure(status.message()) {
+        return true;
+    }
     matches!(status.code(), Code::AlreadyExists | Code::FailedPrecondition | Code::InvalidArgument)
 }
 
 /// Waits until the controller has a leader and its nodes have registered, so that `ctl join` can follow.
 async fn wait_for_controller(global: &GlobalArgs, address: &str, controllers: &[u64]) -> Result<()> {
     let started = Instant::now();
-    let options = ClientOptions::new([address]).timeout(global.timeout);
-    let client = Box::pin(Client::connect_with(options, &Environment::real())).await?;
+    let options = ClientOptions::new([address]).timeout(global.timeout).relay(global.relay);
+    let client = Box::pin(Client::connect_with(options, &global.credentials.environment())).await?;
     loop {
         let registry = client.admin().registry().await?;
         let Some(missing) = controllers.iter().find(|node| registry.node(**node).is_none()) else {

@@ -23,9 +23,11 @@
 //! API.
 
 mod args;
+mod cert;
 mod check;
 mod cluster_dir;
 mod connect;
+mod credentials;
 mod ctl;
 mod data;
 mod down;
@@ -52,6 +54,7 @@ mod stop;
 pub mod table;
 pub mod units;
 mod up;
+mod users;
 
 use std::process::ExitCode;
 
@@ -133,21 +136,33 @@ fn raise_open_file_limit() {
     }
 }
 
-async fn dispatch(Args { global, command }: Args) -> Result<()> {
+async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
+    // These commands must work whichever cluster's credentials the environment variables name.
+    use Command::{Cert, Down, MigrationStore, Node, Up};
+    if !matches!(command, Up(_) | Down(_) | Node(_) | Cert(_) | MigrationStore(_)) {
+        global.load_credentials()?;
+    }
     match command {
         Command::Up(args) => Box::pin(up::run(&global, args)).await,
         Command::Down(args) => down::run(&global, &args).await,
         Command::Node(args) => Box::pin(node::run(*args)).await,
         Command::Init(args) => Box::pin(init::run(&global, args)).await,
+        Command::Cert(args) => cert::run(&global, args),
         Command::Get(args) => Box::pin(data::get(&global, args)).await,
         Command::Put(args) => Box::pin(data::put(&global, args)).await,
         Command::Append(args) => Box::pin(data::append(&global, args)).await,
+        Command::Increment(args) => Box::pin(data::increment(&global, args)).await,
+        Command::Expire(args) => Box::pin(data::expire(&global, args)).await,
+        Command::Persist(args) => Box::pin(data::persist(&global, args)).await,
+        Command::Ttl(args) => Box::pin(data::ttl(&global, args)).await,
         Command::Delete(args) => Box::pin(data::delete(&global, args)).await,
         Command::Cas(args) => Box::pin(data::cas(&global, args)).await,
         Command::Scan(args) => Box::pin(data::scan(&global, args)).await,
         Command::Import(args) => Box::pin(import::run(&global, args)).await,
         Command::Export(args) => Box::pin(export::run(&global, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,
+        Command::User(args) => Box::pin(users::run_user(&global, args)).await,
+        Command::Role(args) => Box::pin(users::run_role(&global, args)).await,
         Command::Backup(args) => Box::pin(migration::backup(&global, *args)).await,
         Command::Restore(args) => Box::pin(migration::run(&global, MigrationCommand::Restore(args))).await,
         Command::Migration(args) => Box::pin(migration::run(&global, args.command)).await,

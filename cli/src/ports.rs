@@ -5,12 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_node::PEER_PORT_OFFSET;
 
 use crate::exit;
 use crate::probe::Prober;
 
 /// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. A third range of the same
-/// size is reserved.
+/// size is reserved, and the peer ports are in the fourth.
 const LISTENER_PORT_STRIDE: u16 = 100;
 /// The maximum number of nodes. With more, the gRPC and HTTP port ranges would overlap.
 pub const NODES_MAX: u32 = LISTENER_PORT_STRIDE as u32 - 1;
@@ -24,19 +25,23 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub const BASE_PORT_DEFAULT: u16 = 7100;
 /// The amount added to the base port to suggest another one when a port is in use.
 const BASE_PORT_STEP: u32 = 1000;
+/// The first port that Linux gives to outgoing connections by default. Other systems start higher.
+const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
 /// The listen addresses of one node of a local cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ports {
-    /// The gRPC address.
+    /// The gRPC address for clients.
     pub grpc: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
+    /// The gRPC address for other nodes.
+    pub peer: SocketAddr,
 }
 
 /// Returns the largest base port for which all port ranges of `nodes` nodes fit below 65536.
 pub const fn base_port_max(nodes: u32) -> u32 {
-    u16::MAX as u32 - 2 * LISTENER_PORT_STRIDE as u32 - nodes
+    u16::MAX as u32 - PEER_PORT_OFFSET as u32 - nodes
 }
 
 /// Returns the addresses of `node`. `base` must be at most [`base_port_max`], which `up` checks at creation.
@@ -45,14 +50,14 @@ pub fn for_node(base: u16, node: u32) -> Ports {
         let port = u32::from(base) + u32::from(stride) + node;
         SocketAddr::from((Ipv4Addr::LOCALHOST, u16::try_from(port).unwrap_or(u16::MAX)))
     };
-    Ports { grpc: address_at(0), http: address_at(LISTENER_PORT_STRIDE) }
+    Ports { grpc: address_at(0), http: address_at(LISTENER_PORT_STRIDE), peer: address_at(PEER_PORT_OFFSET) }
 }
 
 /// Fails if a port of `node` is in use. If a Flotilla node is using it, the error names that node and its
 /// cluster.
 pub async fn check_free(base: u16, node: u32) -> Result<()> {
-    let Ports { grpc, http } = for_node(base, node);
-    for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP")] {
+    let Ports { grpc, http, peer } = for_node(base, node);
+    for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP"), (peer, "peer gRPC")] {
         match bind(address).await {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -86,16 +91,28 @@ async fn bind(address: SocketAddr) -> io::Result<()> {
 
 async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow::Error {
     let grpc = for_node(base, node).grpc.to_string();
-    let owner = match Prober::new(3 * PROBE_TIMEOUT).status(&grpc).await {
+    let owner = match Prober::with_environment(flotilla_env::Environment::real(), 3 * PROBE_TIMEOUT)
+        .status(&grpc)
+        .await
+    {
         Ok(status) => format!("node {} of cluster {}", status.node, status.cluster),
+        Err(_) if port >= EPHEMERAL_PORT_MIN => format!(
+            "another process or by a recent outgoing connection (those use ports from {EPHEMERAL_PORT_MIN})"
+        ),
         Err(_) => "another process".to_owned(),
     };
-    let suggested = u32::from(base) + BASE_PORT_STEP;
-    let suggested = if suggested > base_port_max(NODES_MAX) { BASE_PORT_DEFAULT.into() } else { suggested };
     exit::failure(format!(
-        "port {port} (node {node}'s {protocol}) is in use by {owner}; stop that process, or create the \
-         cluster with --base-port {suggested}"
+        "port {port} (node {node}'s {protocol}) is in use by {owner}; free the port, or create the cluster \
+         with --base-port {}",
+        suggest_base(base)
     ))
+}
+
+/// Returns another base port, all of whose ports are below those of outgoing connections.
+fn suggest_base(base: u16) -> u32 {
+    let next = u32::from(base) + BASE_PORT_STEP;
+    let last_port = next + u32::from(PEER_PORT_OFFSET) + NODES_MAX;
+    if last_port < u32::from(EPHEMERAL_PORT_MIN) { next } else { BASE_PORT_DEFAULT.into() }
 }
 
 #[cfg(test)]
@@ -105,8 +122,14 @@ mod tests {
     #[test]
     fn ports_follow_documented_layout() {
         let ports = for_node(7100, 3);
-        assert_eq!((ports.grpc.port(), ports.http.port()), (7103, 7203));
-        assert_eq!(for_node(base_port_max(99) as u16, 99).http.port(), u16::MAX - LISTENER_PORT_STRIDE);
+        assert_eq!((ports.grpc.port(), ports.http.port(), ports.peer.port()), (7103, 7203, 7403));
+        let last = for_node(base_port_max(99) as u16, 99);
+        assert_eq!((last.grpc.port(), last.peer.port()), (u16::MAX - 300, u16::MAX));
+    }
+
+    #[test]
+    fn suggested_base_port_avoids_the_ephemeral_range() {
+        assert_eq!([7100, 31_500, 41_100].map(suggest_base), [8100, 7100, 7100]);
     }
 
     #[tokio::test]

@@ -14,6 +14,7 @@ use anyhow::Result;
 use flotilla_client::{ClientError, ensure_same_cluster};
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::tls::is_tls_failure;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry, ShardConfig,
@@ -31,7 +32,7 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::join_all;
 use tonic::{Code, Response, Status};
 
-use crate::{duration, exit};
+use crate::{GlobalArgs, duration, exit};
 
 /// The maximum timeout of one RPC, so that a hung node does not delay the whole probe for long.
 const RPC_TIMEOUT_MAX: Duration = Duration::from_secs(3);
@@ -85,17 +86,28 @@ impl ClusterView {
     }
 }
 
-/// Queries the cluster that `endpoints` belong to.
+/// Queries the cluster that `--endpoints` belong to.
 ///
 /// # Errors
 /// Fails with exit code 3 if none of the endpoints responds, and with 1 if they belong to different clusters
-/// or have another protocol version.
-pub async fn cluster_view(endpoints: &[String], timeout: Duration) -> Result<ClusterView> {
-    let prober = Prober { silent: Some(Mutex::default()), ..Prober::new(timeout) };
+/// or have another protocol version, or if TLS fails.
+pub async fn cluster_view(global: &GlobalArgs) -> Result<ClusterView> {
+    let endpoints = &global.endpoints.0;
+    let prober = Prober { silent: Some(Mutex::default()), ..Prober::new(global) };
     let probed = prober.status_all(endpoints.iter().map(|address| (0, address.clone()))).await;
+    let mut errors = probed.iter().filter_map(|it| it.status.as_ref().err());
+    if let Some(reason) = errors.find(|reason| flotilla_proto::identity::is_wrong_port(reason)) {
+        return Err(exit::usage_error(reason.clone()));
+    }
     let mut clusters =
         probed.iter().filter_map(|it| Some((it.address.as_str(), it.status.as_ref().ok()?.cluster.as_str())));
-    let Some(first) = clusters.next() else { return Err(unreachable_error(&probed)) };
+    let Some(first) = clusters.next() else {
+        probed
+            .iter()
+            .filter_map(|it| it.status.as_ref().err())
+            .try_for_each(|it| exit::stop_if_denied(it))?;
+        return Err(unreachable_error(&probed));
+    };
     clusters.try_for_each(|other| ensure_same_cluster(first, other))?;
     let cluster = first.1.to_owned();
     let topology = prober.newest_topology(endpoints, cluster.parse().ok()).await;
@@ -116,24 +128,21 @@ pub async fn cluster_view(endpoints: &[String], timeout: Duration) -> Result<Clu
 }
 
 /// Like [`cluster_view`], but also fetches the scheduler status from the controller leader.
-pub(crate) async fn cluster_view_with_scheduler(
-    endpoints: &[String],
-    timeout: Duration,
-) -> Result<ClusterView> {
-    let mut view = cluster_view(endpoints, timeout).await?;
+pub(crate) async fn cluster_view_with_scheduler(global: &GlobalArgs) -> Result<ClusterView> {
+    let mut view = cluster_view(global).await?;
     let leader = view.leader(0).map(|(node, _)| node);
     if let Some(probed) = view.nodes.iter().find(|probed| Some(probed.node) == leader) {
-        let scheduler = Prober::new(timeout).scheduler_status(&probed.address).await.ok();
+        let scheduler = Prober::new(global).scheduler_status(&probed.address).await.ok();
         view.scheduler = scheduler.filter(|scheduler| scheduler.leader.is_none());
     }
     Ok(view)
 }
 
 /// Fetches the state of the backups from the most recent controller replica in `view`, if it responds.
-pub(crate) async fn backups(view: &ClusterView, timeout: Duration) -> Option<GetBackupsResponse> {
+pub(crate) async fn backups(view: &ClusterView, global: &GlobalArgs) -> Option<GetBackupsResponse> {
     let (node, _) =
         view.replicas(0).max_by_key(|(_, replica)| (replica.applied, replica.role == "leader"))?;
-    let (prober, probed) = (Prober::new(timeout), view.nodes.iter().find(|probed| probed.node == node)?);
+    let (prober, probed) = (Prober::new(global), view.nodes.iter().find(|probed| probed.node == node)?);
     let grpc = MigrationServiceClient::new(prober.service(&probed.address).ok()?);
     let mut grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = prober.call(&probed.address, grpc.get_backups(GetBackupsRequest { stale: true })).await;
@@ -144,6 +153,9 @@ fn unreachable_error(probed: &[ProbedNode]) -> anyhow::Error {
     let reasons = probed.iter().filter_map(|probed| Some((&probed.address, probed.status.as_ref().err()?)));
     if let Some((address, reason)) = reasons.clone().find(|(_, reason)| is_protocol_refusal(reason)) {
         return ClientError::Incompatible { endpoint: address.clone(), detail: reason.clone() }.into();
+    }
+    if let Some((address, reason)) = reasons.clone().find(|(_, reason)| is_tls_failure(reason)) {
+        return ClientError::Tls { endpoint: address.clone(), detail: reason.clone() }.into();
     }
     let reasons: Vec<_> = reasons.map(|(address, reason)| format!("{address}: {reason}")).collect();
     exit::unreachable(format!("no node is reachable ({})", reasons.join("; ")))
@@ -199,10 +211,15 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
+    /// Creates a prober with the user's credentials and `--timeout`.
+    pub fn new(global: &GlobalArgs) -> Self {
+        Self::with_environment(global.environment(), global.timeout)
+    }
+
     /// Creates a prober whose RPC timeout lets all rounds of a probe fit into `timeout`.
-    pub fn new(timeout: Duration) -> Self {
+    pub fn with_environment(environment: Environment, timeout: Duration) -> Self {
         let rpc_timeout = (timeout / PROBE_ROUNDS).min(RPC_TIMEOUT_MAX);
-        Self { environment: Environment::real(), rpc_timeout, silent: None }
+        Self { environment, rpc_timeout, silent: None }
     }
 
     /// Fetches the status of the node at `address`.
@@ -343,6 +360,7 @@ fn describe_status(status: &Status) -> String {
     let text = root_cause.unwrap_or_else(|| status.message().to_owned());
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded | Code::FailedPrecondition => text,
+        _ if flotilla_proto::identity::is_denial(status) => text,
         _ => format!("{text} (is it a Flotilla node?)"),
     }
 }

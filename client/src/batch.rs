@@ -1,10 +1,12 @@
 //! Atomic batches of operations on the keys of one shard.
 
+use std::time::Duration;
+
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};
 use flotilla_types::Bytes;
 
-use crate::values::{Expected, ReadResult, VersionedValue, WriteResult};
+use crate::values::{Expected, IncrementResult, ReadResult, VersionedValue, WriteResult};
 
 /// A list of operations that [`Client::batch`](crate::Client::batch) applies atomically and in order.
 ///
@@ -46,6 +48,24 @@ impl Batch {
     pub fn compare_and_set(self, key: impl Into<Bytes>, expected: Expected, new: Option<Bytes>) -> Self {
         let (key, expected) = (key.into(), expected.into());
         self.push(Kind::CompareAndSet(kv::CompareAndSet { key, expected, new, ttl_ms: 0 }))
+    }
+
+    /// Adds an increment of `key` by `delta`. If the value is not an integer or overflows, the whole batch is
+    /// refused.
+    pub fn increment(self, key: impl Into<Bytes>, delta: i64) -> Self {
+        self.push(Kind::Increment(kv::Increment { key: key.into(), delta, ttl_ms: 0 }))
+    }
+
+    /// Adds a write that makes `key` expire after `ttl`, or after 1 ms if `ttl` is shorter. A missing key
+    /// does not fail the batch.
+    pub fn expire(self, key: impl Into<Bytes>, ttl: Duration) -> Self {
+        let ttl_ms = crate::validate::ttl_ms(ttl).unwrap_or(1);
+        self.push(Kind::Expire(kv::Expire { key: key.into(), ttl_ms }))
+    }
+
+    /// Adds a write that removes the TTL of `key`. A missing key does not fail the batch.
+    pub fn persist(self, key: impl Into<Bytes>) -> Self {
+        self.push(Kind::Expire(kv::Expire { key: key.into(), ttl_ms: 0 }))
     }
 
     /// Returns the number of operations.
@@ -100,7 +120,9 @@ pub enum OpResult {
     Read(Option<VersionedValue>),
     /// The result of an applied write.
     Written(WriteResult),
-    /// The result of deleting a key that did not exist.
+    /// The result of an increment.
+    Incremented(IncrementResult),
+    /// The result of deleting a key that did not exist, or of changing its TTL.
     NoKey,
 }
 
@@ -125,6 +147,7 @@ pub(crate) fn parse_reply(ops: &[Op], reply: Reply) -> BatchResult {
 fn op_result(op: &Op, reply: Reply) -> OpResult {
     match (&op.kind, reply.code()) {
         (Some(Kind::Get(_)), _) => OpResult::Read(ReadResult::from(reply).versioned()),
+        (Some(Kind::Increment(_)), _) => OpResult::Incremented(IncrementResult::from_reply(&reply)),
         (_, Code::NoKey) => OpResult::NoKey,
         _ => OpResult::Written(WriteResult::from(&reply)),
     }

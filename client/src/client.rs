@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{self as kv, Code, Consistency, Op, Reply};
+use flotilla_proto::kv_v1::{self as kv, Code, Consistency, IDEMPOTENCY_CALL_MAX, IdempotencyKey, Op, Reply};
 use flotilla_types::{Bytes, ClusterId, ShardId};
 use futures::future::BoxFuture;
 use tokio::sync::SemaphorePermit;
@@ -23,6 +23,7 @@ use crate::error::{ClientError, ErrorKind};
 use crate::kv_request::CommandCall;
 use crate::lanes::{Lane, Lanes};
 use crate::options::ClientOptions;
+use crate::relay::Paths;
 use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route};
 use crate::retry_loop::{call_with_retry, wait_until};
 use crate::scan::{Scan, ScanOptions, ScanRange};
@@ -39,6 +40,7 @@ use crate::watch;
 pub struct Client {
     inner: Arc<ClientInner>,
     timeout: Duration,
+    idempotency_key: Option<Arc<IdempotencyKey>>,
 }
 
 /// The state shared by all clones of a [`Client`].
@@ -74,6 +76,7 @@ impl Client {
     /// * [`ClientError::NotFlotilla`] if every endpoint is some other service.
     /// * [`ClientError::WrongCluster`] if the endpoints belong to different clusters.
     /// * [`ClientError::Incompatible`] if the nodes have another protocol version.
+    /// * [`ClientError::Tls`] if only one side uses TLS, or if a certificate is rejected.
     ///
     /// # Examples
     /// ```no_run
@@ -113,29 +116,84 @@ impl Client {
     /// ```
     pub async fn connect_with(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
         let (endpoints, deadline) = (options.validate()?, deadline_after(options.timeout));
+        let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
+        let (env, paths) = Paths::install(options.relay, env, &endpoints);
         let Discovery { endpoints, cluster, leader } = match endpoints.len() {
             1 => Discovery { endpoints, cluster: options.cluster, leader: None },
-            _ => Box::pin(discover(&endpoints, options.cluster, options.timeout, env)).await?,
+            _ => Box::pin(discover(&endpoints, options.cluster, options.timeout, &env)).await?,
         };
         let inner = ClientInner {
-            context: ClientContext::new(env, endpoints, cluster),
+            context: ClientContext::new(env.clone(), endpoints, cluster, paths),
             id: env.random.next_u64(),
             lanes: Lanes::default(),
             limits: Limits::new(options.lanes, options.max_in_flight),
             clock: SessionClock::new(&*env.clock),
         };
-        let client = Self { inner: Arc::new(inner), timeout: options.timeout };
+        let client = Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None };
         if let Some(leader) = leader {
             client.context().topology.set_leader(0, &leader.into());
         }
         controller::refresh_topology(client.context(), true, deadline).await?;
         client.context().env.spawner.spawn(watch::watch_topology(client.inner.context.clone()));
+        if let Some(tls) = options.tls {
+            client.context().env.spawner.spawn(tls.watch());
+        }
         Ok(client)
+    }
+
+    /// Creates a client for a process that follows the topology itself, as a node does. The client contacts
+    /// no node until its first call, and knows only what [`Client::set_topology`] tells it. It uses the
+    /// timeout, the limits and the cluster id of `options`, and calls through `env`'s network as it is.
+    #[doc(hidden)]
+    pub fn embedded(options: &ClientOptions, env: &Environment) -> Self {
+        let inner = ClientInner {
+            context: ClientContext::new(env.child(), Vec::new(), options.cluster, None),
+            id: env.random.next_u64(),
+            lanes: Lanes::default(),
+            limits: Limits::new(options.lanes, options.max_in_flight),
+            clock: SessionClock::new(&*env.clock),
+        };
+        Self { inner: Arc::new(inner), timeout: options.timeout, idempotency_key: None }
+    }
+
+    /// Updates the cached config and registry of a [`Client::embedded`], if those in `view` are newer.
+    #[doc(hidden)]
+    pub fn set_topology(&self, view: &crate::TopologyView) {
+        self.context().topology.update(Some((*view.config).clone()), Some((*view.registry).clone()));
     }
 
     /// Returns a clone of this client that uses `timeout` for each call. `self` keeps its own timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { inner: self.inner.clone(), timeout }
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a clone of this client whose writes carry the idempotency key `key`, of 1 to 255 bytes.
+    ///
+    /// Such a write is safe to repeat, after any error and from any client of the same user: a repeat that
+    /// starts within [`IDEMPOTENCY_WINDOW`](crate::IDEMPOTENCY_WINDOW) of the first call returns the first
+    /// result and writes nothing. Each call times out after the client's timeout or one minute, whichever is
+    /// shorter. Reads and locks ignore the key.
+    ///
+    /// An idempotency key is scoped to the key that is written, which for a batch is its first key. Using it
+    /// for a different write to that key is refused with [`Code::IdempotencyKeyReused`]. A shard that has no
+    /// capacity for it refuses the write with [`Code::IdempotencyKeysFull`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
+    /// let balance = client.with_idempotency_key("payment-8841").increment("balance:ada", -250).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn with_idempotency_key(&self, key: impl Into<Bytes>) -> Self {
+        self.with_idempotency_key_of(String::new(), key)
+    }
+
+    /// Like [`Client::with_idempotency_key`], for a node that writes on behalf of `user`. The cluster ignores
+    /// `user` if the caller is not a node.
+    pub fn with_idempotency_key_of(&self, user: impl Into<String>, key: impl Into<Bytes>) -> Self {
+        let key = IdempotencyKey { key: key.into(), user: user.into() };
+        Self { idempotency_key: Some(Arc::new(key)), ..self.clone() }
     }
 
     /// Returns the time limit of each call, retries included.
@@ -185,12 +243,20 @@ impl Client {
     /// # }
     /// ```
     pub async fn get_stale(&self, key: impl Into<Bytes>) -> Result<Option<VersionedValue>, ClientError> {
-        let reply = self.send_read(kv::Get { key: key.into() }, Consistency::Stale).await?;
-        Ok(ReadResult::from(reply).versioned())
+        Ok(self.read_stale(key).await?.versioned())
     }
 
-    /// Like [`Client::get`], but also returns metadata for a missing key: the shard's write counter, the
-    /// config number and the group that served the read.
+    /// Like [`Client::read`], with the consistency of [`Client::get_stale`]. The TTL is as of the latest
+    /// write that the replica has applied to the shard, so it may be too long.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
+    pub async fn read_stale(&self, key: impl Into<Bytes>) -> Result<ReadResult, ClientError> {
+        Ok(self.send_read(kv::Get { key: key.into() }, Consistency::Stale).await?.into())
+    }
+
+    /// Like [`Client::get`], but also returns the key's remaining TTL, and metadata for a missing key: the
+    /// shard's write counter, the config number and the group that served the read.
     ///
     /// # Errors
     /// The same as [`Client::get`].
@@ -256,11 +322,7 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<WriteResult, ClientError> {
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        if ttl_ms == 0 {
-            return Err(ClientError::Invalid("ttl is too short: the minimum is 1 ms".to_owned()));
-        }
-        self.put_inner(key.into(), value.into(), ttl_ms).await
+        self.put_inner(key.into(), value.into(), validate::ttl_ms(ttl)?).await
     }
 
     /// Atomically appends `suffix` to the value of `key` and returns the key's new version.
@@ -273,7 +335,7 @@ impl Client {
     /// value would exceed 8 MiB.
     ///
     /// If [`ClientError::is_indeterminate`] is true, **calling `append` again may append the suffix twice**.
-    /// Make each suffix unique so that readers can skip duplicates, or use [`Client::compare_and_set`].
+    /// Use [`Client::with_idempotency_key`] to make it safe to repeat.
     ///
     /// # Examples
     /// ```no_run
@@ -349,12 +411,7 @@ impl Client {
         expected: Expected,
         new: Option<Bytes>,
     ) -> Result<CasResult, ClientError> {
-        let cas = kv::CompareAndSet { key: key.into(), expected: expected.into(), new, ttl_ms: 0 };
-        let reply = self.send_write(Kind::CompareAndSet(cas)).await?.1;
-        Ok(match reply.code() {
-            Code::CompareFailed => CasResult::Failed { version: reply.version },
-            _ => CasResult::Done(WriteResult::from(&reply)),
-        })
+        self.send_cas(kv::CompareAndSet { key: key.into(), expected: expected.into(), new, ttl_ms: 0 }).await
     }
 
     /// Applies the operations of a [`Batch`] in order and atomically: either all take effect or none does.
@@ -397,6 +454,19 @@ impl Client {
             unreachable!("the op is returned unchanged")
         };
         Ok(batch::parse_reply(&ops, reply))
+    }
+
+    /// Executes any operation of the protocol and returns its outcome, whose code is [`Code::Ok`],
+    /// [`Code::NoKey`] or [`Code::CompareFailed`]. This is for programs that translate another protocol.
+    ///
+    /// # Errors
+    /// The same as the method for that operation, such as [`Client::put`].
+    pub async fn execute(&self, op: Op) -> Result<Reply, ClientError> {
+        match op.kind {
+            None => Err(ClientError::Invalid("the operation is empty: set its `kind`".to_owned())),
+            Some(Kind::Get(get)) => self.send_read(get, Consistency::Linearizable).await,
+            Some(kind) => Ok(self.send_write(kind).await?.1),
+        }
     }
 
     /// Returns a [`Scan`] that reads the keys in `range` in ascending byte order, one page at a time.
@@ -533,6 +603,14 @@ impl Client {
         Ok(WriteResult::from(&self.send_write(Kind::Put(kv::Put { key, value, ttl_ms })).await?.1))
     }
 
+    pub(crate) async fn send_cas(&self, cas: kv::CompareAndSet) -> Result<CasResult, ClientError> {
+        let reply = self.send_write(Kind::CompareAndSet(cas)).await?.1;
+        Ok(match reply.code() {
+            Code::CompareFailed => CasResult::Failed { version: reply.version },
+            _ => CasResult::Done(WriteResult::from(&reply)),
+        })
+    }
+
     /// Checks `op` against the size limits and returns its shard.
     fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
         let view = self.context().topology.view();
@@ -545,6 +623,7 @@ impl Client {
         CommandCall {
             op: Op { kind: Some(kind) },
             id: None,
+            idempotency_key: None,
             consistency,
             clock: &self.inner.clock,
             shard_time_ms: 0.into(),
@@ -571,10 +650,17 @@ impl Client {
     }
 
     /// Sends a write, with retries, and returns the operation together with its reply.
-    fn send_write(&self, kind: Kind) -> BoxFuture<'_, Result<(Op, Reply), ClientError>> {
+    pub(crate) fn send_write(&self, kind: Kind) -> BoxFuture<'_, Result<(Op, Reply), ClientError>> {
         Box::pin(async move {
-            let deadline = self.deadline();
+            let mut deadline = self.deadline();
             let mut command = self.command(kind, Consistency::Linearizable);
+            if let Some(key) = self.idempotency_key.as_deref() {
+                validate::validate_idempotency_key(key)?;
+                command.idempotency_key = Some(key);
+                // The write id is issued after a wait and may be reissued. That must not happen so late that
+                // the shard has forgotten the key.
+                deadline = deadline.min(deadline_after(IDEMPOTENCY_CALL_MAX));
+            }
             let shard = self.validate_and_route(&command.op)?;
             let limits = self.group_limits(shard);
             // Take the lane permit first, so that a write waiting for a lane does not hold a call permit that

@@ -31,12 +31,13 @@ pub(crate) struct ShardCopy {
 }
 
 /// Returns the best copy of each of the `shards` that has one. A node that has just started may still be
-/// opening its replicas, so this retries until `deadline` while a shard has no copy.
+/// opening its replicas, so this retries until `deadline` while a shard has no copy. Fails if that is so and
+/// a node denies access.
 pub(crate) async fn locate(
     context: &ClientContext,
     shards: &[ShardId],
     deadline: Instant,
-) -> BTreeMap<ShardId, ShardCopy> {
+) -> Result<BTreeMap<ShardId, ShardCopy>, crate::ClientError> {
     let mut best = BTreeMap::new();
     loop {
         // The endpoints may include a node whose disk was moved to a host that the registry does not know.
@@ -45,12 +46,17 @@ pub(crate) async fn locate(
         let addresses: BTreeSet<Arc<str>> = registered.chain(context.topology.endpoints.clone()).collect();
         let requests: Vec<_> = addresses.into_iter().map(|address| ask(context, address, deadline)).collect();
         let mut responses = stream::iter(requests).buffered(CONCURRENT_NODES_MAX);
+        let mut denial = None;
         while let Some((address, status)) = responses.next().await {
+            denial = denial.or_else(|| status.as_ref().err()?.denial());
             add_copies(&mut best, &address, &status.unwrap_or_default());
         }
-        if shards.iter().all(|shard| best.contains_key(shard)) || Instant::now() + RETRY_INTERVAL >= deadline
-        {
-            return best;
+        let is_complete = shards.iter().all(|shard| best.contains_key(shard));
+        if let Some(denial) = denial.filter(|_| !is_complete) {
+            return Err(denial);
+        }
+        if is_complete || Instant::now() + RETRY_INTERVAL >= deadline {
+            return Ok(best);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -60,10 +66,10 @@ async fn ask(
     context: &ClientContext,
     address: Arc<str>,
     deadline: Instant,
-) -> (Arc<str>, Option<GetStatusResponse>) {
+) -> (Arc<str>, Result<GetStatusResponse, crate::endpoint_error::EndpointError>) {
     let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
     let target = AttemptTarget { gid: 0, address, deadline, maybe_duplicate: false };
-    let status = fetch_node_status(context, &target).await.ok();
+    let status = fetch_node_status(context, &target).await;
     (target.address, status)
 }
 

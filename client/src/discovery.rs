@@ -43,8 +43,11 @@ pub struct Discovery {
 /// gRPC services directly.
 ///
 /// # Errors
+/// * [`ClientError::Invalid`] if an endpoint is a node's peer address.
+/// * [`ClientError::Denied`] if the only nodes that respond refuse the credentials.
 /// * [`ClientError::WrongCluster`] if two endpoints belong to different clusters.
 /// * [`ClientError::Incompatible`] if the only nodes that respond have another protocol version.
+/// * [`ClientError::Tls`] if no node responds and a TLS handshake has failed.
 pub async fn discover(
     endpoints: &[String],
     cluster: Option<ClusterId>,
@@ -58,6 +61,8 @@ pub async fn discover(
     let mut awaited: Vec<&String> = endpoints.iter().collect();
     let mut responses: Vec<(&String, GetStatusResponse)> = Vec::new();
     let mut incompatible = None;
+    let mut tls_failure = None;
+    let mut denied = None;
     while !awaited.is_empty()
         && let Ok(Some((address, response))) = timeout_at(deadline, requests.next()).await
     {
@@ -73,11 +78,25 @@ pub async fn discover(
                 responses.push((address, status));
             }
             Err(error) if error.kind == EndpointErrorKind::Incompatible => incompatible = Some(error),
+            Err(error) if error.kind == EndpointErrorKind::PeerPort => {
+                return Err(ClientError::Invalid(error.detail));
+            }
+            Err(error) if error.kind == EndpointErrorKind::Denied => {
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+                denied = error.denial();
+            }
+            Err(error) if error.kind == EndpointErrorKind::Tls => tls_failure = Some(error),
             Err(_) => {}
         }
     }
     if let Some(error) = incompatible.filter(|_| responses.is_empty()) {
         return Err(ClientError::Incompatible { endpoint: error.endpoint.to_string(), detail: error.detail });
+    }
+    if let Some(error) = denied.filter(|_| responses.is_empty()) {
+        return Err(error);
+    }
+    if let Some(error) = tls_failure.filter(|_| responses.is_empty()) {
+        return Err(ClientError::Tls { endpoint: error.endpoint.to_string(), detail: error.detail });
     }
     let mut endpoints = endpoints.to_vec();
     endpoints.sort_by_key(|endpoint| !responses.iter().any(|(address, _)| *address == endpoint));

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use flotilla_env::connections::is_misdirected;
 use flotilla_env::net::is_connection_refused;
-use flotilla_proto::identity::is_protocol_refusal;
+use flotilla_env::tls::is_tls_failure;
+use flotilla_proto::identity::{is_protocol_refusal, is_wrong_port};
 use tonic::Status;
 
 /// The category of an [`EndpointError`].
@@ -22,8 +23,14 @@ pub enum EndpointErrorKind {
     WrongCluster,
     /// The endpoint is a node with another protocol version.
     Incompatible,
+    /// The endpoint is a node's peer address, which is only for other nodes.
+    PeerPort,
+    /// The TLS handshake failed because of a certificate, or because only one side uses TLS.
+    Tls,
     /// The endpoint is not a Flotilla node.
     NotFlotilla,
+    /// The node's access control denied the request.
+    Denied,
     /// The node is overloaded and rejected the request.
     Busy,
     /// The node rejected the request as malformed.
@@ -84,13 +91,30 @@ impl EndpointError {
         Self { endpoint: endpoint.into(), kind, detail: detail.into(), sent: true }
     }
 
+    /// Returns the error for the caller if this failure is a denial by access control.
+    pub(crate) fn denial(&self) -> Option<crate::ClientError> {
+        (self.kind == EndpointErrorKind::Denied).then(|| crate::ClientError::Denied {
+            endpoint: self.endpoint.to_string(),
+            detail: self.detail.clone(),
+        })
+    }
+
     /// Classifies a gRPC status. The request counts as sent unless the status proves that it was not
     /// executed.
     pub fn from_status(endpoint: &str, status: &Status) -> Self {
         let detail = describe_status(status);
         match status.code() {
+            _ if flotilla_proto::identity::is_denial(status) => {
+                Self::unsent(endpoint, EndpointErrorKind::Denied, status.message())
+            }
             tonic::Code::FailedPrecondition if status.message().contains("wrong cluster") => {
                 Self::unsent(endpoint, EndpointErrorKind::WrongCluster, status.message())
+            }
+            _ if is_wrong_port(status.message()) => {
+                Self::unsent(endpoint, EndpointErrorKind::PeerPort, status.message())
+            }
+            _ if is_tls_failure(status.message()) => {
+                Self::unsent(endpoint, EndpointErrorKind::Tls, status.message())
             }
             _ if is_misdirected(status) => Self::unsent(endpoint, EndpointErrorKind::Unreachable, detail),
             tonic::Code::FailedPrecondition if is_protocol_refusal(status.message()) => {

@@ -83,6 +83,15 @@ pub enum ClientError {
         /// unreachable. That is typical of NAT and port forwarding.
         answering_endpoint: Option<String>,
     },
+    /// The client's credentials are missing or no longer good, or the user's roles do not allow the request.
+    /// Nothing was changed. The call is not retried.
+    #[error("{detail}; nothing was written")]
+    Denied {
+        /// The address of the node that denied the request.
+        endpoint: String,
+        /// The node's message, which names the missing credential or permission.
+        detail: String,
+    },
     /// The endpoint is a node of a different cluster. Nothing was changed.
     #[error("{endpoint} belongs to another cluster ({detail}): check the endpoints and the cluster id")]
     WrongCluster {
@@ -97,6 +106,14 @@ pub enum ClientError {
         /// The endpoint's address.
         endpoint: String,
         /// The node's message, which names both versions and the side to upgrade.
+        detail: String,
+    },
+    /// The TLS handshake failed: only one side uses TLS, or a certificate was rejected. Nothing was changed.
+    #[error("cannot connect to {endpoint}: {detail}")]
+    Tls {
+        /// The endpoint's address.
+        endpoint: String,
+        /// The cause and the next step.
         detail: String,
     },
     /// The endpoint is not a Flotilla node. Nothing was changed.
@@ -115,12 +132,14 @@ pub enum ClientError {
 /// Returns the next step for [`ClientError::Unreachable`].
 pub(crate) fn unreachable_advice(answering_endpoint: Option<&str>) -> String {
     let Some(endpoint) = answering_endpoint else {
-        return "check the endpoints and that the cluster is running".to_owned();
+        return "check the endpoints and that the cluster is running; an endpoint must be a node's gRPC port \
+                (--listen), not its HTTP or peer port"
+            .to_owned();
     };
     format!(
-        "the endpoint {endpoint} answered, but the addresses that the nodes advertise did not. A client \
-         connects to each node at its advertised address, so if those nodes are running, set their \
-         --advertise to addresses that this client can reach, or run the client in their network"
+        "the endpoint {endpoint} answered, but the addresses that the nodes advertise did not. If \
+         those nodes are running, allow the endpoint to relay calls to them (--relay auto, the default), or \
+         set their --advertise to addresses that this client can reach"
     )
 }
 
@@ -147,10 +166,14 @@ pub enum ErrorKind {
     Timeout,
     /// [`ClientError::Unreachable`].
     Unreachable,
+    /// [`ClientError::Denied`].
+    Denied,
     /// [`ClientError::WrongCluster`].
     WrongCluster,
     /// [`ClientError::Incompatible`].
     Incompatible,
+    /// [`ClientError::Tls`].
+    Tls,
     /// [`ClientError::NotFlotilla`].
     NotFlotilla,
     /// [`ClientError::Stopped`].
@@ -167,9 +190,11 @@ impl ClientError {
             Self::Unknown { .. } => ErrorKind::Unknown,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Unreachable { .. } => ErrorKind::Unreachable,
+            Self::Denied { .. } => ErrorKind::Denied,
             Self::WrongCluster { .. } => ErrorKind::WrongCluster,
             Self::Incompatible { .. } => ErrorKind::Incompatible,
             Self::NotFlotilla { .. } => ErrorKind::NotFlotilla,
+            Self::Tls { .. } => ErrorKind::Tls,
             Self::Stopped => ErrorKind::Stopped,
         }
     }
@@ -177,12 +202,14 @@ impl ClientError {
     /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
     /// useful.
     ///
-    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`] or
-    /// [`Code::DiskFull`] refusal.
+    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`],
+    /// [`Code::DiskFull`] or [`Code::IdempotencyKeysFull`] refusal.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Timeout { .. } | Self::Unreachable { .. } => true,
-            Self::Refused { code, .. } => matches!(code, Code::ReadOnly | Code::DiskFull),
+            Self::Refused { code, .. } => {
+                matches!(code, Code::ReadOnly | Code::DiskFull | Code::IdempotencyKeysFull)
+            }
             _ => false,
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 
 use crate::clock::SessionClock;
 use crate::context::ClientContext;
@@ -17,6 +17,7 @@ pub(crate) struct CommandCall<'a> {
     pub op: Op,
     /// The write id, which is the same in every attempt. `None` for a get.
     pub id: Option<WriteId>,
+    pub idempotency_key: Option<&'a IdempotencyKey>,
     pub consistency: Consistency,
     pub clock: &'a SessionClock,
     /// The shard's time in the latest reply, or 0 if that had none.
@@ -33,7 +34,7 @@ impl RetryableRequest for CommandCall<'_> {
     async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Reply> {
         match self.send(context, target).await {
             Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => RetryDecision::Unknown {
-                reason: "the batch reply is missing the result of an operation".to_owned(),
+                reason: "the reply is missing the result of an operation".to_owned(),
             },
             Ok(reply) => {
                 self.sync_clock(&reply);
@@ -49,6 +50,7 @@ impl CommandCall<'_> {
         let request = |now| CommandRequest {
             gid: target.gid,
             id: self.id,
+            idempotency_key: self.idempotency_key.cloned(),
             op: Some(self.op.clone()),
             consistency: self.consistency.into(),
             timeout_ms: target.server_timeout_ms(now),
@@ -56,10 +58,15 @@ impl CommandCall<'_> {
         context.stream(&target.address)?.call(request, target.deadline).await
     }
 
-    /// Returns whether the reply to a batch has an outcome for each operation, up to a failed compare.
+    /// Returns whether the reply to a batch has an outcome for each operation, up to a failed compare, and
+    /// whether the reply to each increment has its integer.
     fn is_complete(&self, reply: &Reply) -> bool {
-        let Some(Kind::Batch(batch)) = &self.op.kind else { return true };
+        let has_integer = |(op, reply): (&Op, &Reply)| {
+            !matches!(op.kind, Some(Kind::Increment(_))) || crate::values::integer(reply).is_some()
+        };
+        let Some(Kind::Batch(batch)) = &self.op.kind else { return has_integer((&self.op, reply)) };
         reply.batch.iter().all(Reply::is_outcome)
+            && batch.ops.iter().zip(&reply.batch).all(has_integer)
             && (reply.code() == Code::CompareFailed || reply.batch.len() == batch.ops.len())
     }
 
@@ -86,6 +93,8 @@ pub(crate) fn describe(op: &Op) -> String {
         Some(Kind::Append(_)) => "append",
         Some(Kind::Delete(_)) => "delete",
         Some(Kind::CompareAndSet(_)) => "compare-and-set",
+        Some(Kind::Increment(_)) => "increment",
+        Some(Kind::Expire(_)) => "expire",
         Some(Kind::Batch(batch)) => return format!("a batch of {} operations", batch.ops.len()),
         None => "an operation",
     };

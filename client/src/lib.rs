@@ -65,6 +65,7 @@
 //!
 //! Calling the method again creates a new write with a new id, so both writes may be applied. The caller can:
 //!
+//! * Give the write an idempotency key with [`Client::with_idempotency_key`], and repeat it with that key.
 //! * Repeat the write, if applying it twice and in either order is harmless.
 //! * Read the key. Seeing the write proves that it was applied, but not seeing it does not prove that it
 //!   never will be.
@@ -88,7 +89,7 @@
 //!
 //! # Not supported
 //!
-//! There are no transactions across shards, no client-side caching of values, and no TLS.
+//! There are no transactions across shards and no client-side caching of values.
 //!
 //! # How a call is routed
 //!
@@ -105,13 +106,15 @@
 //!
 //! The private modules are organized as follows:
 //!
-//! * `client`, `scan`, `batch`, `admin`, `lock` and `status` implement the public operations.
+//! * `client`, `counters`, `ttl`, `scan`, `batch`, `admin`, `users`, `lock` and `status` implement the public
+//!   operations.
 //! * `retry_loop` and `retry` run the retry loop, and `decision` classifies replies for it.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `watch` keeps the first two
 //!   current. `failover` finds the successor of an unresponsive leader.
-//! * `discovery` checks the endpoints when the client connects.
+//! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
+//!   its advertised address does not work.
 //! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
@@ -126,6 +129,7 @@ mod connections;
 mod context;
 mod controller;
 mod copies;
+mod counters;
 mod decision;
 mod discovery;
 mod endpoint_error;
@@ -136,6 +140,7 @@ mod kv_request;
 mod lanes;
 mod lock;
 mod options;
+mod relay;
 mod reset_clock;
 mod retry;
 mod retry_loop;
@@ -143,6 +148,8 @@ mod scan;
 mod status;
 mod stream;
 mod topology;
+mod ttl;
+mod users;
 mod validate;
 mod values;
 mod watch;
@@ -153,21 +160,25 @@ pub use client::Client;
 pub use discovery::{Discovery, discover, ensure_same_cluster};
 pub use endpoint_error::{EndpointError, EndpointErrorKind};
 pub use error::{ClientError, ErrorKind};
-pub use flotilla_env::Environment;
+pub use flotilla_env::tls::{Tls, TlsError};
+pub use flotilla_env::{Environment, InvalidToken, Token};
 pub use flotilla_proto as proto;
+pub use flotilla_proto::ctrl_v1::access;
 pub use flotilla_proto::ctrl_v1::{
     ClusterSettings, Code as AdminCode, GroupRecord, GroupState, Move, NewGroup, NodeRecord, Registry,
     Replica,
 };
-pub use flotilla_proto::kv_v1::{Code, Op};
+pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
+pub use relay::Relay;
 pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;
-pub use values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
+pub use users::{AccessReport, AccessUpdate};
+pub use values::{CasResult, Expected, IncrementResult, ReadResult, VersionedValue, WriteResult};
 
 /// The backoff between attempts. It starts low, because most retries follow a leader change that is already
 /// over.

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use flotilla_env::Token;
+use flotilla_env::tls::Tls;
 use flotilla_types::ClusterId;
 
 use crate::error::ClientError;
+use crate::relay::Relay;
 
 /// Options for [`Client::connect_with`](crate::Client::connect_with). Only `endpoints` is required.
 #[derive(Clone, Debug)]
@@ -25,6 +28,15 @@ pub struct ClientOptions {
     /// The id of the cluster that the endpoints must belong to. The default, `None`, accepts the first
     /// cluster that responds.
     pub cluster: Option<ClusterId>,
+    /// Whether the endpoints relay calls to nodes whose advertised addresses the client cannot reach.
+    /// Default: [`Relay::Auto`].
+    pub relay: Relay,
+    /// The CAs to trust and, optionally, the user's certificate; see [`Tls::client`]. The client reloads the
+    /// files when they change. The default, `None`, connects without TLS.
+    pub tls: Option<Tls>,
+    /// The user's token, which is sent with every call. Set `tls` too, or it travels in plaintext. Default:
+    /// none.
+    pub token: Option<Token>,
 }
 
 /// The largest allowed value of `lanes` in [`ClientOptions`].
@@ -40,6 +52,9 @@ impl Default for ClientOptions {
             lanes: 64,
             max_in_flight: 1024,
             cluster: None,
+            relay: Relay::Auto,
+            tls: None,
+            token: None,
         }
     }
 }
@@ -70,6 +85,21 @@ impl ClientOptions {
         Self { cluster: Some(cluster), ..self }
     }
 
+    /// Forces or forbids calling nodes through the endpoints.
+    pub fn relay(self, relay: Relay) -> Self {
+        Self { relay, ..self }
+    }
+
+    /// Connects with TLS.
+    pub fn tls(self, tls: Tls) -> Self {
+        Self { tls: Some(tls), ..self }
+    }
+
+    /// Authenticates with `token`.
+    pub fn token(self, token: Token) -> Self {
+        Self { token: Some(token), ..self }
+    }
+
     /// Validates every field and returns the endpoints normalized to `host:port`.
     pub(crate) fn validate(&self) -> Result<Vec<String>, ClientError> {
         if self.endpoints.is_empty() {
@@ -80,7 +110,10 @@ impl ClientOptions {
         if self.timeout.is_zero() {
             return Err(ClientError::Invalid("timeout is 0: it must be positive, for example 10 s".into()));
         }
-        self.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
+        // The scheme must not contradict `tls`, so `https://` never leads to a connection without TLS.
+        let scheme = if self.tls.is_some() { "https://" } else { "http://" };
+        let bare = self.endpoints.iter().map(|it| it.trim().strip_prefix(scheme).unwrap_or(it));
+        bare.map(parse_endpoint).collect()
     }
 }
 
@@ -96,7 +129,7 @@ fn parse_endpoint(endpoint: &str) -> Result<String, ClientError> {
     let invalid = |reason: &str| ClientError::Invalid(format!("endpoint {endpoint:?} {reason}"));
     let bare = endpoint.trim();
     if bare.starts_with("https://") {
-        return Err(invalid("requires TLS, which is not supported: use host:port"));
+        return Err(invalid("requires TLS: set the tls option, and the cluster's CA in it"));
     }
     let bare = bare.strip_prefix("http://").unwrap_or(bare).trim_end_matches('/');
     let (host, port) = bare.rsplit_once(':').ok_or_else(|| invalid("is not host:port"))?;

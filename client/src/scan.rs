@@ -47,6 +47,9 @@ pub struct ScannedKey {
     pub found: VersionedValue,
     /// When the key expires, in milliseconds since the Unix epoch, or `None` if it has no TTL.
     pub expires_at_ms: Option<u64>,
+    /// The size of a value that the node left out. Only the gateway's clients ask for that.
+    #[doc(hidden)]
+    pub omitted_bytes: usize,
 }
 
 /// The keys to scan. A prefix or bound may be up to 4 KiB.
@@ -168,6 +171,17 @@ impl Scan {
         &self.missing_shards
     }
 
+    /// Sets the time limit of later calls for a page.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.client = self.client.with_timeout(timeout);
+    }
+
+    /// Returns the approximate memory that the scan holds between pages.
+    pub fn buffered_bytes(&self) -> usize {
+        let rows = self.buffers.iter().flat_map(|buffer| &buffer.rows);
+        size_of_val(&self.buffers[..]) + rows.map(|row| size_of_val(row) + row_bytes(row)).sum::<usize>()
+    }
+
     /// Like [`Scan::next_page`], but also returns when each key expires.
     ///
     /// # Errors
@@ -237,8 +251,7 @@ impl Scan {
         };
         let due: Vec<usize> = (0..self.buffers.len()).filter(|index| is_low(&self.buffers[*index])).collect();
         if self.options.stale {
-            Box::pin(self.refill_stale(due, rows)).await;
-            return Ok(());
+            return Box::pin(self.refill_stale(due, rows)).await;
         }
         let this = &*self;
         let pages = due.into_iter().map(|index| async move {
@@ -255,10 +268,10 @@ impl Scan {
     }
 
     /// Refills the buffers with the indexes `due` from the best copies of their shards, or gives the shards
-    /// up.
-    async fn refill_stale(&mut self, mut due: Vec<usize>, rows: usize) {
+    /// up. Fails only if access is denied.
+    async fn refill_stale(&mut self, mut due: Vec<usize>, rows: usize) -> Result<(), ClientError> {
         for attempt in 1..=STALE_ATTEMPTS_MAX {
-            self.locate_copies(&due).await;
+            self.locate_copies(&due).await?;
             let this = &*self;
             let pages = due.into_iter().filter(|index| !this.buffers[*index].exhausted);
             let pages: Vec<_> = pages
@@ -267,7 +280,7 @@ impl Scan {
             let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).collect().await;
             due = Vec::new();
             for (index, page) in pages {
-                match page {
+                match page? {
                     Some((rows, cursor)) => self.store_page(index, rows, cursor),
                     None if attempt == STALE_ATTEMPTS_MAX => self.give_up(index),
                     None => {
@@ -277,27 +290,29 @@ impl Scan {
                 }
             }
             if due.is_empty() {
-                return;
+                break;
             }
             tokio::time::sleep(STALE_RETRY_DELAY).await;
         }
+        Ok(())
     }
 
     /// Chooses a copy for each of the buffers `due` that has none, or gives its shard up.
-    async fn locate_copies(&mut self, due: &[usize]) {
+    async fn locate_copies(&mut self, due: &[usize]) -> Result<(), ClientError> {
         let due: Vec<usize> =
             due.iter().copied().filter(|index| self.buffers[*index].copy.is_none()).collect();
         if due.is_empty() {
-            return;
+            return Ok(());
         }
         let shards: Vec<ShardId> = due.iter().map(|index| self.buffers[*index].shard).collect();
-        let mut found = copies::locate(self.client.context(), &shards, self.client.deadline()).await;
+        let mut found = copies::locate(self.client.context(), &shards, self.client.deadline()).await?;
         for (index, shard) in due.into_iter().zip(shards) {
             match found.remove(&shard) {
                 Some(copy) => self.buffers[index].copy = Some(copy),
                 None => self.give_up(index),
             }
         }
+        Ok(())
     }
 
     fn give_up(&mut self, index: usize) {
@@ -307,20 +322,39 @@ impl Scan {
         self.missing_shards.insert(at, buffer.shard);
     }
 
-    /// Like [`Self::fetch_page`], but makes one attempt at the buffer's copy. Returns `None` if that fails.
-    async fn fetch_stale_page(&self, buffer: &ShardBuffer, rows: usize) -> Option<(Vec<ScannedKey>, Bytes)> {
-        let (ShardCopy { gid, address, .. }, context) = (buffer.copy.clone()?, self.client.context());
+    /// Like [`Self::fetch_page`], but makes one attempt at the buffer's copy. Returns `None` if that fails,
+    /// and an error only if access is denied.
+    async fn fetch_stale_page(
+        &self,
+        buffer: &ShardBuffer,
+        rows: usize,
+    ) -> Result<Option<(Vec<ScannedKey>, Bytes)>, ClientError> {
+        let Some(ShardCopy { gid, address, .. }) = buffer.copy.clone() else { return Ok(None) };
+        let context = self.client.context();
         let consistency = Consistency::Stale.into();
         let mut request =
             ScanRequest { gid, consistency, include_sealed: true, ..self.request(buffer, rows) };
-        let mut kv = context.connections.kv(&address).ok()?;
+        let Ok(mut kv) = context.connections.kv(&address) else { return Ok(None) };
         loop {
             let deadline = self.client.deadline();
             let target = AttemptTarget { gid, address: address.clone(), deadline, maybe_duplicate: false };
             let call = kv.scan(context.connections.request(request.clone(), target.remaining()));
-            let response = rpc(&target, call).await.ok().filter(|response| response.refusal.is_none())?;
+            let response = match rpc(&target, call).await {
+                Ok(response) => response,
+                Err(error) => return error.denial().map_or(Ok(None), Err),
+            };
+            match response.refusal {
+                Some(refusal) if refusal.code() == flotilla_proto::kv_v1::Code::PermissionDenied => {
+                    return Err(ClientError::Denied {
+                        endpoint: address.to_string(),
+                        detail: refusal.message,
+                    });
+                }
+                Some(_) => return Ok(None),
+                None => {}
+            }
             if !response.rows.is_empty() || response.cursor.is_empty() {
-                return Some((to_versioned_rows(gid, response.config, response.rows), response.cursor));
+                return Ok(Some((to_versioned_rows(gid, response.config, response.rows), response.cursor)));
             }
             request.cursor = response.cursor;
         }
@@ -394,6 +428,7 @@ fn to_versioned_rows(gid: u64, config: u64, rows: Vec<flotilla_proto::kv_v1::Sca
         key: row.key,
         found: VersionedValue { value: row.value, version: row.version, config, gid },
         expires_at_ms: (row.expires_at_ms != 0).then_some(row.expires_at_ms),
+        omitted_bytes: usize::try_from(row.omitted_bytes).unwrap_or(usize::MAX),
     };
     rows.into_iter().map(versioned).collect()
 }

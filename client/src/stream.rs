@@ -9,11 +9,12 @@
 //! The worker packs all queued operations into one message, so batches grow with load. When the stream
 //! breaks, every pending operation fails immediately, with an error that says whether it may have reached the
 //! node. The next operation opens a new stream. While the node is unresponsive, the worker probes the other
-//! replicas for a new leader (see `failover`).
+//! replicas for a new leader (see `failover`). When the path to the node changes (see `relay`), a new worker
+//! takes the later operations, and the old one finishes those that it has.
 
+use std::future::ready;
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::connections::NODE_METADATA;
@@ -83,8 +84,8 @@ impl NodeStream {
 struct StreamWorker {
     address: Arc<str>,
     client: KvClient,
-    /// This context holds a sender for `queue`, so the queue never closes. The worker stops when the client's
-    /// spawner is cancelled.
+    /// This context holds a sender for `queue`, so the queue closes only after the stream has been retired.
+    /// Otherwise the worker stops when the client's spawner is cancelled.
     context: ClientContext,
     queue: mpsc::Receiver<QueuedCommand>,
 }
@@ -124,9 +125,11 @@ impl StreamWorker {
     /// Runs one stream until it fails. Returns the failure and whether any message was passed to HTTP/2.
     async fn run_stream(&mut self, in_flight: &mut InFlight) -> (Status, bool) {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
-        let sent = Arc::new(AtomicBool::new(false));
-        let sent_flag = sent.clone();
-        let body = ReceiverStream::new(body).inspect(move |_| sent_flag.store(true, Ordering::Relaxed));
+        // The transport may poll the body after this function has returned. Whichever comes first decides, so
+        // a message that has been reported as not sent is never handed out.
+        let sent = Arc::new(OnceLock::new());
+        let may_send = sent.clone();
+        let body = ReceiverStream::new(body).take_while(move |_| ready(*may_send.get_or_init(|| true)));
         let mut client = self.client.clone();
         let mut opening = pin!(client.command_stream(self.request(body)));
         let mut replies: Option<Streaming<CommandStreamResponse>> = None;
@@ -135,6 +138,7 @@ impl StreamWorker {
         // The state of the search for new leaders while this node is unresponsive.
         let mut last_probe = None;
         let mut leader_probe = Fuse::terminated();
+        let mut path_changed = pin!(self.context.path_changed(&self.address).fuse());
         let status = loop {
             // `biased` keeps simulations deterministic. Replies are handled first because they unblock
             // callers. Sending comes after queueing, so that each message includes all queued operations.
@@ -152,7 +156,8 @@ impl StreamWorker {
                     Ok(None) => break Status::unavailable("the node ended the stream"),
                     Err(status) => break status,
                 },
-                Some(first) = self.queue.recv(), if !in_flight.has_batch() => {
+                first = self.queue.recv(), if !in_flight.has_batch() => {
+                    let Some(first) = first else { break Status::cancelled("the stream was retired") };
                     in_flight.add(first);
                     // Callers whose replies arrived together wake up together. Yield so that their next
                     // operations can join this message.
@@ -174,8 +179,17 @@ impl StreamWorker {
                     in_flight.fill_batch(&mut self.queue);
                     if leader_probe.is_terminated() && should_probe(in_flight.silent_for(), last_probe) {
                         last_probe = Some(Instant::now());
+                        if let Some(paths) = &self.context.paths {
+                            paths.suspect(&self.address);
+                        }
                         leader_probe =
                             find_new_leaders(&self.context, &self.address, in_flight.groups()).boxed().fuse();
+                    }
+                }
+                is_relayed = &mut path_changed => {
+                    self.context.retire_stream(&self.address);
+                    if is_relayed && should_probe(in_flight.silent_for(), None) {
+                        break Status::deadline_exceeded("no reply, and the node answers through an endpoint");
                     }
                 }
                 failed_over = &mut leader_probe => if !failed_over.is_empty() {
@@ -192,7 +206,7 @@ impl StreamWorker {
                 }
             }
         };
-        (status, sent.load(Ordering::Relaxed))
+        (status, *sent.get_or_init(|| false))
     }
 }
 

@@ -1,7 +1,9 @@
 //! Checks operations against the size limits before they are sent. The server repeats these checks.
 
-use flotilla_proto::kv_v1::Op;
+use std::time::Duration;
+
 use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::{IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op};
 use flotilla_types::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shard_of_key;
 
@@ -17,13 +19,25 @@ pub(crate) fn validate_op(op: &Op, shards: u32) -> Result<(), ClientError> {
 
 /// Returns the first key of `op`, which determines its shard.
 pub(crate) fn first_key(op: &Op) -> Option<&[u8]> {
-    match op.kind.as_ref()? {
-        Kind::Get(get) => Some(&get.key),
-        Kind::Put(put) => Some(&put.key),
-        Kind::Append(append) => Some(&append.key),
-        Kind::Delete(delete) => Some(&delete.key),
-        Kind::CompareAndSet(cas) => Some(&cas.key),
-        Kind::Batch(batch) => batch.ops.first().and_then(first_key),
+    op.first_key().map(|key| &key[..])
+}
+
+/// Converts a TTL to whole milliseconds, of which it must have at least one.
+pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64, ClientError> {
+    match u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) {
+        0 => Err(invalid("ttl is too short: the minimum is 1 ms")),
+        ttl_ms => Ok(ttl_ms),
+    }
+}
+
+/// Checks that an idempotency key is neither empty nor too long.
+pub(crate) fn validate_idempotency_key(key: &IdempotencyKey) -> Result<(), ClientError> {
+    match key.key.len() {
+        1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(()),
+        len => Err(invalid(format!(
+            "the idempotency key is {len} bytes: it must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, such as \
+             a UUID"
+        ))),
     }
 }
 

@@ -1,5 +1,7 @@
 //! The argument and result types of key-value operations.
 
+use std::time::Duration;
+
 use flotilla_proto::kv_v1::{Code, Reply, op};
 use flotilla_types::Bytes;
 
@@ -24,6 +26,8 @@ pub struct ReadResult {
     pub value: Option<Bytes>,
     /// The key's version, or the shard's write counter if the key does not exist.
     pub version: u64,
+    /// The key's remaining TTL, or `None` if it has none or does not exist.
+    pub ttl: Option<Duration>,
     /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,
     /// The group that served the request.
@@ -41,11 +45,24 @@ pub struct WriteResult {
     pub gid: u64,
 }
 
+/// The result of an applied increment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IncrementResult {
+    /// The key's value after the increment.
+    pub value: i64,
+    /// The key's remaining TTL, or `None` if it has none.
+    pub ttl: Option<Duration>,
+    /// The key's new version, and the group that applied the increment.
+    pub written: WriteResult,
+}
+
 /// The condition of a compare-and-set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expected {
     /// The key must not exist.
     Absent,
+    /// The key must exist, with any value.
+    Exists,
     /// The key must exist and have exactly this value.
     Value(Bytes),
     /// The key must exist and have exactly this version.
@@ -70,18 +87,36 @@ impl From<&Reply> for WriteResult {
     }
 }
 
+impl IncrementResult {
+    /// Converts the outcome of an increment. The retry loop has checked that it holds an integer.
+    #[doc(hidden)]
+    pub fn from_reply(reply: &Reply) -> Self {
+        let value = integer(reply).expect("an incomplete reply is retried");
+        Self { value, ttl: ttl(reply), written: reply.into() }
+    }
+}
+
+/// Returns the value in the reply to an increment.
+pub(crate) fn integer(reply: &Reply) -> Option<i64> {
+    std::str::from_utf8(reply.value.as_ref()?).ok()?.parse().ok()
+}
+
+fn ttl(reply: &Reply) -> Option<Duration> {
+    (reply.ttl_ms != 0).then(|| Duration::from_millis(reply.ttl_ms))
+}
+
 impl From<Reply> for ReadResult {
     fn from(reply: Reply) -> Self {
-        let exists = reply.code() == Code::Ok;
+        let (exists, ttl) = (reply.code() == Code::Ok, ttl(&reply));
         let value = exists.then(|| reply.value.unwrap_or_default());
-        Self { value, version: reply.version, config: reply.config, gid: reply.gid }
+        Self { value, version: reply.version, ttl, config: reply.config, gid: reply.gid }
     }
 }
 
 impl ReadResult {
     /// Converts the result into a [`VersionedValue`], or `None` if the key does not exist.
     pub fn versioned(self) -> Option<VersionedValue> {
-        let Self { value, version, config, gid } = self;
+        let Self { value, version, config, gid, .. } = self;
         value.map(|value| VersionedValue { value, version, config, gid })
     }
 }
@@ -90,6 +125,7 @@ impl From<Expected> for Option<op::Expected> {
     fn from(expected: Expected) -> Self {
         match expected {
             Expected::Absent => None,
+            Expected::Exists => Some(op::Expected::Exists(true)),
             Expected::Value(value) => Some(op::Expected::Value(value)),
             Expected::Version(version) => Some(op::Expected::Version(version)),
         }

@@ -68,6 +68,7 @@ async fn read_stream(context: &ClientContext, address: &str) -> Result<(), Endpo
         biased;
         result = pushed => result,
         never = refresh_loop => never,
+        _ = context.path_changed(address) => Ok(()),
     }
 }
 

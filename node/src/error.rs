@@ -28,6 +28,9 @@ pub enum NodeError {
     /// A listener cannot be bound, or has failed.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// The listener for other nodes cannot be bound. The operator may never have chosen its port.
+    #[error("cannot open the peer port, which --peer-listen sets")]
+    PeerListen(#[source] NetworkError),
     /// The controller permanently rejected this node's registration.
     #[error("the controller refused to register this node: {message}")]
     RegistrationRefused {

@@ -13,7 +13,7 @@
 //! The controller (Raft group 0) stores the *topology*: numbered configs that assign each shard to a
 //! group, and the registry that places each group's replicas on nodes. A node registers with the controller,
 //! watches the topology, and opens the replicas that the registry places on its disk. All of them share one
-//! Raft log and one gRPC port.
+//! Raft log. A node has two gRPC ports: clients call its *client address*, and nodes its *peer address*.
 //!
 //! The replicated state machines do no I/O. When a group needs some, for example to fetch the next
 //! config or a chunk of an incoming shard, its state machine lists an *action*. The reconciler on the
@@ -65,7 +65,7 @@ pub use limits::{
     MEMORY_LIMIT_BYTES_MIN, MemoryLimit, OpenFilesError, by_name as budgets, detect_memory_limit,
 };
 pub use node::Node;
-pub use options::{NodeOptions, NodeSettings, OptionsError};
+pub use options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
 pub use replica::Replicas;
 pub use server::health::READY_LAG_MAX;
 pub use server::http::DROPPED_LOG_LINES;

@@ -14,7 +14,7 @@ use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
 use flotilla_types::GroupId;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -30,6 +30,7 @@ use crate::options::NodeOptions;
 use crate::replica::Replicas;
 use crate::scheduler::heartbeat::HeartbeatSender;
 use crate::server::status::NodeStatus;
+use crate::server::wrong_port;
 
 /// How long the heartbeat that announces a shutdown may take.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -47,7 +48,9 @@ pub struct Node {
     status: NodeStatus,
     heartbeat: HeartbeatSender,
     bootstrap: BootstrapHandler,
+    gateway: flotilla_gateway::Gateway,
     local_addr: SocketAddr,
+    peer_addr: SocketAddr,
     stop_serving: CancellationToken,
     server_task: JoinHandle<()>,
     fatal: watch::Receiver<Option<Arc<NodeError>>>,
@@ -60,7 +63,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node. It validates the options, binds the port, opens the data directory and the replicas,
+    /// Starts a node. It validates the options, binds the ports, opens the data directory and the replicas,
     /// and begins to serve. Registration with the controller continues in the background.
     ///
     /// The future is boxed so that the node's code is compiled in this crate only, not in each dependent
@@ -104,9 +107,14 @@ impl Node {
         options.validate()?;
         let replicas = Store::count_replica_dirs(&*disk, &options.dir);
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
+        let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");
         let mut listener = env.network.listen(options.listen).await?;
-        listener.set_quota(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
-        let local_addr = listener.address();
+        let mut peer_listener = env.network.listen(peer_listen).await.map_err(NodeError::PeerListen)?;
+        peer_listener.set_peer_port();
+        let quota = Arc::new(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
+        listener.set_quota(quota.clone());
+        peer_listener.set_quota(quota.clone());
+        let (local_addr, peer_addr) = (listener.address(), peer_listener.address());
         let (dir, cluster, node) = (options.dir.clone(), options.cluster, options.node);
         let space_limits = Some(flotilla_raft_store::SpaceLimits {
             reserve_bytes: options.settings.disk_reserve_bytes,
@@ -114,12 +122,16 @@ impl Node {
         });
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
         let spawner = env.spawner.clone();
-        let wiring = Wiring::new(options, env, store.clone(), local_addr)?;
+        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr)?;
         let (fatal_sender, fatal) = watch::channel(None);
         let stop_serving = spawner.token().child_token();
         // Serve first: the check for a copied data directory may call this node itself.
         let routes = wiring.services().into_routes();
-        let server_task = serve(listener, routes, stop_serving.clone(), fatal_sender.clone());
+        let ports = [
+            (listener, wrong_port::refuse_nodes(routes.client, &wiring.status.identity)),
+            (peer_listener, wrong_port::refuse_clients(routes.peer, &wiring.status.identity)),
+        ];
+        let server_task = serve(ports, stop_serving.clone(), fatal_sender.clone());
         let node = Self {
             _tasks: spawner.token().clone().drop_guard(),
             spawner,
@@ -128,7 +140,9 @@ impl Node {
             status: wiring.status.clone(),
             heartbeat: wiring.heartbeat(),
             bootstrap: wiring.bootstrap(),
+            gateway: wiring.gateway.clone(),
             local_addr,
+            peer_addr,
             stop_serving,
             server_task,
             fatal,
@@ -137,7 +151,7 @@ impl Node {
             #[cfg(test)]
             restorer: wiring.restorer(),
         };
-        match wiring.start(local_addr, fatal_sender).await {
+        match wiring.start(peer_addr, quota, fatal_sender).await {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The process must not exit with RocksDB open, or its threads would use freed state.
@@ -156,9 +170,14 @@ impl Node {
         Box::pin(async move { bootstrap.create(shards).await })
     }
 
-    /// Returns the address of the gRPC listener, with the port that was actually bound.
+    /// Returns the address of the gRPC listener for clients, with the port that was actually bound.
     pub fn address(&self) -> SocketAddr {
         self.local_addr
+    }
+
+    /// Returns the address of the gRPC listener for other nodes, with the port that was actually bound.
+    pub fn peer_address(&self) -> SocketAddr {
+        self.peer_addr
     }
 
     /// Resolves when the node cannot continue: the controller rejected it, its Raft log, a listener or
@@ -225,7 +244,7 @@ impl Node {
         // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
         // node while the node gives up its own.
         let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.heartbeat.send());
-        let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships());
+        let _ = tokio::join!(heartbeat, self.replicas.transfer_leaderships(), self.gateway.drain());
         self.replicas.stop().await;
         self.stop_serving.cancel();
         // A watch or a stream may stay open forever. Acknowledged writes are durable, so closing it is safe.
@@ -239,18 +258,23 @@ impl Node {
     }
 }
 
+/// Serves both gRPC ports until `stop` is cancelled. If either server ends earlier, it stops the node.
 fn serve(
-    listener: Box<dyn Listener>,
-    routes: Routes,
+    ports: [(Box<dyn Listener>, Routes); 2],
     stop: CancellationToken,
     fatal: FatalErrorSender,
 ) -> JoinHandle<()> {
+    let [client, peer] = ports.map(|(listener, routes)| {
+        let stop = stop.clone();
+        let server = listener.serve(routes, stop.clone());
+        async move {
+            server.await?;
+            stop.is_cancelled().then_some(()).ok_or(NodeError::TaskEnded { task: "a gRPC server" })
+        }
+    });
     Process::current().spawn(async move {
-        let error = match listener.serve(routes, stop.clone()).await {
-            Ok(()) if stop.is_cancelled() => return,
-            Ok(()) => NodeError::TaskEnded { task: "the gRPC server" },
-            Err(error) => error.into(),
-        };
-        fatal.send_replace(Some(Arc::new(error)));
+        if let Err(error) = try_join(client, peer).await {
+            fatal.send_replace(Some(Arc::new(error)));
+        }
     })
 }

@@ -12,6 +12,9 @@ use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
+/// How far the peer port lies above the client port, unless it is set.
+pub const PEER_PORT_OFFSET: u16 = 300;
+
 /// The identity, addresses and settings that a node starts with.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
@@ -21,16 +24,24 @@ pub struct NodeOptions {
     pub cluster: ClusterId,
     /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
-    /// The gRPC listen address. Port 0 selects a free port.
+    /// The gRPC listen address for clients. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// The `host:port` at which peers and clients reach this node; `None` advertises the listen address.
+    /// The `host:port` at which clients reach this node; `None` advertises the listen address.
     pub advertise: Option<String>,
+    /// The gRPC listen address for other nodes; see [`NodeOptions::peer_listen_address`] for `None`.
+    pub peer_listen: Option<SocketAddr>,
+    /// The `host:port` at which other nodes reach this node. `None` advertises the peer port on the host that
+    /// is advertised to clients, or on the IP address of `peer_listen` if that is one of its own.
+    pub peer_advertise: Option<String>,
     /// The HTTP listen address, for health, readiness, metrics and the REST API; `None` disables HTTP.
     pub http: Option<SocketAddr>,
-    /// The nodes through which this node finds the controller, and on which `flotilla init` creates it.
+    /// The nodes through which this node finds the controller, and on which `flotilla init` creates it, with
+    /// their peer addresses.
     pub controllers: Vec<(NodeId, String)>,
     /// The failure domain, such as a rack; may be empty.
     pub zone: String,
+    /// Whether callers need credentials and roles. Without TLS, the peer port stays open.
+    pub enforce_access: bool,
     /// The tuning parameters.
     pub settings: NodeSettings,
 }
@@ -44,8 +55,10 @@ pub(crate) struct NodeIdentity {
     pub disk: DiskId,
     /// Changes with every start, and so tells this process from one on a copy of the data directory.
     pub process: u64,
-    /// The advertised address.
+    /// The address that is advertised to clients.
     pub address: String,
+    /// The address that is advertised to other nodes.
+    pub peer_address: String,
 }
 
 /// The tuning parameters of one node. Each, except `kv_limits` and `open_files_limit`, has a flag, an
@@ -114,9 +127,15 @@ pub struct NodeSettings {
     pub scrub_bytes_per_second: u64,
     /// The maximum number of client commands in flight on one `CommandStream`.
     pub stream_in_flight_max: usize,
-    /// The directories in which a `file://` target may lie. There are none by default, because any client can
-    /// name a target.
+    /// The directories in which a `file://` target may lie. There are none by default, because the caller
+    /// names the target.
     pub backup_dirs: Vec<PathBuf>,
+    /// The directory of the credentials files that a backup or a restore may select by name. With an empty
+    /// path, the node uses only the credentials in its environment.
+    pub backup_credentials_dir: PathBuf,
+    /// The host names by which clients may call the HTTP port of a node without TLS, besides IP addresses,
+    /// `localhost` and the advertised host. `*` allows all.
+    pub http_hosts: Vec<String>,
     /// The time after which an unfinished write to the Raft log ends the process: at least 1000, or 0 for
     /// never. The program that runs the node enforces it, with [`crate::Node::log_write_in_flight`].
     pub disk_stall_ms: u64,
@@ -155,6 +174,8 @@ impl Default for NodeSettings {
             scrub_bytes_per_second: 16 * 1024 * 1024,
             stream_in_flight_max: 4096,
             backup_dirs: Vec::new(),
+            backup_credentials_dir: PathBuf::new(),
+            http_hosts: Vec::new(),
             disk_stall_ms: 60_000,
             unsafe_no_fsync: false,
             kv_limits: KvLimits::default(),
@@ -198,6 +219,16 @@ impl NodeSettings {
         }
     }
 
+    /// Returns `env` with the paths that these settings allow backups and restores to use.
+    pub(crate) fn with_backup_paths(&self, env: flotilla_env::Environment) -> flotilla_env::Environment {
+        let credentials = Some(&*self.backup_credentials_dir).filter(|dir| !dir.as_os_str().is_empty());
+        flotilla_env::Environment {
+            backup_dirs: self.backup_dirs.clone().into(),
+            backup_credentials_dir: credentials.map(Into::into),
+            ..env
+        }
+    }
+
     /// Checks every value against its limits.
     ///
     /// # Errors
@@ -212,6 +243,12 @@ impl NodeSettings {
         )?;
         let dirs_ok = s.backup_dirs.iter().all(|dir| dir.is_absolute());
         check("backup_dirs", format!("{:?}", s.backup_dirs), dirs_ok, "must be absolute paths")?;
+        let dir = &s.backup_credentials_dir;
+        let dir_ok = dir.is_absolute() || dir.as_os_str().is_empty();
+        check("backup_credentials_dir", dir.display(), dir_ok, "must be an absolute path")?;
+        let is_name = |host: &str| host.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_".contains(&c));
+        let hosts_ok = s.http_hosts.iter().all(|host| host == "*" || is_name(host));
+        check("http_hosts", s.http_hosts.join(","), hosts_ok, "must be host names without a port, or *")?;
         check("linger_ms", s.linger_ms, s.linger_ms <= 100, "must be from 0 to 100ms")?;
         let min_ok = s.election_min_ms >= 2 * s.heartbeat_ms && s.election_min_ms <= 60_000;
         check(
@@ -255,6 +292,65 @@ impl NodeSettings {
 }
 
 impl NodeOptions {
+    /// Returns the listen address for other nodes. Its default is `listen` with a port that is
+    /// [`PEER_PORT_OFFSET`] higher, or with port 0 if `listen` has that. Returns `None` if there is no such
+    /// port, which [`NodeOptions::validate`] refuses.
+    pub fn peer_listen_address(&self) -> Option<SocketAddr> {
+        self.peer_listen.or_else(|| match self.listen.port() {
+            0 => Some(self.listen),
+            port => Some(SocketAddr::new(self.listen.ip(), port.checked_add(PEER_PORT_OFFSET)?)),
+        })
+    }
+
+    /// Returns the client address and the peer address to advertise, given the addresses of the listeners.
+    pub fn advertised(&self, listen: SocketAddr, peer_listen: SocketAddr) -> (String, String) {
+        let address = self.advertise.clone().unwrap_or_else(|| listen.to_string());
+        let has_own_ip = peer_listen.ip() != listen.ip() && !peer_listen.ip().is_unspecified();
+        let peer_address = self.peer_advertise.clone().unwrap_or_else(|| match address.rsplit_once(':') {
+            Some((host, _)) if !has_own_ip => format!("{host}:{}", peer_listen.port()),
+            _ => peer_listen.to_string(),
+        });
+        (address, peer_address)
+    }
+
+    /// Checks that the peer addresses are usable, and that no client address stands in for one.
+    fn validate_peer_addresses(&self) -> Result<(), OptionsError> {
+        let peer_listen = self.peer_listen_address();
+        let problem =
+            format!("the default peer port, {PEER_PORT_OFFSET} higher, exceeds 65535; set --peer-listen");
+        check("listen", self.listen, peer_listen.is_some(), &problem)?;
+        let peer_listen = peer_listen.unwrap_or(self.listen);
+        let (address, peer_address) = self.advertised(self.listen, peer_listen);
+        let is_chosen_later = peer_listen.port() == 0;
+        let problem = "is also the listen address for clients; give --peer-listen a port of its own";
+        check("peer_listen", peer_listen, is_chosen_later || peer_listen != self.listen, problem)?;
+        let problem = "other nodes cannot connect to a wildcard address; set --peer-advertise to the \
+                       HOST:PORT at which they reach this node";
+        check("peer_advertise", &peer_address, !is_wildcard_address(&peer_address), problem)?;
+        let problem = "is also the address that is advertised to clients; set --peer-advertise to the \
+                       HOST:PORT at which other nodes reach --peer-listen";
+        check(
+            "peer_advertise",
+            &peer_address,
+            peer_address.ends_with(":0") || peer_address != address,
+            problem,
+        )?;
+        for (node, listed) in &self.controllers {
+            let is_for_clients = *listed == address || *listed == self.listen.to_string();
+            let problem = format!(
+                "is this node's client address, but --controllers takes peer addresses; this node's is \
+                 {peer_address}"
+            );
+            check(
+                "controllers",
+                format!("{node}={listed}"),
+                !is_for_clients || *listed == peer_address,
+                &problem,
+            )?;
+        }
+        Ok(())
+    }
+
     /// Checks every option, and then every node setting, against its limits.
     ///
     /// # Errors
@@ -277,9 +373,10 @@ impl NodeOptions {
                        HOST:PORT at which they reach this node";
         check(field, &advertised, !is_wildcard_address(&advertised), problem)?;
         for (_, address) in &self.controllers {
-            let problem = "is a wildcard address; list each node in --controllers at its advertised address";
+            let problem = "is a wildcard address; list each node in --controllers at its peer address";
             check("controllers", address, !is_wildcard_address(address), problem)?;
         }
+        self.validate_peer_addresses()?;
         self.settings.validate()
     }
 }

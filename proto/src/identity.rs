@@ -31,13 +31,32 @@ pub fn is_other_bootstrap(status: &Status) -> bool {
     status.message().starts_with(OTHER_BOOTSTRAP)
 }
 
+/// The metadata key that marks a call as a node's, and so as meant for a peer port. It proves nothing.
+pub const FROM_NODE_METADATA: &str = "flotilla-from-node";
+
+/// The start of the message with which the client port rejects a node, and the peer port a client.
+const WRONG_PORT: &str = "wrong port: ";
+
+/// Returns the status with which a node rejects a request that was meant for its other gRPC port.
+pub fn wrong_port_status(explanation: &str) -> Status {
+    Status::failed_precondition(format!("{WRONG_PORT}{explanation}"))
+}
+
+/// Returns whether `message` comes from [`wrong_port_status`].
+pub fn is_wrong_port(message: &str) -> bool {
+    message.starts_with(WRONG_PORT)
+}
+
+/// The metadata key of the size of the largest value that the caller wants from a get or a scan.
+pub const VALUE_BYTES_MAX_METADATA: &str = "flotilla-value-bytes-max";
+
 /// The metadata key of the protocol version. A request without it, such as one from grpcurl, is assumed to
 /// use the current version.
 pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
 /// The protocol version of this build. It grows only when two builds would misread each other's messages; a
 /// new field that an older build may skip needs no new version.
-pub const PROTOCOL: u32 = 3;
+pub const PROTOCOL: u32 = 4;
 
 /// Checks the protocol version of a request.
 ///
@@ -60,6 +79,15 @@ pub fn check_protocol(found: u32) -> Result<(), String> {
 /// Returns whether `message` comes from [`check_protocol`], of this build or another.
 pub fn is_protocol_refusal(message: &str) -> bool {
     message.starts_with("protocol ") && message.contains(" than this node's, ")
+}
+
+/// The start of the message of every denial by access control.
+pub const ACCESS_DENIED: &str = "access denied: ";
+
+/// Returns whether `status` is a denial by access control. A denied request has not been executed.
+pub fn is_denial(status: &Status) -> bool {
+    matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
+        && status.message().starts_with(ACCESS_DENIED)
 }
 
 /// Wraps `message` in a request with this build's protocol version and the id of `cluster`. With `None`, any

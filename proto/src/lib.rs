@@ -1,11 +1,12 @@
 //! Flotilla's gRPC protocol: the `.proto` files and the code generated from them.
 //!
 //! The files in `proto/` are the contract, and a test requires a comment on each of their elements. To write
-//! a client in another language, start with `ShardKvService` in `kv.proto`. Every node serves all services on
+//! a client in another language, start with `Kv` in `flotilla.proto`. Every node serves all services on
 //! one port:
 //!
 //! | module | service | callers |
 //! |---|---|---|
+//! | [`v1`] | reads, writes and locks through any node | applications in any language |
 //! | [`kv_v1`] | reads, writes and shard moves | clients, nodes |
 //! | [`ctrl_v1`] | configs, the registry, administration and locks | clients, nodes |
 //! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
@@ -24,6 +25,13 @@
 mod codec;
 pub mod cursor;
 pub mod identity;
+pub mod relay;
+
+/// `Kv`: the gateway's service, for applications that know nothing of groups.
+pub mod v1 {
+    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    tonic::include_proto!("flotilla.v1");
+}
 
 /// Raft between the replicas of a group.
 pub mod raft_v1 {
@@ -73,7 +81,7 @@ pub mod ctrl_v1 {
     pub use flotilla_shardctrler_api::recovery::{
         RecoveredGroup, Recovery, RecoveryAction, RecoveryPhase, RefillSource, ShardLosses,
     };
-    pub use flotilla_shardctrler_api::settings;
+    pub use flotilla_shardctrler_api::{AccessRules, access, settings};
     pub use flotilla_shardctrler_api::{
         ChangeCause, ClusterSettings, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk,
         Replica, ReplicaChange, Response,

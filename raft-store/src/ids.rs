@@ -48,7 +48,7 @@ impl FromStr for ReplicaId {
 pub struct Peer {
     /// The node that hosts the member.
     pub node: NodeId,
-    /// The node's gRPC address, as `host:port`.
+    /// The node's peer address, as `host:port`.
     pub address: String,
 }
 

@@ -46,8 +46,8 @@ use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
 use crate::transport::peer_client::NodeAddresses;
 use flotilla_env::RateLimiter;
 
-/// The only data format that this build reads and writes. Formats 1 to 4 were never released.
-const FORMAT_VERSION: u32 = 5;
+/// The only data format that this build reads and writes. Formats 1 to 5 were never released.
+const FORMAT_VERSION: u32 = 6;
 const IDENTITY_FILE: &str = "identity";
 /// Holds one subdirectory per replica.
 const DATA_DIR: &str = "data";

@@ -18,7 +18,8 @@ pub fn fence_reason(registry: &Registry, disk: u64) -> Option<String> {
     if !removed.replaced {
         return Some(format!(
             "node {node} was removed from the cluster, so this data directory cannot be used again; its data \
-             is left in place; to add the node again, start it with an empty data directory"
+             is left in place; to add the node again, start it with an empty data directory and, on a secure \
+             cluster, a new node id"
         ));
     }
     let is_needed = |group: &GroupRecord| {

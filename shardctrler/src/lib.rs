@@ -1,9 +1,9 @@
 //! The shard controller: the replicated state machine that holds the cluster's metadata.
 //!
 //! [`ShardCtrler`] is replicated by the Raft group with gid 0. It stores the numbered configs that assign
-//! shards to groups, the registry of nodes and groups, the cluster settings, named locks and cloud migration
-//! jobs. It moves no data and sends no messages. Nodes and shard groups read from it, adopt each config
-//! independently and report their progress back.
+//! shards to groups, the registry of nodes and groups, the cluster settings, the access rules, named locks
+//! and cloud migration jobs. It moves no data and sends no messages. Nodes and shard groups read from it,
+//! adopt each config independently and report their progress back.
 //!
 //! ```text
 //!   group:             Join                     Leave                  settles its Leave config

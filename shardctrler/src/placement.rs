@@ -308,13 +308,15 @@ impl PlacementView<'_> {
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
-    /// Returns a blocker for each reachable node that shares its address with another. Peers can connect to
+    /// Returns a blocker for each reachable node that shares an address with another. Callers can reach
     /// at most one of the two.
     fn duplicate_addresses(&self) -> Vec<String> {
         let mut first = BTreeMap::new();
         let alive = self.registry.nodes.iter().filter(|record| self.health(record.node) == Health::Alive);
-        let conflicts = alive.filter_map(|NodeRecord { node, address, .. }| {
-            let other = first.insert(address, node)?;
+        let conflicts = alive.filter_map(|record: &NodeRecord| {
+            let node = record.node;
+            let shared = record.addresses().map(|address| Some((first.insert(address, node)?, address)));
+            let (other, address) = shared.into_iter().flatten().find(|(other, _)| *other != node)?;
             Some(format!("nodes {other} and {node} both advertise {address}; give each a unique address"))
         });
         conflicts.collect()

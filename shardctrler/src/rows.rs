@@ -95,6 +95,18 @@ pub enum RowKey {
     /// * value: `ClusterSettings`
     /// * overwritten; absent until the first change.
     Settings,
+    /// The users, roles and revoked certificates.
+    ///
+    /// * bytes: `0f`
+    /// * value: `AccessRules`
+    /// * overwritten; absent until the first change.
+    Access,
+    /// The access rules as they were when the latest cloud migration job was created, for its manifest.
+    ///
+    /// * bytes: `10`
+    /// * value: `AccessRules`
+    /// * overwritten; absent until a job is created after the first change of the rules.
+    DumpAccess,
     /// A recovery from a lost quorum.
     ///
     /// * bytes: `20`, id (8)
@@ -119,6 +131,8 @@ pub(crate) mod tag {
     pub(crate) const BACKUPS: u8 = 12;
     pub(crate) const REMOVED_DISKS: u8 = 13;
     pub(crate) const SETTINGS: u8 = 14;
+    pub(crate) const ACCESS: u8 = 15;
+    pub(crate) const DUMP_ACCESS: u8 = 16;
     pub(crate) const RECOVERY: u8 = 32;
     /// The exclusive upper bound of all tags.
     pub(crate) const END: u8 = 33;
@@ -150,6 +164,8 @@ impl RowKey {
             RowKey::RemovedDisks => (tag::REMOVED_DISKS, Vec::new()),
             RowKey::Recovery(id) => (tag::RECOVERY, id.to_be_bytes().to_vec()),
             RowKey::Settings => (tag::SETTINGS, Vec::new()),
+            RowKey::Access => (tag::ACCESS, Vec::new()),
+            RowKey::DumpAccess => (tag::DUMP_ACCESS, Vec::new()),
         };
         [vec![tag], rest].concat().into()
     }
@@ -179,6 +195,8 @@ impl RowKey {
             tag::BACKUPS => rest.is_empty().then_some(RowKey::Backups),
             tag::REMOVED_DISKS => rest.is_empty().then_some(RowKey::RemovedDisks),
             tag::SETTINGS => rest.is_empty().then_some(RowKey::Settings),
+            tag::ACCESS => rest.is_empty().then_some(RowKey::Access),
+            tag::DUMP_ACCESS => rest.is_empty().then_some(RowKey::DumpAccess),
             tag::RECOVERY => number().map(RowKey::Recovery),
             tag::NODE => number().map(RowKey::Node),
             tag::LOCK => String::from_utf8(rest.to_vec()).ok().map(RowKey::Lock),
@@ -286,6 +304,8 @@ mod tests {
             Just(RowKey::Restore),
             any::<u64>().prop_map(RowKey::Recovery),
             Just(RowKey::Backups),
+            Just(RowKey::Access),
+            Just(RowKey::DumpAccess),
         ]
     }
 

@@ -10,7 +10,9 @@ use flotilla_types::{
 };
 
 use crate::api::command::Bootstrap;
-use crate::api::{Command, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response};
+use crate::api::{
+    AccessRules, Command, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response,
+};
 use crate::options::Options;
 use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
 use crate::{apply, query};
@@ -37,6 +39,10 @@ pub struct ShardCtrler {
     pub(crate) latest_restore: Option<Arc<RestoreRecord>>,
     /// The backup schedule and the record of backups.
     pub(crate) backups: Arc<Backups>,
+    /// The users, roles and revoked certificates.
+    pub(crate) access: Arc<AccessRules>,
+    /// `access` as it was when the latest cloud migration job was created.
+    pub(crate) dump_access: Arc<AccessRules>,
 }
 
 /// I/O requested by the state machine. The controller needs none, so the type is uninhabited.
@@ -87,6 +93,17 @@ impl ShardCtrler {
     /// Returns the backup schedule and the record of backups.
     pub fn backups(&self) -> &Arc<Backups> {
         &self.backups
+    }
+
+    /// Returns the users, roles and revoked certificates.
+    pub fn access(&self) -> &Arc<AccessRules> {
+        &self.access
+    }
+
+    /// Returns the access rules for the manifest of job `id`, or `None` unless that job is running. They are
+    /// fixed when the job is created, so that all of its owners write the same manifest.
+    pub fn dump_access(&self, id: u64) -> Option<&Arc<AccessRules>> {
+        self.migrations.get(&id).filter(|job| !job.state().is_terminal()).map(|_| &self.dump_access)
     }
 
     /// Returns the greatest freeze id issued so far.
@@ -169,6 +186,8 @@ impl StateMachine for ShardCtrler {
             migrations: Arc::new(read_all(rows, tag::MIGRATION, |_, job: Job| Ok((job.id, job)))?),
             latest_restore: read(rows, &RowKey::Restore)?.map(Arc::new),
             backups: Arc::new(read(rows, &RowKey::Backups)?.unwrap_or_default()),
+            access: Arc::new(read(rows, &RowKey::Access)?.unwrap_or_default()),
+            dump_access: Arc::new(read(rows, &RowKey::DumpAccess)?.unwrap_or_default()),
         })
     }
 

@@ -9,7 +9,7 @@ use flotilla_types::{EngineError, Reader, ShardConfig, Txn, Wire};
 
 use crate::api::command::Bootstrap;
 use crate::api::{
-    ClusterSettings, GroupRecord, NodeRecord, Recovery, Registry, RemovedDisk, Replica, Response,
+    AccessRules, ClusterSettings, GroupRecord, NodeRecord, Recovery, Registry, RemovedDisk, Replica, Response,
 };
 use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
@@ -153,6 +153,21 @@ impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
     pub(crate) fn put_settings(&mut self, settings: ClusterSettings) {
         self.put(&RowKey::Settings, &settings);
         self.registry_mut().settings = Some(settings);
+    }
+
+    /// Replaces the access rules.
+    pub(crate) fn put_access(&mut self, rules: AccessRules) {
+        self.put(&RowKey::Access, &rules);
+        self.state.access = Arc::new(rules);
+    }
+
+    /// Makes the current access rules those that the next manifest gets.
+    pub(crate) fn pin_dump_access(&mut self) {
+        let rules = Arc::clone(&self.state.access);
+        if rules.revision != self.dump_access.revision {
+            self.put(&RowKey::DumpAccess, &*rules);
+            self.state.dump_access = rules;
+        }
     }
 
     /// Returns a replica on the given node and disk with a newly issued member id.

@@ -12,7 +12,7 @@ use flotilla_types::slot::SLOTS;
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::{Row, RowKind};
-use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
+use crate::rows::{IdempotencyId, KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::{DataRow, SessionRow, or_corrupt};
@@ -30,7 +30,8 @@ pub struct ShardExportInfo {
     pub floor_ms: u64,
     /// The used and expired write id timestamps. The offset is 0, because an export is in Unix time.
     pub clock: crate::api::ShardClock,
-    /// The total size of keys and values, including expired keys that have not been removed yet.
+    /// The total size of keys and values, including expired keys that have not been removed yet, and of the
+    /// idempotency records.
     pub bytes: u64,
     /// The number of session rows, including those that await eviction.
     pub sessions: u64,
@@ -41,7 +42,7 @@ pub struct ShardExportInfo {
 pub struct ExportRow {
     /// Whether this is a data row or a session row.
     pub kind: RowKind,
-    /// The client's key, or for a session the encoded client id and lane.
+    /// The client's key, or for a session the encoded client id and lane, or an [`IdempotencyId`].
     pub key: Bytes,
     /// The key's version, or 0 for a session.
     pub version: u64,
@@ -120,12 +121,13 @@ impl ShardKv {
 }
 
 fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
-    let ShardState { counter, floor_ms, bytes, sessions, .. } = *state;
+    let ShardState { counter, floor_ms, sessions, .. } = *state;
+    let bytes = state.bytes + state.idempotency_bytes;
     let clock = crate::api::ShardClock { offset_ms: 0, resets: 0, ..state.clock.clone() };
     ShardExportInfo { shard, counter, time_ms: state.unix_time_ms(), floor_ms, clock, bytes, sessions }
 }
 
-// Returns `None` for an expired key, and for a session at or below the floor.
+// Returns `None` for an expired key or idempotency record, and for a session at or below the floor.
 fn decode_visible_row(
     (key, value): (Bytes, Bytes),
     time_ms: u64,
@@ -146,6 +148,11 @@ fn decode_visible_row(
         }));
     }
     let row = or_corrupt(SessionRow::decode(&value), "session")?;
-    let live = row.issued_at_ms > floor_ms;
+    let (live, value) = if key.len() == size_of::<IdempotencyId>() {
+        let (live, unix_ms) = (row.issued_at_ms > time_ms, row.issued_at_ms.saturating_sub(offset_ms));
+        (live, SessionRow { issued_at_ms: unix_ms, ..row }.encode().into())
+    } else {
+        (row.issued_at_ms > floor_ms, value)
+    };
     Ok(live.then_some(ExportRow { kind: RowKind::Session, key, version: 0, expires_at_ms: 0, value }))
 }

@@ -6,7 +6,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::api::op::{Append, Batch, CompareAndSet, Delete, Expected, Get, Kind, Put};
+use crate::api::op::{Append, Batch, CompareAndSet, Delete, Expected, Expire, Get, Increment, Kind, Put};
 
 /// Returns the fingerprint of `op`. Two different operations have the same one with probability 2^-32.
 pub(crate) fn fingerprint(op: &Kind) -> u32 {
@@ -38,12 +38,17 @@ impl Hash {
                     None => hash.number(0),
                     Some(Expected::Value(value)) => hash.number(1).bytes(value),
                     Some(Expected::Version(version)) => hash.number(2).number(*version),
+                    Some(Expected::Exists(exists)) => hash.number(3).number((*exists).into()),
                 };
                 match new {
                     None => hash.number(0),
                     Some(value) => hash.number(1).bytes(value),
                 }
             }
+            Kind::Increment(Increment { key, delta, ttl_ms }) => {
+                self.number(7).bytes(key).bytes(&delta.to_le_bytes()).number(*ttl_ms)
+            }
+            Kind::Expire(Expire { key, ttl_ms }) => self.number(8).bytes(key).number(*ttl_ms),
             Kind::Batch(Batch { ops }) => {
                 ops.iter().filter_map(|op| op.kind.as_ref()).fold(self.number(6), Self::op)
             }

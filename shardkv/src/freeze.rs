@@ -142,7 +142,12 @@ impl ShardKv {
         let stored = read_session(rows, state.prefix(write.shard), id.into())?;
         match stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq) {
             Some(row) => Ok(self.served_reply(write.shard, row.answer(id, fingerprint(&write.op)))),
-            None => Ok(self.read_only_reply()),
+            None => {
+                Ok(match crate::idempotency::answer_repeat(rows, state, write, fingerprint(&write.op))? {
+                    Some(reply) => self.served_reply(write.shard, reply),
+                    None => self.read_only_reply(),
+                })
+            }
         }
     }
 

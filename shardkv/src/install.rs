@@ -10,7 +10,8 @@ use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
 
 use crate::api::{Chunk, Code, FinalShardState, Reply, Row, RowKind, TransferCursor, TransferPhase};
-use crate::rows::RowKey;
+use crate::idempotency::decode_record;
+use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
 use crate::shard_txn::{SessionId, ShardTxn};
 use crate::sideload::NewRow;
@@ -31,6 +32,7 @@ enum CheckedRow {
     New(Bytes, DataRow, Bytes),
     Data(Bytes, Option<DataRow>),
     Session(SessionId, Option<SessionRow>),
+    Idempotency(IdempotencyId, Option<SessionRow>),
 }
 
 impl ShardKv {
@@ -155,9 +157,10 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
             Ok(RowKind::Data) => check_data_row(row, chunk.shard, shards, &mut new_keys_from)?,
             Ok(RowKind::Session) => {
                 new_keys_from = None;
-                let (session_id, row) =
-                    decode_session(&row.key, row.value.as_ref()).ok_or("cannot decode a session row")?;
-                CheckedRow::Session(session_id, row)
+                let (key, value) = (&row.key, row.value.as_ref());
+                let session = decode_session(key, value).map(|(id, row)| CheckedRow::Session(id, row));
+                let record = || decode_record(key, value).map(|(id, row)| CheckedRow::Idempotency(id, row));
+                session.or_else(record).ok_or("cannot decode a session row")?
             }
             Err(_) => return Err("unknown row kind (this node may need an upgrade)"),
         });
@@ -178,7 +181,7 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
 pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
     let new = |checked_row| match checked_row {
         CheckedRow::New(key, row, stored) => Some((key, row, stored)),
-        CheckedRow::Data(..) | CheckedRow::Session(..) => None,
+        CheckedRow::Data(..) | CheckedRow::Session(..) | CheckedRow::Idempotency(..) => None,
     };
     validate_chunk(chunk, shards).ok()?.into_iter().map(new).collect()
 }
@@ -235,6 +238,7 @@ impl ShardTxn<'_, '_> {
                 let location = self.locate(&key)?;
                 self.set_data(&key, location, row.as_ref());
             }
+            CheckedRow::Idempotency(id, row) => self.set_idempotency_record(id, row.as_ref())?,
             CheckedRow::Session(session_id, row) => {
                 let before = self.session(session_id)?;
                 self.set_session(session_id, before.as_ref(), row.as_ref());

@@ -110,6 +110,9 @@
 //! a duplicate. `SessionExpired` means that this attempt was not applied; it says nothing about earlier
 //! attempts. A refusal is never stored in a session, so a refused write can be retried with the same id.
 //!
+//! A write id covers the retries of one call. An application that repeats a call, perhaps from another
+//! process, adds an [`IdempotencyKey`](api::IdempotencyKey). The `idempotency` module explains its records.
+//!
 //! # Versions and time
 //!
 //! Each shard has a *write counter*, which every mutation increments. A key's version is the counter's value
@@ -145,7 +148,8 @@
 //!
 //! - [`api`]: commands, queries and replies.
 //! - [`rows`], [`values`], [`state`]: the storage layout.
-//! - `write`, `validate`, `session`, `write_stager`, `shard_txn`: the write path. `read`: gets and scans.
+//! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `shard_txn`: the write path.
+//! - `read`: gets and scans.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
@@ -159,6 +163,7 @@ pub mod export;
 mod fingerprint;
 mod freeze;
 mod gc;
+mod idempotency;
 mod install;
 mod invariants;
 mod moves;

@@ -34,6 +34,14 @@ pub struct KvLimits {
     /// How far a write's `issued_at_ms` may be ahead of the shard's time, in milliseconds. Default: one
     /// minute.
     pub future_skew_max_ms: u64,
+    /// The total size of a shard's idempotency records at which it refuses new idempotency keys. Default:
+    /// 64 MiB, which is about a million records of single operations.
+    pub idempotency_bytes_max: u64,
+    /// How long a shard keeps an idempotency record, in milliseconds. Default: 15 minutes.
+    pub idempotency_retention_ms: u64,
+    /// The age of a write id, in milliseconds, from which a write with an unknown idempotency key is refused.
+    /// Default: two minutes.
+    pub idempotency_attempt_age_max_ms: u64,
     /// The maximum total size of the values read by a batch that also writes. These values are stored in the
     /// session row, to answer retries. Default: 16 KiB.
     pub batch_reads_bytes_max: usize,
@@ -60,6 +68,9 @@ impl Default for KvLimits {
             session_rows_max: 100_000,
             session_window_ms: 60 * 60 * 1000,
             future_skew_max_ms: 60 * 1000,
+            idempotency_bytes_max: 64 * 1024 * 1024,
+            idempotency_retention_ms: 15 * 60 * 1000,
+            idempotency_attempt_age_max_ms: 2 * 60 * 1000,
             batch_reads_bytes_max: 16 * 1024,
             seal_threshold_bytes: 64 * 1024,
             delta_rounds_max: 7,

@@ -70,7 +70,7 @@ impl ShardKv {
             Some(row) => match visibility(&row, state.time_ms, now_ms) {
                 Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(shard)),
                 Visibility::Expired => absent,
-                Visibility::Live => Reply { value: Some(row.value), version: row.version, ..Reply::ok() },
+                Visibility::Live => row.read_at(state.time_ms.max(now_ms)),
             },
         };
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))
@@ -163,6 +163,7 @@ impl PageBuilder {
     fn add(&mut self, key: Bytes, row: DataRow) {
         let value = if self.keys_only { Bytes::new() } else { row.value };
         self.bytes += key.len() + value.len();
-        self.page.rows.push(ScanRow { key, value, version: row.version, expires_at_ms: row.expires_at_ms });
+        let (version, expires_at_ms) = (row.version, row.expires_at_ms);
+        self.page.rows.push(ScanRow { key, value, version, expires_at_ms, omitted_bytes: 0 });
     }
 }

@@ -27,7 +27,8 @@ use crate::actions::Action;
 use crate::api::command::Kind;
 use crate::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState};
 use crate::api::{Code, Reply, Row, RowKind};
-use crate::rows::RowKey;
+use crate::idempotency::{decode_record, shard_of_record};
+use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
 use crate::shard_txn::{SessionId, ShardTxn};
 use crate::sideload::NewRow;
@@ -46,6 +47,10 @@ enum CheckedRow {
     /// The key, the decoded row and the encoded row.
     Data(bytes::Bytes, DataRow, bytes::Bytes),
     Session(SessionId, SessionRow),
+    Idempotency(IdempotencyId, SessionRow),
+    /// An idempotency record of another shard. The importer sends session rows to every shard that inherits
+    /// keys from the dumped one.
+    Foreign,
 }
 
 impl ShardKv {
@@ -294,7 +299,7 @@ impl ShardKv {
 pub(crate) fn new_data_rows(batch: &RestoreRows, shards: u32) -> Option<Vec<NewRow>> {
     let new = |row| match validate_row(row, ShardId(batch.shard), shards) {
         Ok(CheckedRow::Data(key, row, stored)) => Some((key, row, stored)),
-        Ok(CheckedRow::Session(..)) | Err(_) => None,
+        _ => None,
     };
     batch.rows.iter().map(new).collect()
 }
@@ -311,7 +316,11 @@ fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'
         }
         Ok(RowKind::Session) => match decode_session(&row.key, Some(value)) {
             Some((session_id, Some(session))) => Ok(CheckedRow::Session(session_id, session)),
-            _ => Err("cannot decode a session row"),
+            _ => match decode_record(&row.key, Some(value)) {
+                Some((id, Some(_))) if shard_of_record(id, shards) != shard => Ok(CheckedRow::Foreign),
+                Some((id, Some(record))) => Ok(CheckedRow::Idempotency(id, record)),
+                _ => Err("cannot decode a session row"),
+            },
         },
         Err(_) => Err("unknown row kind (this node may need an upgrade)"),
     }
@@ -326,6 +335,8 @@ impl ShardTxn<'_, '_> {
                 // log was replayed.
                 self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)));
             }
+            CheckedRow::Idempotency(id, record) => self.set_idempotency_record(id, Some(&record))?,
+            CheckedRow::Foreign => {}
             CheckedRow::Session(session_id, row) => {
                 // Several dumped shards may each contribute a row for this lane. The highest `seq` wins.
                 let before = self.session(session_id)?;

@@ -9,10 +9,12 @@
 //!   06                                                       Group
 //!   10 acquired(8) shard(4) 00 key                           Data
 //!   10 acquired(8) shard(4) 01 client(8) lane(4)             Session
+//!   10 acquired(8) shard(4) 01 slot(2) digest(16)            Idempotency
 //!   10 acquired(8) shard(4) 02 bucket(8) client(8) lane(4)   SessionAge
 //!   10 acquired(8) shard(4) 03 number(8)                     Change
 //!   10 acquired(8) shard(4) 04 kind(1) key                   ChangeIndex
 //!   10 acquired(8) shard(4) 05 at(8) key                     Expiry
+//!   10 acquired(8) shard(4) 06 at(8) slot(2) digest(16)      IdempotencyExpiry
 //!   \_____________________/ \/
 //!         ShardPrefix       KeySpace
 //! ```
@@ -38,6 +40,10 @@ pub struct ShardPrefix {
     /// The shard's id.
     pub shard: ShardId,
 }
+
+/// The identity of an idempotency record: the slot of the written key, and a digest of the user, that key and
+/// the idempotency key. Its length differs from that of a session's key, with which it shares a key space.
+pub type IdempotencyId = [u8; 18];
 
 /// A decoded engine key. Each variant documents the value stored under it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -90,6 +96,23 @@ pub enum RowKey {
         client: ClientId,
         /// The client's lane.
         lane: u32,
+    },
+    /// The record of an idempotency key. Value: `SessionRow`, whose `issued_at_ms` is the replicated time at
+    /// which the record expires.
+    Idempotency {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The record's identity.
+        id: IdempotencyId,
+    },
+    /// An index of idempotency records by expiry time. It has exactly one entry per record. Value: empty.
+    IdempotencyExpiry {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The replicated time at which the record expires.
+        at_ms: u64,
+        /// The record's identity.
+        id: IdempotencyId,
     },
     /// An index of sessions by age, used for eviction. It has exactly one entry per session row. Value:
     /// empty.
@@ -145,7 +168,7 @@ const SHARD_ROW: u8 = 0x10;
 pub enum KeySpace {
     /// [`RowKey::Data`].
     Data = 0,
-    /// [`RowKey::Session`].
+    /// [`RowKey::Session`] and [`RowKey::Idempotency`].
     Session = 1,
     /// [`RowKey::SessionAge`].
     SessionAge = 2,
@@ -155,6 +178,8 @@ pub enum KeySpace {
     ChangeIndex = 4,
     /// [`RowKey::Expiry`].
     Expiry = 5,
+    /// [`RowKey::IdempotencyExpiry`].
+    IdempotencyExpiry = 6,
 }
 
 /// The length of a shard prefix plus the key-space byte.
@@ -238,6 +263,10 @@ impl RowKey {
                 KeySpace::SessionAge,
                 &[&bucket.to_be_bytes(), &client.get().to_be_bytes(), &lane.to_be_bytes()],
             ),
+            Self::Idempotency { prefix, id } => prefix.key(KeySpace::Session, &[id]),
+            Self::IdempotencyExpiry { prefix, at_ms, id } => {
+                prefix.key(KeySpace::IdempotencyExpiry, &[&at_ms.to_be_bytes(), id])
+            }
             Self::Change { prefix, number } => prefix.key(KeySpace::Change, &[&number.to_be_bytes()]),
             Self::ChangeIndex { prefix, kind, key } => {
                 prefix.key(KeySpace::ChangeIndex, &[&[*kind as u8], key])
@@ -271,7 +300,10 @@ impl RowKey {
     fn decode_shard_row(prefix: ShardPrefix, key_space: u8, input: &mut Decoder<'_>) -> Option<Self> {
         Some(match key_space {
             0 => Self::Data { prefix, key: input.rest() },
-            1 => Self::Session { prefix, client: ClientId(input.u64()?), lane: input.u32()? },
+            1 => match input.array() {
+                Some(id) => Self::Idempotency { prefix, id },
+                None => Self::Session { prefix, client: ClientId(input.u64()?), lane: input.u32()? },
+            },
             2 => Self::SessionAge {
                 prefix,
                 bucket: input.u64()?,
@@ -284,6 +316,7 @@ impl RowKey {
                 Self::ChangeIndex { prefix, kind, key: input.rest() }
             }
             5 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
+            6 => Self::IdempotencyExpiry { prefix, at_ms: input.u64()?, id: input.array()? },
             _ => return None,
         })
     }

@@ -191,7 +191,7 @@ impl ShardTxn<'_, '_> {
 
 /// Decreases one of a shard's counts. An underflow is a bug, but it saturates in release builds so that it
 /// cannot crash a server.
-fn subtract(count: &mut u64, amount: u64) {
+pub(crate) fn subtract(count: &mut u64, amount: u64) {
     debug_assert!(*count >= amount, "a shard's count underflows: {count} - {amount}");
     *count = count.saturating_sub(amount);
 }
@@ -204,6 +204,11 @@ pub(crate) struct RowLocation {
 }
 
 impl RowLocation {
+    /// Returns whether a row is stored and has not expired at `time_ms`.
+    pub(crate) fn is_live(&self, time_ms: u64) -> bool {
+        self.existing.is_some_and(|row| row.expires_at_ms == 0 || row.expires_at_ms > time_ms)
+    }
+
     /// Returns the length of the stored value, even if it has expired, or 0 if there is none.
     pub(crate) fn value_bytes(&self) -> usize {
         self.existing.map_or(0, |row| row.bytes as usize)

@@ -115,6 +115,12 @@ pub struct ShardState {
     /// changes during a later move, or until the shard is deleted.
     #[prost(uint64, tag = "15")]
     pub last_change: u64,
+    /// The total size of the keys and values of the idempotency records, including expired ones.
+    #[prost(uint64, tag = "16")]
+    pub idempotency_bytes: u64,
+    /// A lower bound on the expiry times of those records, if there are any.
+    #[prost(uint64, tag = "17")]
+    pub next_idempotency_expiry_ms: u64,
     /// How `time_ms` and `floor_ms` relate to Unix time.
     #[prost(message, required, tag = "25")]
     pub clock: ShardClock,
@@ -272,5 +278,6 @@ impl ShardState {
     fn reset_counts(&mut self) {
         (self.keys, self.bytes, self.sessions) = (0, 0, 0);
         (self.oldest_bucket, self.next_expiry_ms, self.last_change) = (0, 0, 0);
+        (self.idempotency_bytes, self.next_idempotency_expiry_ms) = (0, 0);
     }
 }

@@ -320,7 +320,8 @@ impl PerformanceHints<Command, Query> for ShardKv {
         const KEY_OVERHEAD_BYTES: u64 = 16;
         const SESSION_BYTES: u64 = 48;
         let shard_bytes = |state: &ShardState| {
-            state.bytes + state.keys * KEY_OVERHEAD_BYTES + state.sessions * SESSION_BYTES
+            let sessions = state.sessions * SESSION_BYTES + state.idempotency_bytes;
+            state.bytes + state.keys * KEY_OVERHEAD_BYTES + sessions
         };
         self.shards.iter().map(|(_, state)| shard_bytes(state)).sum()
     }

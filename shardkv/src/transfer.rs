@@ -314,7 +314,7 @@ impl<'r> ChunkBuilder<'r> {
     fn estimate_base_remaining(&self, sent: u64) -> u64 {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;
-        let rows = self.state.bytes + self.state.keys * per_key;
+        let rows = self.state.bytes + self.state.keys * per_key + self.state.idempotency_bytes;
         (rows + self.state.sessions * per_session).saturating_sub(sent).max(1)
     }
 

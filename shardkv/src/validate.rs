@@ -5,12 +5,15 @@ use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
 use crate::api::op::{Expected, Kind, Op};
-use crate::api::{Code, Reply, WriteId};
+use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, WriteId};
+use crate::idempotency::idempotency_id;
+use crate::rows::IdempotencyId;
 
 /// A write that has passed [`validate_write`].
 pub(crate) struct ValidatedWrite {
     pub(crate) shard: ShardId,
     pub(crate) id: WriteId,
+    pub(crate) idempotency_id: Option<IdempotencyId>,
     pub(crate) op: Kind,
     pub(crate) now_ms: u64,
 }
@@ -33,7 +36,17 @@ pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite
         Kind::Batch(batch) => validator.check_batch(&batch.ops)?,
         single => validator.check_op(single).map(drop)?,
     }
-    Ok(ValidatedWrite { shard, id, op, now_ms: write.now_ms })
+    let idempotency_id = match write.idempotency_key.as_ref().zip(op.first_key()) {
+        None => None,
+        Some((key, _)) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.key.len()) => {
+            return invalid(format!(
+                "the idempotency key is {} bytes; it must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long",
+                key.key.len()
+            ));
+        }
+        Some((key, written_key)) => Some(idempotency_id(key, written_key)),
+    };
+    Ok(ValidatedWrite { shard, id, idempotency_id, op, now_ms: write.now_ms })
 }
 
 /// Checks a key's length.
@@ -92,6 +105,8 @@ impl Validator {
             Kind::Put(put) => (&put.key, [&put.value, b""]),
             Kind::Append(append) => (&append.key, [&append.suffix, b""]),
             Kind::Delete(delete) => (&delete.key, [b"", b""]),
+            Kind::Increment(increment) => (&increment.key, [b"", b""]),
+            Kind::Expire(expire) => (&expire.key, [b"", b""]),
             Kind::CompareAndSet(cas) => {
                 let expected: &[u8] = match &cas.expected {
                     Some(Expected::Value(value)) => value,

@@ -11,6 +11,10 @@ use crate::rows::Decoder;
 const FORMAT: u8 = 1;
 /// The format byte of a session row that has a fingerprint.
 const FORMAT_FINGERPRINTED: u8 = 2;
+/// The format byte of a session row that has a fingerprint, and TTLs or a value outside of a batch.
+const FORMAT_FULL: u8 = 3;
+/// The bit of a stored code that holds [`OpResult::created`].
+const CREATED_BIT: u8 = 0x80;
 /// The `value_len` that marks an absent value in a session row.
 const NO_VALUE_LEN: u32 = u32::MAX;
 
@@ -63,6 +67,12 @@ impl DataRow {
     pub fn is_expired(&self, time_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= time_ms
     }
+
+    /// Returns the reply to a get at `time_ms`, when the key must not have expired.
+    pub(crate) fn read_at(&self, time_ms: u64) -> Reply {
+        let ttl_ms = self.expires_at_ms.saturating_sub(time_ms);
+        Reply { value: Some(self.value.clone()), version: self.version, ttl_ms, ..Reply::ok() }
+    }
 }
 
 /// A session: the last write of one lane and its reply. The layout is:
@@ -71,6 +81,9 @@ impl DataRow {
 /// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) batch_len(2)
 ///     { code(1) version(8) value_len(4) value }*
 /// ```
+///
+/// Format 3 is used only if the reply does not fit that layout. It adds `value_len(4) value` after the first
+/// version, and `ttl(8)` after every value. A row without a fingerprint cannot store these fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionRow {
     /// The sequence number of the lane's last write to this shard.
@@ -94,17 +107,46 @@ pub struct OpResult {
     pub code: Code,
     /// The version in the reply.
     pub version: u64,
-    /// The value that a get inside a batch returned.
+    /// The value that an increment, or a get inside a batch, returned.
     pub value: Option<Bytes>,
+    /// The remaining TTL in the reply.
+    pub ttl_ms: u64,
+    /// Whether the operation created its key.
+    pub created: bool,
 }
 
 impl OpResult {
     fn from_reply(reply: &Reply) -> Self {
-        Self { code: reply.code(), version: reply.version, value: reply.value.clone() }
+        let Reply { version, ttl_ms, created, .. } = *reply;
+        Self { code: reply.code(), version, value: reply.value.clone(), ttl_ms, created }
     }
 
     fn into_reply(self) -> Reply {
-        Reply { code: self.code.into(), version: self.version, value: self.value, ..Reply::default() }
+        let Self { code, version, value, ttl_ms, created } = self;
+        Reply { code: code.into(), version, value, ttl_ms, created, ..Reply::default() }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>, has_value: bool, has_ttl: bool) {
+        out.push(code_byte(self.code) | if self.created { CREATED_BIT } else { 0 });
+        out.extend_from_slice(&self.version.to_be_bytes());
+        if has_value {
+            let value = self.value.as_deref();
+            let len =
+                value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
+            out.extend_from_slice(&len.to_be_bytes());
+            out.extend_from_slice(value.unwrap_or_default());
+        }
+        if has_ttl {
+            out.extend_from_slice(&self.ttl_ms.to_be_bytes());
+        }
+    }
+
+    fn decode(input: &mut Decoder<'_>, has_value: bool, has_ttl: bool) -> Option<Self> {
+        let (byte, version) = (input.byte()?, input.u64()?);
+        let (code, created) = (code_from_byte(byte & !CREATED_BIT)?, byte & CREATED_BIT != 0);
+        let len = if has_value { input.u32()? } else { NO_VALUE_LEN };
+        let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
+        Some(Self { code, version, value, ttl_ms: if has_ttl { input.u64()? } else { 0 }, created })
     }
 }
 
@@ -127,50 +169,45 @@ impl SessionRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(32 + self.batch.len() * 13);
-        match self.fingerprint {
-            None => out.push(FORMAT),
-            Some(fingerprint) => {
-                out.push(FORMAT_FINGERPRINTED);
-                out.extend_from_slice(&fingerprint.to_be_bytes());
-            }
+        let is_full = self.format() == FORMAT_FULL;
+        out.push(self.format());
+        if let Some(fingerprint) = self.fingerprint {
+            out.extend_from_slice(&fingerprint.to_be_bytes());
         }
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
-        out.push(code_byte(self.result.code));
-        out.extend_from_slice(&self.result.version.to_be_bytes());
+        self.result.encode(&mut out, is_full, is_full);
         let len = u16::try_from(self.batch.len()).expect("a batch has at most 1024 operations");
         out.extend_from_slice(&len.to_be_bytes());
-        for result in &self.batch {
-            out.push(code_byte(result.code));
-            out.extend_from_slice(&result.version.to_be_bytes());
-            let value = result.value.as_deref();
-            let len =
-                value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
-            out.extend_from_slice(&len.to_be_bytes());
-            out.extend_from_slice(value.unwrap_or_default());
-        }
+        self.batch.iter().for_each(|result| result.encode(&mut out, true, is_full));
         out
     }
 
     /// Decodes a row. Returns `None` if `bytes` is malformed or has an unknown format.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut input = Decoder { bytes, offset: 0 };
-        let fingerprint = match input.byte()? {
+        let format = input.byte()?;
+        let fingerprint = match format {
             FORMAT => None,
-            FORMAT_FINGERPRINTED => Some(input.u32()?),
+            FORMAT_FINGERPRINTED | FORMAT_FULL => Some(input.u32()?),
             _ => return None,
         };
         let (seq, issued_at_ms) = (input.u64()?, input.u64()?);
-        let result = OpResult { code: code_from_byte(input.byte()?)?, version: input.u64()?, value: None };
+        let is_full = format == FORMAT_FULL;
+        let result = OpResult::decode(&mut input, is_full, is_full)?;
         let len = input.u16()?;
-        let batch = (0..len).map(|_| Self::decode_op_result(&mut input)).collect::<Option<Vec<_>>>()?;
-        input.is_exhausted().then_some(Self { seq, issued_at_ms, fingerprint, result, batch })
+        let batch = (0..len).map(|_| OpResult::decode(&mut input, true, is_full)).collect::<Option<_>>()?;
+        let row = Self { seq, issued_at_ms, fingerprint, result, batch };
+        (input.is_exhausted() && row.format() == format).then_some(row)
     }
 
-    fn decode_op_result(input: &mut Decoder<'_>) -> Option<OpResult> {
-        let (code, version, len) = (code_from_byte(input.byte()?)?, input.u64()?, input.u32()?);
-        let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
-        Some(OpResult { code, version, value })
+    fn format(&self) -> u8 {
+        let has_ttl = self.result.ttl_ms != 0 || self.batch.iter().any(|result| result.ttl_ms != 0);
+        match self.fingerprint {
+            None => FORMAT,
+            Some(_) if has_ttl || self.result.value.is_some() => FORMAT_FULL,
+            Some(_) => FORMAT_FINGERPRINTED,
+        }
     }
 }
 

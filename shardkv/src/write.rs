@@ -1,7 +1,8 @@
 //! Applies a client's write.
 //!
 //! The steps are: validate the write, check that the group serves the shard, look up the session, execute the
-//! operations, and store the reply in the session. A frozen group stops after the session lookup.
+//! operations, and store the reply in the session. A frozen group stops after the session lookup. If the
+//! write has an idempotency key, its record is looked up and stored along with the session.
 //!
 //! Ownership is checked before the session, because a session row is authoritative only in the group that
 //! serves the shard. An absent shard's rows are garbage, a pulling shard's rows are incomplete, and a sealed
@@ -15,6 +16,7 @@ use crate::api::command::Write;
 use crate::api::op::{Batch, Kind};
 use crate::api::{Code, Reply, WriteId};
 use crate::fingerprint::fingerprint;
+use crate::idempotency::IdempotencyLookup;
 use crate::session::SessionLookup;
 use crate::shard_txn::ShardTxn;
 use crate::state_machine::ShardKv;
@@ -66,7 +68,16 @@ impl ShardTxn<'_, '_> {
         let fingerprint = fingerprint(&write.op);
         match self.lookup_session(write.id)? {
             SessionLookup::New(before) => {
-                let (reply, staged) = self.stage(&write.op)?;
+                self.evict_idempotency_records(write.idempotency_id.is_some())?;
+                let (reply, staged, new_record) = match self.lookup_idempotency_key(&write, fingerprint)? {
+                    IdempotencyLookup::New(id) => {
+                        let (reply, staged) = self.stage(&write.op)?;
+                        (reply, staged, id)
+                    }
+                    // The session stores this reply too, because it outlives the record.
+                    IdempotencyLookup::Repeat(reply) => (reply, Some(WriteStager::new(self).finish()), None),
+                    IdempotencyLookup::Refused(refusal) => return Ok(refusal),
+                };
                 let Some(staged) = staged else { return Ok(reply) };
                 if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some()
                 {
@@ -81,6 +92,9 @@ impl ShardTxn<'_, '_> {
                 staged.commit(self)?;
                 if !record_first {
                     self.record_session(write.id, fingerprint, before, &reply)?;
+                }
+                if let Some(id) = new_record {
+                    self.record_idempotency_key(id, fingerprint, &reply)?;
                 }
                 self.evict_sessions()?;
                 Ok(reply)
@@ -124,7 +138,9 @@ impl ShardTxn<'_, '_> {
         let mut batch_reply = Reply { version: self.state.counter, ..Reply::ok() };
         for op in batch.ops.iter().filter_map(|op| op.kind.as_ref()) {
             let reply = stager.run(op)?;
-            read_bytes += reply.value.as_ref().map_or(0, |value| value.len());
+            if matches!(op, Kind::Get(_)) {
+                read_bytes += reply.value.as_ref().map_or(0, |value| value.len());
+            }
             if read_bytes > max {
                 return Ok(batch_reads_too_large(max));
             }

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use flotilla_types::EngineError;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
-use crate::api::op::{Append, CompareAndSet, Expected, Kind, Put};
+use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
 use crate::api::{Code, Reply, RowKind};
 use crate::shard_txn::{RowLocation, ShardTxn};
 use crate::validate::too_large;
@@ -33,7 +33,8 @@ struct StagedKeys {
 struct StagedKey {
     location: RowLocation,
     row: Option<DataRow>,
-    changed: bool,
+    /// Whether the key exists after its latest change, or `None` if it has not been changed.
+    exists: Option<bool>,
 }
 
 /// The effects of a fully executed write, ready to be committed.
@@ -87,7 +88,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn touch(&mut self, key: &Bytes, location: RowLocation, row: Option<DataRow>) {
         self.touched_bytes += location.value_bytes();
         self.txn.rows.charge(location.value_bytes());
-        self.keys.insert(key.clone(), StagedKey { location, row, changed: false });
+        self.keys.insert(key.clone(), StagedKey { location, row, exists: None });
     }
 
     /// Returns the write counter after the operations staged so far.
@@ -111,14 +112,17 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
                 Some(_) => self.set(&delete.key, None),
             }),
             Kind::CompareAndSet(cas) => self.compare_and_set(cas),
+            Kind::Increment(increment) => self.increment(increment),
+            Kind::Expire(expire) => self.expire(expire),
             Kind::Batch(_) => Ok(Reply::refused(Code::Invalid, "batches cannot be nested")),
         }
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
+        let time_ms = self.txn.state.time_ms;
         Ok(match self.live_row(key)? {
             None => self.no_key(),
-            Some(row) => Reply { value: Some(row.value.clone()), version: row.version, ..Reply::ok() },
+            Some(row) => row.read_at(time_ms),
         })
     }
 
@@ -156,11 +160,44 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(self.set(&append.key, Some((value.freeze(), expires_at_ms))))
     }
 
+    fn increment(&mut self, increment: &Increment) -> Result<Reply, EngineError> {
+        let Increment { key, delta, ttl_ms } = increment;
+        let (old, expiry) = match self.live_row(key)? {
+            None => (Some(0), self.expiry(*ttl_ms)),
+            Some(row) => (parse_integer(&row.value), Ok(row.expires_at_ms)),
+        };
+        let Some(old) = old else {
+            let message = "the value is not a signed 64-bit integer in plain decimal, such as -12; put one \
+                           or delete the key";
+            return Ok(Reply::refused(Code::NotAnInteger, message));
+        };
+        let Some(new) = old.checked_add(*delta) else {
+            let (min, max) = (i64::MIN, i64::MAX);
+            let message = format!("adding {delta} would leave the range {min} to {max}; reset the key");
+            return Ok(Reply::refused(Code::Overflow, message));
+        };
+        let created = match expiry {
+            Ok(expires_at_ms) => self.set(key, Some((new.to_string().into(), expires_at_ms))).created,
+            Err(refusal) => return Ok(refusal),
+        };
+        Ok(Reply { created, ..self.get(key)? })
+    }
+
+    fn expire(&mut self, expire: &Expire) -> Result<Reply, EngineError> {
+        let Some(row) = self.live_row(&expire.key)? else { return Ok(self.no_key()) };
+        let value = row.value.clone();
+        Ok(match self.expiry(expire.ttl_ms) {
+            Ok(at_ms) => Reply { ttl_ms: expire.ttl_ms, ..self.set(&expire.key, Some((value, at_ms))) },
+            Err(refusal) => refusal,
+        })
+    }
+
     fn compare_and_set(&mut self, cas: &CompareAndSet) -> Result<Reply, EngineError> {
         let row = self.live_row(&cas.key)?;
         let version = row.map(|row| row.version);
         let is_match = match (&cas.expected, row) {
             (None, row) => row.is_none(),
+            (Some(Expected::Exists(exists)), row) => row.is_some() == *exists,
             (Some(Expected::Value(value)), Some(row)) => row.value == *value,
             (Some(Expected::Version(version)), Some(row)) => row.version == *version,
             (Some(_), None) => false,
@@ -221,17 +258,26 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         self.counter = self.counter.saturating_add(1);
         let version = self.counter;
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
+        let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.txn.state.time_ms));
         staged.row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
-        staged.changed = true;
-        Reply { version, ..Reply::ok() }
+        staged.exists = Some(staged.row.is_some());
+        Reply { version, created: !existed && staged.row.is_some(), ..Reply::ok() }
     }
+}
+
+/// Parses a value as Redis does. It must be exactly what an increment would have written: no plus sign, no
+/// leading zero and no white space.
+fn parse_integer(value: &[u8]) -> Option<i64> {
+    const DIGITS_MAX: usize = "-9223372036854775808".len();
+    let text = std::str::from_utf8((value.len() <= DIGITS_MAX).then_some(value)?).ok()?;
+    text.parse().ok().filter(|number: &i64| number.to_string() == text)
 }
 
 impl StagedWrite {
     /// Writes the final row of each changed key, and the write counter.
     pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
         txn.state.counter = self.counter;
-        for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.changed) {
+        for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
             txn.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
             txn.log_change(RowKind::Data, &key, key.len() + value)?;

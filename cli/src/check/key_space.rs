@@ -21,7 +21,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn find_problems(global: &GlobalArgs) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for attempt in 1..=ATTEMPTS_MAX {
-        problems = problems_in(&probe::cluster_view(&global.endpoints.0, global.timeout).await?);
+        problems = problems_in(&probe::cluster_view(global).await?);
         if problems.is_empty() || attempt == ATTEMPTS_MAX {
             break;
         }

@@ -54,18 +54,18 @@ enum Comparison {
 
 /// Runs both checks and prints the results.
 pub async fn run(global: &GlobalArgs) -> Result<()> {
-    let view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+    let view = probe::cluster_view(global).await?;
     if view.registry.groups.is_empty() {
         return Err(exit::unreachable(
             "no controller replica is reachable, so the replicas cannot be listed",
         ));
     }
-    let prober = Prober::new(global.timeout);
+    let prober = Prober::new(global);
     let mut results = Vec::new();
     let progress = Progress::count(Some(active_groups(&view).count() as u64));
     for group in active_groups(&view) {
         progress.set_label(group_name(group.gid));
-        results.push((group.gid, check_group(&prober, &view, group).await));
+        results.push((group.gid, check_group(&prober, &view, group).await?));
         progress.advance(1);
     }
     drop(progress);
@@ -77,7 +77,7 @@ async fn check_group(
     prober: &Prober,
     view: &ClusterView,
     group: &GroupRecord,
-) -> (Comparison, Vec<ReplicaDigests>) {
+) -> Result<(Comparison, Vec<ReplicaDigests>)> {
     let (registry, started) = (&view.registry, Instant::now());
     let bytes = |node: u64| {
         view.replicas(group.gid)
@@ -95,6 +95,7 @@ async fn check_group(
     let mut comparison = Comparison::Unknown("the group has no replicas".to_owned());
     for attempt in 1..=ATTEMPTS_MAX {
         join_all(replicas.iter_mut().map(|replica| fetch_digest(prober, group.gid, replica))).await;
+        replicas.iter().filter_map(|replica| replica.error.as_deref()).try_for_each(exit::stop_if_denied)?;
         comparison = compare(&replicas);
         let any_unreachable = replicas.iter().any(|replica| replica.error.is_some());
         if !matches!(comparison, Comparison::Unknown(_))
@@ -105,7 +106,7 @@ async fn check_group(
         }
         tokio::time::sleep(ATTEMPT_INTERVAL).await;
     }
-    (comparison, replicas)
+    Ok((comparison, replicas))
 }
 
 async fn fetch_digest(prober: &Prober, gid: u64, replica: &mut ReplicaDigests) {

@@ -11,7 +11,7 @@ use crate::{GlobalArgs, exit, output};
 
 /// Compacts the replicas of `gid`, or all, on `node` or on every node, and prints the nodes' sizes.
 pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>) -> Result<()> {
-    let view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+    let view = probe::cluster_view(global).await?;
     let (gid, node) = (gid.map(GroupId::get), node.map(NodeId::get));
     let hosts = |node, gid| view.registry.group(gid).is_some_and(|group| group.has_replica_on(node));
     let is_selected = |probed: &&ProbedNode| {
@@ -29,7 +29,7 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
             }
         }));
     }
-    let (prober, progress) = (Prober::new(global.timeout), Progress::count(Some(selected.len() as u64)));
+    let (prober, progress) = (Prober::new(global), Progress::count(Some(selected.len() as u64)));
     let (mut sizes, mut errors) = (Vec::new(), Vec::new());
     for ProbedNode { node, address, status } in selected {
         progress.set_label(format!("node {node}"));
@@ -37,6 +37,7 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
             Ok(_) => prober.compact(address, gid).await,
             Err(reason) => Err(format!("it is unreachable: {reason}")),
         };
+        result.as_ref().err().map_or(Ok(()), |reason| exit::stop_if_denied(reason))?;
         let failures = result.as_ref().map_or_else(|reason| vec![reason.clone()], |done| done.errors.clone());
         errors.extend(failures.iter().map(|reason| format!("cannot compact node {node}: {reason}")));
         sizes.extend(result.map(|done| (*node, [done.before_bytes, done.after_bytes, done.free_bytes])));

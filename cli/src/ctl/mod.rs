@@ -152,7 +152,7 @@ pub enum CtlCommand {
     #[command(
         after_help = "The node must host no replicas; `flotilla ctl drain` moves them, also while it is \
             down. If the node is running or starts again, it exits and keeps its data. Its id may be used \
-            again with an empty data directory."
+            again with an empty data directory, except on a secure cluster, which refuses its certificates."
     )]
     RemoveNode {
         /// Node id

@@ -115,7 +115,7 @@ async fn wait_until_done(
     let progress = Progress::spinner();
     let started = Instant::now();
     loop {
-        let waiting = match probe::cluster_view_with_scheduler(&global.endpoints.0, global.timeout).await {
+        let waiting = match probe::cluster_view_with_scheduler(global).await {
             Ok(view) => match pending_work(&view) {
                 Some(waiting) => waiting,
                 None => return Ok(()),

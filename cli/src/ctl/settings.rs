@@ -77,7 +77,7 @@ pub async fn run(global: &GlobalArgs, client: &Client, changes: Vec<SettingChang
     }
     let configured = client.admin().registry().await?.settings.unwrap_or_default();
     // The changes are committed, so a failed probe must not fail the command. Node settings are then unknown.
-    let view = probe::cluster_view(&global.endpoints.0, global.timeout).await.unwrap_or_default();
+    let view = probe::cluster_view(global).await.unwrap_or_default();
     let resolved = SETTINGS.iter().map(|setting| (setting, Effective::resolve(setting, &configured, &view)));
     if global.json {
         let settings: Map<String, Value> = resolved

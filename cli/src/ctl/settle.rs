@@ -55,7 +55,7 @@ pub async fn wait_until_settled(
     let progress = Progress::bytes_with_changing_total();
     let (started, mut copied) = (Instant::now(), CopyProgress::default());
     loop {
-        let waiting = match probe::cluster_view(&global.endpoints.0, global.timeout).await {
+        let waiting = match probe::cluster_view(global).await {
             Ok(view) => {
                 let (done, total) = copied.update(&active_moves(&view));
                 progress.set_position(done, total);

@@ -162,6 +162,7 @@ pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
         json!({
             "node": record.node,
             "address": record.address,
+            "peer_address": record.peer_address,
             "zone": record.zone,
             "disk": record.disk,
             "drained": record.drained,
@@ -183,7 +184,8 @@ fn hosted_groups(registry: &Registry, node: u64) -> Vec<u64> {
 
 /// Formats every node in the registry as a table, followed by the scheduler's blockers.
 pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> String {
-    let mut rows = table([">node", "address", "zone", "groups (0 is the controller)", "state"]);
+    let mut rows =
+        table([">node", "address", "peer address", "zone", "groups (0 is the controller)", "state"]);
     for record in &registry.nodes {
         let groups = join_ids(&hosted_groups(registry, record.node));
         let drained = record.drained.then(|| "drained".to_owned());
@@ -192,6 +194,7 @@ pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
         rows.add_row([
             record.node.to_string(),
             record.address.clone(),
+            record.peer_address.clone(),
             record.zone.clone(),
             groups,
             state.join(", "),

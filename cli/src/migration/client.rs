@@ -39,7 +39,7 @@ impl MigrationClient {
     pub fn new(global: &GlobalArgs) -> Self {
         let endpoints = global.endpoints.0.clone();
         let checked_endpoints = OnceCell::new();
-        Self { environment: Environment::real(), endpoints, checked_endpoints, timeout: global.timeout }
+        Self { environment: global.environment(), endpoints, checked_endpoints, timeout: global.timeout }
     }
 
     /// Returns the endpoints, with those that respond in front.
@@ -99,6 +99,9 @@ impl MigrationClient {
         let attempt = |address: String| async move {
             let timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
             let response = self.call_node(&address, call, timeout).await;
+            if let Some(Err(denied)) = response.as_ref().err().map(|reason| exit::stop_if_denied(reason)) {
+                return Ok(Err(denied));
+            }
             let advice = match self.endpoints.contains(&address) {
                 true => "",
                 false => {
@@ -108,7 +111,7 @@ impl MigrationClient {
             };
             let response = response
                 .map_err(|reason| FailedAttempt::new(Some(format!("{address}: {reason}{advice}"))))?;
-            let Some(leader) = response.redirect() else { return Ok(response) };
+            let Some(leader) = response.redirect() else { return Ok(Ok(response)) };
             // If there is a leader, the attempt to reach it has the more useful error.
             let error = leader.address.is_empty().then(|| NO_LEADER_MESSAGE.to_owned());
             Err(FailedAttempt::redirect(error, &leader.address))
@@ -116,7 +119,7 @@ impl MigrationClient {
         let mut last_error = NO_LEADER_MESSAGE.to_owned();
         loop {
             match find_leader(endpoints.to_vec(), attempt).await {
-                Ok((_, response)) => return Ok(response),
+                Ok((_, result)) => return result,
                 Err(errors) => last_error = errors.into_iter().flatten().next_back().unwrap_or(last_error),
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {

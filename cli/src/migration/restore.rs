@@ -25,17 +25,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
     after_help = "The cluster must be empty, and may have any number of groups and shards. It serves no \
         requests until the restore is complete. If the restore is interrupted, run the same command again to \
         resume it. --timeout does not limit the restore, only the time for which the command tries other nodes \
-        without making progress. A backup schedule is not restored."
+        without making progress. A backup schedule is not restored. Users and roles are, but the users \
+        are refused until you enable them with `flotilla user enable`."
 )]
 pub struct RestoreArgs {
     /// Location of the backup: `s3://bucket/prefix`, the HTTP address of a migration store, or a directory (a
     /// path or `file:///path`) that the nodes allow with --backup-dirs
     #[arg(required_unless_present = "abandon", value_parser = super::target::parse_url)]
     url: Option<String>,
-    /// Path of a credentials file on the nodes. The coordinating node reads the backup for nodes that have no
-    /// credentials [default: each node's environment]
-    #[arg(long, value_name = "FILE")]
-    credentials_file: Option<String>,
+    /// Name of a credentials file in the nodes' --backup-credentials-dir. The coordinating node reads the
+    /// backup for nodes that have no credentials [default: each node's environment]
+    #[arg(long, value_name = "NAME", value_parser = super::target::parse_credentials_name)]
+    credentials: Option<String>,
     /// Id of the backup in the migration store
     #[arg(long, value_name = "ID")]
     external_id: Option<String>,
@@ -62,7 +63,7 @@ enum AttemptOutcome {
 pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArgs) -> Result<()> {
     let request = RunRequest {
         url: args.url.unwrap_or_default(),
-        credentials_file: args.credentials_file.unwrap_or_default(),
+        credentials: args.credentials.unwrap_or_default(),
         external_id: args.external_id.unwrap_or_default(),
         abandon: args.abandon,
     };
@@ -104,7 +105,13 @@ pub async fn run_with_failover(
                         "restore on {address} was interrupted: {reason}; run the same command again to resume"
                     );
                 }
-                AttemptOutcome::NotStarted(reason) => last_error = format!("{address}: {reason}"),
+                AttemptOutcome::NotStarted(reason) => {
+                    // A restore that has started goes on, so a later denial does not mean "no effect".
+                    if most_files.is_none() {
+                        exit::stop_if_denied(&reason)?;
+                    }
+                    last_error = format!("{address}: {reason}");
+                }
             }
         }
         if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -174,9 +181,11 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
         let phase = if last.phase.is_empty() { String::new() } else { format!(", in {}", last.phase) };
         return Err(exit::failure(format!("{} ({}{phase}{retry_hint})", last.failure, last.failure_code)));
     }
+    last.notes.iter().for_each(output::stderr_line);
     if global.json {
         return output::json(&json!({
             "done": true, "phase": last.phase, "files": last.files, "bytes": last.bytes, "keys": last.keys,
+            "notes": last.notes,
         }));
     }
     if request.abandon {

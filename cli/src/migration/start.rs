@@ -20,8 +20,9 @@ watch`, and stop it with `flotilla migration cancel`. While the groups are froze
 writes wait; see --freeze-until.
 
 Each node reads the credentials from its own environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
-AWS_REGION, AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from --credentials-file. Credentials are never stored \
-in the job.";
+AWS_REGION, AWS_ENDPOINT_URL, AWS_ALLOW_HTTP, ...) or from the file that --credentials names. Credentials \
+are never stored in the job. A node contacts a migration store only if its credentials list the store in \
+FLOTILLA_STORE_URL.";
 
 /// The target and options of a migration job.
 #[derive(clap::Args, Debug)]
@@ -30,9 +31,9 @@ pub struct JobArgs {
     /// `file:///path`) that all nodes share and allow with --backup-dirs
     #[arg(value_parser = super::target::parse_url)]
     url: String,
-    /// Path of a credentials file on every node [default: each node's environment]
-    #[arg(long, value_name = "FILE")]
-    credentials_file: Option<String>,
+    /// Name of a credentials file in every node's --backup-credentials-dir [default: each node's environment]
+    #[arg(long, value_name = "NAME", value_parser = super::target::parse_credentials_name)]
+    credentials: Option<String>,
     /// When writes resume: pinned (every group has taken a checkpoint), dumped (all files are written on the
     /// nodes), uploaded (all files are uploaded) or done (the manifest is written). Writes wait for the first
     /// two until their timeout, and are refused at once during the last two
@@ -154,8 +155,8 @@ impl JobArgs {
                 self.freeze_until.name()
             )));
         }
-        let credentials_file = self.credentials_file.unwrap_or_default();
-        Ok((JobTarget { url: self.url, credentials_file }, options))
+        let credentials = self.credentials.unwrap_or_default();
+        Ok((JobTarget { url: self.url, credentials }, options))
     }
 }
 

@@ -25,8 +25,9 @@ static URL_TTL_DEFAULT: LazyLock<String> =
 #[command(
     after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If \
         either sets FLOTILLA_STORE_TOKEN, clients must present that token; set it under the same name in the \
-        environment or credentials file of each node. The migration store is stateless and serves plain \
-        HTTP, so put it behind a TLS proxy on untrusted networks."
+        environment or credentials file of each node, together with FLOTILLA_STORE_URL, the URL at which the \
+        nodes reach the store. The migration store is stateless and serves plain HTTP, so put it behind a \
+        TLS proxy on untrusted networks."
 )]
 pub struct StoreArgs {
     /// Bucket and prefix that hold the backups

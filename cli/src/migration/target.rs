@@ -18,29 +18,14 @@ pub struct TargetArgs {
     pub credentials_file: Option<PathBuf>,
 }
 
-/// Commands of `flotilla migration`. `flotilla backup cancel` must not start a backup into `./cancel`.
-const COMMAND_NAMES: [&str; 12] = [
-    "cancel",
-    "forget",
-    "gc",
-    "list",
-    "preflight",
-    "restore",
-    "retry",
-    "start",
-    "status",
-    "thaw",
-    "verify",
-    "watch",
-];
-
 /// Parses a target on the command line. A plain path becomes an absolute `file://` URL.
 pub fn parse_url(text: &str) -> Result<String, String> {
     // A mistyped URL such as `s3:/bucket` must not become a directory. Opening it reports the error.
     if text.is_empty() || text.split('/').next().is_some_and(|first| first.contains(':')) {
         return Ok(text.to_owned());
     }
-    if COMMAND_NAMES.contains(&text) {
+    // `flotilla backup cancel` must not start a backup into `./cancel`.
+    if <super::MigrationCommand as clap::Subcommand>::has_subcommand(text) {
         return Err(format!(
             "did you mean `flotilla migration {text}`? For a directory of this name, write ./{text}"
         ));
@@ -49,6 +34,12 @@ pub fn parse_url(text: &str) -> Result<String, String> {
     // Parsing the URL again removes `..` and a trailing slash.
     let address = TargetAddress::Directory { path }.to_string().parse::<TargetAddress>();
     address.map(|address| address.to_string()).map_err(|error| error.to_string())
+}
+
+/// Parses the name of a credentials file on the nodes.
+pub fn parse_credentials_name(text: &str) -> Result<String, String> {
+    let checked = flotilla_cloud_migration::validate_credentials_name(text);
+    checked.map(|()| text.to_owned()).map_err(|refusal| refusal.message)
 }
 
 /// Opens the target that `args` describe.

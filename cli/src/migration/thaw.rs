@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_env::net::ConnectionClass;
-use flotilla_proto::freeze_v1::FreezeRequest;
-use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::ThawRequest;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
-use flotilla_proto::kv_v1::freeze::Thaw;
 use flotilla_proto::migration_v1::CancelRequest;
 use serde_json::json;
 
@@ -28,7 +26,7 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs `flotilla migration thaw`.
 pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
-    let mut view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+    let mut view = probe::cluster_view(global).await?;
     let cancelled = cancel_blocking_job(global, client, &view).await;
     let deadline = Instant::now() + global.timeout;
     let mut thawed = BTreeSet::new();
@@ -47,10 +45,12 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
             )));
         }
         thawed.extend(frozen.iter().map(|(gid, _)| *gid));
-        futures::future::join_all(frozen.iter().map(|(gid, freeze)| thaw(client, &view, *gid, *freeze)))
-            .await;
+        let requests = frozen.iter().map(|(gid, freeze)| thaw(client, &view, *gid, *freeze));
+        for status in futures::future::join_all(requests).await.into_iter().flatten() {
+            exit::stop_if_denied(status.message())?;
+        }
         tokio::time::sleep(RETRY_INTERVAL).await;
-        view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+        view = probe::cluster_view(global).await?;
     }
     if global.json {
         return output::json(&json!({ "cancelled": cancelled, "thawed": thawed }));
@@ -72,7 +72,7 @@ async fn cancel_blocking_job(
     client: &MigrationClient,
     view: &ClusterView,
 ) -> Option<u64> {
-    let job = probe::backups(view, global.timeout).await?.job?;
+    let job = probe::backups(view, global).await?.job?;
     if job.state().is_terminal() || (job.freeze.is_some() && !job.needs_freeze()) {
         return None;
     }
@@ -88,12 +88,12 @@ async fn cancel_blocking_job(
     }
 }
 
-/// Asks the group's leader to end the freeze. The caller's next probe shows whether it did.
-async fn thaw(client: &MigrationClient, view: &ClusterView, gid: u64, freeze: u64) -> Option<()> {
+/// Asks the group's leader to end the freeze, and returns its error, if any. The caller's next probe shows
+/// whether the freeze has ended.
+async fn thaw(client: &MigrationClient, view: &ClusterView, gid: u64, freeze: u64) -> Option<tonic::Status> {
     let (leader, _) = view.leader(gid)?;
     let address = &view.nodes.iter().find(|probed| probed.node == leader)?.address;
     let service = client.environment().network.connect(address, ConnectionClass::Client).ok()?;
-    let request = FreezeRequest { gid, step: Some(Step::Thaw(Thaw { freeze })) };
     let mut grpc = FreezeServiceClient::new(service);
-    tokio::time::timeout(THAW_TIMEOUT, grpc.step(request)).await.ok()?.ok().map(drop)
+    tokio::time::timeout(THAW_TIMEOUT, grpc.thaw(ThawRequest { gid, freeze })).await.ok()?.err()
 }

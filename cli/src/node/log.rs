@@ -16,6 +16,8 @@ use crate::exit;
 const FILTER_ENV_VAR: &str = "FLOTILLA_LOG";
 /// Limits openraft to errors, because it logs a warning for every attempt to reach a peer that is down.
 const DEFAULT_FILTER: &str = "info,openraft=error";
+/// Keeps the audit log on under any filter that does not name it.
+const AUDIT_FILTER: &str = "audit=info";
 
 /// How long an exiting process waits for each destination to take the queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +58,8 @@ fn dropped_notice(count: u64, json: bool) -> String {
 /// exits.
 pub fn init(json: bool) -> Result<()> {
     let filter = std::env::var(FILTER_ENV_VAR).ok().filter(|text| !text.is_empty());
-    let filter = EnvFilter::try_new(filter.as_deref().unwrap_or(DEFAULT_FILTER)).map_err(|error| {
+    let filter = format!("{AUDIT_FILTER},{}", filter.as_deref().unwrap_or(DEFAULT_FILTER));
+    let filter = EnvFilter::try_new(filter).map_err(|error| {
         exit::usage_error(format!(
             "invalid {FILTER_ENV_VAR}: {error}; expected a log filter such as debug or \
              info,flotilla_node=debug"

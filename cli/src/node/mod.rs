@@ -4,6 +4,7 @@ mod disk_stall;
 mod limits;
 pub mod log;
 mod log_queue;
+mod security;
 mod settings;
 
 use std::net::SocketAddr;
@@ -27,9 +28,10 @@ A flag overrides its environment variable, which overrides the file given with -
     node = 1
     cluster = \"0123456789abcdef0123456789abcdef\"
     dir = \"/var/lib/flotilla\"
+    certs_dir = \"/etc/flotilla/certs\"
     listen = \"10.0.0.1:7101\"
-    controllers = [\"1=10.0.0.1:7101\", \"2=10.0.0.2:7101\", \"3=10.0.0.3:7101\"]
-    # Optional: advertise, http, zone
+    controllers = [\"1=10.0.0.1:7401\", \"2=10.0.0.2:7401\", \"3=10.0.0.3:7401\"]
+    # Optional: advertise, peer_listen, peer_advertise, http, zone, insecure
 
     [settings]
     # Any flag under \"Node settings\", with _ in place of -
@@ -57,22 +59,40 @@ pub struct NodeArgs {
     /// Data directory of this node; created if it does not exist (required)
     #[arg(long, env = "FLOTILLA_DIR")]
     dir: Option<PathBuf>,
-    /// gRPC listen address; port 0 selects a free port (required)
+    /// gRPC listen address for clients; port 0 selects a free port (required)
     #[arg(long, env = "FLOTILLA_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Address at which peers and clients reach this node; required if --listen is a wildcard such as
+    /// Address at which clients reach this node; required if --listen is a wildcard such as
     /// 0.0.0.0 [default: the listen address]
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// HTTP listen address for health, readiness, metrics and the REST API [default: disabled]
+    /// gRPC listen address for other nodes [default: the listen address with its port plus 300, or with a
+    /// free port if that is 0]
+    #[arg(long, env = "FLOTILLA_PEER_LISTEN", value_name = "IP:PORT")]
+    peer_listen: Option<SocketAddr>,
+    /// Address at which other nodes reach this node [default: the peer port on the advertised host, or on the
+    /// IP address of --peer-listen if that differs from --listen]
+    #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "HOST:PORT")]
+    peer_advertise: Option<String>,
+    /// HTTP listen address for the key-value and backup APIs, health checks and metrics [default: disabled]
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// Nodes through which to find the controller, and on which `flotilla init` creates it (required)
+    /// Peer addresses of the nodes through which to find the controller, and on which `flotilla init` creates
+    /// it (required)
     #[arg(long, env = "FLOTILLA_CONTROLLERS", value_name = "N=HOST:PORT,...", value_delimiter = ',')]
     controllers: Vec<String>,
     /// Failure domain of this node, such as a rack [default: none]
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
+    /// Directory with ca.crt and this node's certificate and key: node-N.crt and node-N.key, or node.crt and
+    /// node.key. Turns on TLS on all ports, and access control. Changed files are reloaded [default: none]
+    #[arg(long, env = "FLOTILLA_CERTS_DIR", value_name = "DIR")]
+    certs_dir: Option<PathBuf>,
+    /// Listen on other addresses than loopback without --certs-dir. Anyone who reaches a port can then read,
+    /// change and destroy all data [default: false]
+    #[arg(long, env = "FLOTILLA_INSECURE", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    insecure: Option<bool>,
     /// TOML file with options and node settings (see below)
     #[arg(long = "settings", env = "FLOTILLA_SETTINGS", value_name = "FILE")]
     file: Option<PathBuf>,
@@ -102,7 +122,7 @@ impl NodeArgs {
 /// Runs `flotilla node`.
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_json = args.log_json;
-    let mut options = settings::options(args)?;
+    let (mut options, tls) = settings::options(args)?;
     log::init(log_json)?;
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
@@ -112,14 +132,19 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let (dir, stall_limit) = (options.dir.clone(), Duration::from_millis(options.settings.disk_stall_ms));
     let id = options.node;
     let mut signals = ShutdownSignals::listen()?;
-    let starting = Box::pin(Node::start(options, Environment::real()));
+    let env = Environment::real().with_credentials(tls.as_ref(), None);
+    if let Some(tls) = tls {
+        env.spawner.spawn(tls.watch());
+    }
+    let starting = Box::pin(Node::start(options, env));
     let node = tokio::select! {
         node = starting => node.map_err(|error| startup_error(id.get(), error))?,
         signal = signals.next() => {
             return Err(exit::failure(format!("received {signal} while node {id} was starting")));
         }
     };
-    log::stdout_line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }));
+    let (address, peer_address, pid) = (node.address(), node.peer_address(), std::process::id());
+    log::stdout_line(json!({ "node": id, "address": address, "peer_address": peer_address, "pid": pid }));
     disk_stall::watch(node.log_write_in_flight(), stall_limit, dir)?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Arg;
+use flotilla_env::tls::Tls;
 use flotilla_node::{NodeOptions, NodeSettings, OptionsError};
 use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,14 @@ pub struct SettingFlags {
     /// backups. Subdirectories are included
     #[arg(long, env = "FLOTILLA_BACKUP_DIRS", value_name = "DIRS", value_delimiter = ',')]
     backup_dirs: Option<Vec<PathBuf>>,
+    /// Absolute path of a directory of object store credentials files, which a backup or a restore selects
+    /// with --credentials NAME. Keep nothing else in it
+    #[arg(long, env = "FLOTILLA_BACKUP_CREDENTIALS_DIR", value_name = "DIR")]
+    backup_credentials_dir: Option<PathBuf>,
+    /// Comma-separated host names by which clients may call the HTTP port of a node without TLS, or * for
+    /// all. IP addresses, localhost and the advertised host are always allowed
+    #[arg(long, env = "FLOTILLA_HTTP_HOSTS", value_name = "NAMES", value_delimiter = ',')]
+    http_hosts: Option<Vec<String>>,
     /// Time after which the node exits if a write to the Raft log has not finished: at least 1s, or 0 for
     /// never
     #[arg(long, env = "FLOTILLA_DISK_STALL_MS", value_name = "DURATION")]
@@ -121,6 +130,7 @@ fn format_default(name: &str) -> Option<String> {
     match default_value(name)? {
         Value::Integer(value) => Some(Unit::of(name).format(u64::try_from(value).ok()?)),
         Value::Array(values) if values.is_empty() => Some("none".to_owned()),
+        Value::String(text) if text.is_empty() => Some("none".to_owned()),
         other => Some(other.to_string()),
     }
 }
@@ -143,14 +153,18 @@ struct SettingsFile {
     dir: Option<PathBuf>,
     listen: Option<SocketAddr>,
     advertise: Option<String>,
+    peer_listen: Option<SocketAddr>,
+    peer_advertise: Option<String>,
     http: Option<SocketAddr>,
     controllers: Vec<String>,
     zone: Option<String>,
+    certs_dir: Option<PathBuf>,
+    insecure: bool,
     settings: Table,
 }
 
-/// Merges the arguments with the settings file and validates the result.
-pub fn options(args: NodeArgs) -> Result<NodeOptions> {
+/// Merges the arguments with the settings file and validates the result. Also loads the node's certificates.
+pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
     let file = match &args.file {
         Some(path) => read(path)?,
         None => SettingsFile::default(),
@@ -158,22 +172,28 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
     let settings = merge_settings(file.settings, &args.settings, args.file.as_deref())?;
     let controllers = if args.controllers.is_empty() { file.controllers } else { args.controllers };
     let cluster = require(args.cluster.or(file.cluster), "the cluster id", "cluster")?;
+    let certs_dir = args.certs_dir.or(file.certs_dir);
     let options = NodeOptions {
         node: NodeId(require(args.node.or(file.node), "the node id", "node")?),
         cluster: cluster.parse::<ClusterId>().map_err(|error| exit::usage_error(error.to_string()))?,
         dir: require(args.dir.or(file.dir), "the data directory", "dir")?,
         listen: require(args.listen.or(file.listen), "the listen address", "listen")?,
         advertise: args.advertise.or(file.advertise),
+        peer_listen: args.peer_listen.or(file.peer_listen),
+        peer_advertise: args.peer_advertise.or(file.peer_advertise),
         http: args.http.or(file.http),
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
         zone: args.zone.or(file.zone).unwrap_or_default(),
+        enforce_access: certs_dir.is_some(),
         settings,
     };
-    if let Some(address) = &options.advertise {
-        endpoints::validate(address).map_err(|reason| exit::usage_error(format!("advertise: {reason}")))?;
+    for (name, address) in [("advertise", &options.advertise), ("peer_advertise", &options.peer_advertise)] {
+        let checked = address.as_deref().map_or(Ok(()), endpoints::validate);
+        checked.map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
     }
     options.validate().map_err(|error| invalid_option(&error))?;
-    Ok(options)
+    let tls = super::security::load(&options, certs_dir.as_deref(), args.insecure.unwrap_or(file.insecure))?;
+    Ok((options, tls))
 }
 
 /// Converts `error` to a usage error. For a node setting, it adds the setting's sources and default.
@@ -227,7 +247,7 @@ fn require<T>(value: Option<T>, description: &str, name: &str) -> Result<T> {
 fn parse_controller(text: &str) -> Result<(NodeId, String)> {
     let invalid = |reason: &str| {
         exit::usage_error(format!(
-            "invalid controller {text:?}: {reason}; expected N=HOST:PORT, such as 1=10.0.0.1:7101"
+            "invalid controller {text:?}: {reason}; expected N=HOST:PORT, such as 1=10.0.0.1:7401"
         ))
     };
     let (node, address) = text.trim().split_once('=').ok_or_else(|| invalid("'=' is missing"))?;

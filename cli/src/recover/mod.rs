@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_env::Environment;
 use flotilla_node::recovery::{Operator, Plan, RecoveryError, recover_controller};
 use flotilla_proto::ctrl_v1::{Recovery, RecoveryPhase, RefillSource};
 use flotilla_types::Wire;
@@ -68,9 +67,10 @@ pub struct PlanArgs {
     /// Backup from which to refill shards that have no complete copy [default: keep what is left of them]
     #[arg(long, value_name = "URL", value_parser = crate::migration::target::parse_url)]
     from: Option<String>,
-    /// Path of a credentials file for the backup, on the nodes [default: each node's environment]
-    #[arg(long, value_name = "FILE", requires = "from")]
-    credentials_file: Option<String>,
+    /// Name of a credentials file in the nodes' --backup-credentials-dir [default: each node's environment]
+    #[arg(long, value_name = "NAME", requires = "from")]
+    #[arg(value_parser = crate::migration::target::parse_credentials_name)]
+    credentials: Option<String>,
     /// Id of the backup in the migration store [default: none]
     #[arg(long, value_name = "ID", requires = "from")]
     external_id: Option<String>,
@@ -96,7 +96,7 @@ pub struct ApplyArgs {
 
 /// Runs `flotilla recover`.
 pub async fn run(global: &GlobalArgs, command: RecoverCommand) -> Result<()> {
-    let env = Environment::real();
+    let env = global.environment();
     let found = Box::pin(flotilla_client::discover(&global.endpoints.0, None, global.timeout, &env)).await?;
     let operator = Operator::new(env, found.endpoints);
     match command {
@@ -123,19 +123,19 @@ fn to_exit_error(error: RecoveryError) -> anyhow::Error {
     match error {
         RecoveryError::Refused(message) | RecoveryError::Unsettled(message) => exit::failure(message),
         RecoveryError::Unreachable(message) => exit::unreachable(message),
+        RecoveryError::Denied(message) => exit::denied(message),
         RecoveryError::Node(error) => error.into(),
     }
 }
 
 async fn plan(global: &GlobalArgs, operator: &Operator, args: PlanArgs) -> Result<()> {
-    let PlanArgs { lost, from, credentials_file, external_id, plan: path } = args;
+    let PlanArgs { lost, from, credentials, external_id, plan: path } = args;
     if path.symlink_metadata().is_ok() && read_plan(&path).is_err() {
         let message = format!("{} exists and is not a recovery plan; choose another --plan", path.display());
         return Err(exit::usage_error(message));
     }
-    let (credentials_file, external_id) =
-        (credentials_file.unwrap_or_default(), external_id.unwrap_or_default());
-    let refill = from.map(|url| RefillSource { url, credentials_file, external_id });
+    let (credentials, external_id) = (credentials.unwrap_or_default(), external_id.unwrap_or_default());
+    let refill = from.map(|url| RefillSource { url, credentials, external_id });
     let plan = operator.plan(&BTreeSet::from_iter(lost), refill).await.map_err(to_exit_error)?;
     write_plan(&path, &plan).with_context(|| format!("cannot write the plan to {}", path.display()))?;
     if global.json {
@@ -267,6 +267,7 @@ async fn wait_for(global: &GlobalArgs, operator: &Operator, phase: RecoveryPhase
                 }
                 (_, None) => exit::unreachable("the controller has no quorum; see flotilla recover plan"),
             },
+            Err(RecoveryError::Denied(message)) => return Err(exit::denied(message)),
             Err(error) => exit::unreachable(error.to_string()),
         };
         if Instant::now() >= deadline {

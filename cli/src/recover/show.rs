@@ -12,6 +12,10 @@ use crate::table::{self, format_ranges, table};
 /// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
+/// What a recovery of the controller means for access control.
+const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had applied is undone, even a \
+    revocation; check flotilla user list.\n";
+
 fn format_time(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX)))
         .to_string()
@@ -61,6 +65,7 @@ pub fn plan_text(plan: &Plan) -> String {
     }
     if let Some(survivor) = plan.controller_survivor() {
         text += "The controller may forget its latest changes, locks and backup jobs.\n";
+        text += ACCESS_LOSS;
         if plan.groups.first().is_some_and(|controller| controller.last_index == 0) {
             text += &format!(
                 "The backup schedule is lost. New nodes will need node {} in --controllers.\n",
@@ -111,8 +116,9 @@ pub fn phase_text(recovery: &Recovery) -> &'static str {
 pub fn recovery_text(recovery: &Recovery) -> String {
     let (time, nodes) = (format_time(recovery.started_ms), format_nodes(&recovery.lost_nodes));
     let losses = recovery.losses.as_ref().map(|losses| losses_text(losses, recovery.refill.is_some()));
-    let losses: String =
-        losses.iter().flat_map(|text| text.lines()).map(|line| format!("  {line}\n")).collect();
+    let is_forced = recovery.group(0, 0).is_some_and(|group| group.action() == RecoveryAction::Force);
+    let texts = losses.as_deref().into_iter().chain(is_forced.then_some(ACCESS_LOSS));
+    let losses: String = texts.flat_map(str::lines).map(|line| format!("  {line}\n")).collect();
     format!("recovery {} at {time} (lost nodes: {nodes}): {}\n{losses}", recovery.id, phase_text(recovery))
 }
 
@@ -146,6 +152,7 @@ pub fn plan_json(plan: &Plan) -> Value {
         "groups": plan.recovery.groups.iter().map(group_json).collect::<Vec<_>>(),
         "refill_url": plan.recovery.refill.as_ref().map(|source| &source.url),
         "losses": plan.losses,
+        "access_revision": plan.access.as_ref().map(|rules| rules.revision),
         "stop_node": plan.controller_survivor().map(|survivor| survivor.node),
     })
 }

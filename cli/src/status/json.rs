@@ -114,7 +114,7 @@ fn member(status: &MemberStatus) -> Value {
     json!({
         "member": status.member,
         "node": status.node,
-        "address": status.address,
+        "peer_address": status.address,
         "voter": status.voter,
     })
 }

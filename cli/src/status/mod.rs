@@ -22,9 +22,9 @@ pub use text::state_name;
 
 /// Runs `flotilla status`. Fails with exit code 1 if the cluster is unhealthy.
 pub async fn run(global: &GlobalArgs) -> Result<()> {
-    let view = probe::cluster_view_with_scheduler(&global.endpoints.0, global.timeout).await?;
+    let view = probe::cluster_view_with_scheduler(global).await?;
     let (mut health, moving) = (assess(&view), active_moves(&view));
-    let (freezes, backup_state) = (backups::freezes(&view), probe::backups(&view, global.timeout).await);
+    let (freezes, backup_state) = (backups::freezes(&view), probe::backups(&view, global).await);
     health.problems.extend(backups::problems(&freezes, backup_state.as_ref()));
     if global.json {
         let mut status = json::render(&view, &health, &moving);

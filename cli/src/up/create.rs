@@ -35,13 +35,14 @@ pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
 }
 
 fn new_record(args: &UpArgs) -> ClusterRecord {
-    ClusterRecord::new(
+    let record = ClusterRecord::new(
         ClusterId(rand::random()),
         args.nodes.unwrap_or(NODES_DEFAULT),
         args.groups.unwrap_or(GROUPS_DEFAULT),
         args.shards.unwrap_or(SHARDS_DEFAULT),
         args.base_port.unwrap_or(ports::BASE_PORT_DEFAULT),
-    )
+    );
+    ClusterRecord { secure: args.secure, ..record }
 }
 
 fn validate(record: &ClusterRecord) -> Result<()> {
@@ -61,6 +62,12 @@ fn check_range(flag: &str, value: u32, min: u32, max: u32) -> Result<()> {
 
 fn check_flags_match(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
     let record = &dir.record;
+    if args.secure && !record.secure {
+        return Err(exit::usage_error(format!(
+            "the cluster in {} was created without --secure; use another --dir to create a secure cluster",
+            dir.path().display()
+        )));
+    }
     check_flag_matches(dir, "--nodes", args.nodes, record.nodes)?;
     check_flag_matches(dir, "--groups", args.groups, record.groups)?;
     check_flag_matches(dir, "--shards", args.shards, record.shards)?;

@@ -12,6 +12,7 @@ mod create;
 mod log_tail;
 mod node;
 mod ready;
+mod secure;
 mod summary;
 mod supervise;
 
@@ -55,6 +56,10 @@ pub struct UpArgs {
     #[arg(long, value_name = "PORT")]
     #[arg(help = with_default("Base of the nodes' port numbers", ports::BASE_PORT_DEFAULT))]
     base_port: Option<u16>,
+    /// Use TLS and access control. Creates certificates in DIR/certs, and DIR/client.env, whose exports give
+    /// the CLI admin access
+    #[arg(long)]
+    secure: bool,
     /// Return when the cluster is ready instead of running until Ctrl-C
     #[arg(long)]
     detach: bool,
@@ -68,8 +73,9 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
     let mut signals = stop::ShutdownSignals::listen()?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let (mut dir, lock) = create::open(&args).await?;
+    let as_root = GlobalArgs { credentials: secure::prepare(&dir)?, ..global.clone() };
     let mut nodes = node::start_all(&dir, &program).await?;
-    let waiting = Box::pin(ready::wait(&mut dir, &mut nodes, args.ready_timeout));
+    let waiting = Box::pin(ready::wait(&as_root, &mut dir, &mut nodes, args.ready_timeout));
     let interrupted = tokio::select! {
         ready = waiting => ready.map(|()| None),
         signal = signals.next() => Ok(Some(signal)),

@@ -99,13 +99,18 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
         let file = OpenOptions::new().create(true).append(true).open(&log);
         file.with_context(|| format!("cannot open {}", log.display()))
     };
-    let controller = |node| format!("{node}={}", ports::for_node(record.base_port, node).grpc);
+    let controller = |node| format!("{node}={}", ports::for_node(record.base_port, node).peer);
     let controllers: Vec<_> = (1..=record.controllers()).map(controller).collect();
     let mut command = Command::new(program);
     command.arg("node").arg("--node").arg(node.to_string());
     command.arg("--cluster").arg(record.cluster.to_string()).arg("--dir").arg(data);
     command.arg("--listen").arg(ports.grpc.to_string()).arg("--http").arg(ports.http.to_string());
+    command.arg("--peer-listen").arg(ports.peer.to_string());
     command.arg("--controllers").arg(controllers.join(","));
+    command.env_remove("FLOTILLA_CERTS_DIR").env_remove("FLOTILLA_INSECURE");
+    if record.secure {
+        command.arg("--certs-dir").arg(dir.certs_dir());
+    }
     if std::env::var_os(BACKUP_DIRS_VAR).is_none() {
         command.env(BACKUP_DIRS_VAR, default_backup_dirs());
     }

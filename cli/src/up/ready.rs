@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::NewGroup;
 
 use super::log_tail::tail;
@@ -14,7 +13,7 @@ use crate::cluster_dir::{ClusterDir, ClusterRecord, CreationStage};
 use crate::probe::{self, ClusterView};
 use crate::progress::Progress;
 use crate::status::{Health, assess};
-use crate::{duration, exit};
+use crate::{GlobalArgs, duration, exit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// The timeout of one poll of the cluster.
@@ -28,15 +27,21 @@ const REPLICATION_FACTOR: u32 = 3;
 
 /// Waits until the cluster is healthy, or serves all shards and is not expected to improve. Fails on timeout
 /// or if a node exits.
-pub async fn wait(dir: &mut ClusterDir, nodes: &mut [LocalNode], timeout: Duration) -> Result<()> {
+pub async fn wait(
+    global: &GlobalArgs,
+    dir: &mut ClusterDir,
+    nodes: &mut [LocalNode],
+    timeout: Duration,
+) -> Result<()> {
     let progress = Progress::spinner();
     let started = Instant::now();
     let mut serving_since = None;
     let mut dead = BTreeSet::new();
     let endpoints: Vec<String> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
+    let global = global.with(&endpoints, PROBE_TIMEOUT);
     loop {
         report_dead_nodes(dir, nodes, &mut dead, &progress)?;
-        let waiting = match poll(dir, &endpoints).await? {
+        let waiting = match poll(dir, &global).await? {
             Readiness::Healthy => break,
             Readiness::Degraded(problem) => {
                 let since = *serving_since.get_or_insert_with(Instant::now);
@@ -111,21 +116,22 @@ fn report_dead_nodes(
     Ok(())
 }
 
-async fn poll(dir: &mut ClusterDir, endpoints: &[String]) -> Result<Readiness> {
-    match probe::cluster_view(endpoints, PROBE_TIMEOUT).await {
-        Ok(view) => advance(dir, &view, endpoints).await,
-        // Waiting does not help if the running nodes have another protocol version.
+async fn poll(dir: &mut ClusterDir, global: &GlobalArgs) -> Result<Readiness> {
+    match probe::cluster_view(global).await {
+        Ok(view) => advance(dir, &view, global).await,
+        // Waiting does not help if the running nodes have another protocol version, or if TLS fails.
         Err(error) if exit::exit_status(&error) != exit::ExitStatus::Unreachable => Err(error),
         Err(_) => Ok(Readiness::Waiting("waiting for the nodes to respond".to_owned())),
     }
 }
 
 /// Performs the next step of cluster creation, if any, and returns the cluster's readiness.
-async fn advance(dir: &mut ClusterDir, view: &ClusterView, endpoints: &[String]) -> Result<Readiness> {
+async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) -> Result<Readiness> {
+    let endpoints = &global.endpoints.0;
     if dir.record.stage == CreationStage::New
         && view.config.is_none()
         && let Err(status) =
-            crate::init::request(&endpoints[0], Some(dir.record.cluster), dir.record.shards).await
+            crate::init::request(global, &endpoints[0], Some(dir.record.cluster), dir.record.shards).await
     {
         return Ok(Readiness::Waiting(format!("initialising the cluster: {}", status.message())));
     }
@@ -150,7 +156,7 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, endpoints: &[String])
         }
         let missing = missing_groups(view, &dir.record);
         if !missing.is_empty() {
-            let joined = Box::pin(join(dir, endpoints, missing)).await;
+            let joined = Box::pin(join(dir, global, missing)).await;
             let message = joined.map_or_else(
                 |error| exit::format_chain(&error),
                 |()| "joining the initial groups".to_owned(),
@@ -179,14 +185,14 @@ fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
     groups.filter(|group| view.registry.group(group.gid).is_none()).collect()
 }
 
-async fn join(dir: &ClusterDir, endpoints: &[String], groups: Vec<NewGroup>) -> Result<()> {
+async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
-        endpoints: endpoints.to_vec(),
+        endpoints: global.endpoints.0.clone(),
         timeout: JOIN_TIMEOUT,
         cluster: Some(dir.record.cluster),
         ..ClientOptions::default()
     };
-    let client = Client::connect_with(options, &Environment::real())
+    let client = Client::connect_with(options.relay(global.relay), &global.credentials.environment())
         .await
         .context("cannot join the initial groups yet")?;
     client.admin().join(groups).await.context("cannot join the initial groups yet")?;

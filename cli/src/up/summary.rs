@@ -43,7 +43,12 @@ fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> 
     let program = std::env::args().next().unwrap_or_else(|| "flotilla".to_owned());
     let mut text = String::new();
     let default = endpoints::parse(DEFAULT_ENDPOINTS).map(|endpoints| endpoints.0).unwrap_or_default();
-    if !nodes.iter().any(|local| default.contains(&local.ports.grpc.to_string())) {
+    if dir.record.secure {
+        let file = relative_path(&dir.client_env());
+        // The shell would search its PATH for a name without a slash.
+        let file = if file.contains('/') { file } else { format!("./{file}") };
+        text += &format!("  . {}\n", super::secure::quote(&file));
+    } else if !nodes.iter().any(|local| default.contains(&local.ports.grpc.to_string())) {
         let all: Vec<_> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
         text += &format!("  export FLOTILLA_ENDPOINTS={}\n", all.join(","));
     }
@@ -79,6 +84,7 @@ fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
             "pid": local.process().1.pid(),
             "grpc": local.ports.grpc.to_string(),
             "http": local.ports.http.to_string(),
+            "peer": local.ports.peer.to_string(),
             "dir": dir.node_dir(local.node),
             "started": local.is_new(),
         })
@@ -89,6 +95,7 @@ fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
         "dir": dir.path(),
         "shards": dir.record.shards,
         "endpoints": endpoints,
+        "client_env": dir.record.secure.then(|| dir.client_env()),
         "nodes": nodes.iter().map(node_json).collect::<Vec<_>>(),
     }))
 }

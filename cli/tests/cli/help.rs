@@ -8,13 +8,14 @@ use crate::{EXIT_SUCCESS, decode_output, flotilla};
 
 /// Flags that take a value and have no default, because they are required or their absence needs no
 /// explanation.
-const FLAGS_WITHOUT_DEFAULT: [&str; 8] = [
+const FLAGS_WITHOUT_DEFAULT: [&str; 9] = [
     "node --node",
     "node --cluster",
     "node --dir",
     "node --listen",
     "node --controllers",
     "node --settings",
+    "cert create-node --hosts",
     "ctl remove-replica --to",
     "restore --external-id",
 ];
@@ -119,6 +120,7 @@ fn node_help_shows_the_real_defaults() {
         let shown = flag.annotation("default").expect("the flag shows a default");
         let shown = match shown.parse::<bool>() {
             Ok(value) => toml::Value::Boolean(value),
+            Err(_) if shown == "none" && flag.name.ends_with("-dir") => toml::Value::String(String::new()),
             Err(_) if shown == "none" => toml::Value::Array(Vec::new()),
             Err(_) => toml::Value::Integer(Unit::of(&flag.name).parse(shown).unwrap().try_into().unwrap()),
         };
@@ -139,7 +141,7 @@ fn backup_help_shows_the_real_defaults() {
 fn backup_and_restore_have_the_flags_of_the_migration_commands() {
     for (command, equivalent) in [("backup", "migration start"), ("restore", "migration restore")] {
         let found = flags(&help(command));
-        assert!(found.iter().any(|flag| flag.name == "credentials-file"), "{found:?}");
+        assert!(found.iter().any(|flag| flag.name == "credentials"), "{found:?}");
         assert_eq!(found, flags(&help(equivalent)));
     }
 }

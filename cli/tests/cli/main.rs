@@ -1,11 +1,13 @@
 //! Tests of the `flotilla` binary that need no cluster: help texts, argument validation, error messages and
 //! exit codes.
 
+mod cert;
 mod environment;
 mod help;
 mod import;
 mod reference;
 mod surroundings;
+mod tls;
 mod units;
 
 use std::io::{Read, Write};
@@ -237,9 +239,34 @@ fn node_refuses_to_advertise_a_wildcard_address() {
         ("--listen [::]:7 --controllers 1=a:1", ["listen = [::]:7", "--advertise"]),
         ("--listen 127.0.0.1:7 --advertise 0.0.0.0:7 --controllers 1=a:1", ["wildcard", "--advertise"]),
         ("--listen 127.0.0.1:7 --controllers 1=0.0.0.0:7", ["wildcard", "--controllers"]),
+        (
+            "--listen 127.0.0.1:7 --peer-advertise 0.0.0.0:8 --controllers 1=a:1",
+            ["wildcard", "--peer-advertise"],
+        ),
     ] {
         let arguments: Vec<&str> = node.into_iter().chain(flags.split(' ')).collect();
         assert_fails(&arguments, EXIT_USAGE, &expected);
+    }
+}
+
+#[test]
+fn node_derives_its_peer_address_and_refuses_its_client_address_in_place_of_it() {
+    let cluster = "0123456789abcdef0123456789abcdef";
+    let node = ["node", "--node", "1", "--cluster", cluster, "--dir", "/nonexistent/d", "--listen"];
+    for (flags, expected) in [
+        ("127.0.0.1:7 --controllers 1=127.0.0.1:7", "takes peer addresses; this node's is 127.0.0.1:307"),
+        ("[::1]:7 --controllers 1=[::1]:7", "this node's is [::1]:307"),
+        ("127.0.0.1:7 --advertise db:9 --controllers 1=db:9", "this node's is db:307"),
+        ("127.0.0.1:7 --advertise db:9 --peer-listen 127.0.0.1:8 --controllers 1=db:9", "is db:8"),
+        ("127.0.0.1:7 --advertise db:9 --peer-listen 127.0.0.2:8 --controllers 1=db:9", "is 127.0.0.2:8"),
+        ("127.0.0.1:7 --peer-advertise db:8 --controllers 1=127.0.0.1:7", "this node's is db:8"),
+        ("127.0.0.1:65300 --controllers 1=a:1", "exceeds 65535; set --peer-listen"),
+        ("127.0.0.1:7 --peer-listen 127.0.0.1:7 --controllers 1=a:1", "give --peer-listen a port of its own"),
+        ("127.0.0.1:7 --advertise db:307 --controllers 1=a:1", "advertised to clients; set --peer-advertise"),
+        ("127.0.0.1:7 --peer-advertise db --controllers 1=a:1", "peer_advertise: invalid address"),
+    ] {
+        let arguments: Vec<&str> = node.into_iter().chain(flags.split(' ')).collect();
+        assert_fails(&arguments, EXIT_USAGE, &[expected]);
     }
 }
 

@@ -168,6 +168,11 @@ impl<'a> RetryState<'a> {
                 self.on_success(target);
                 return Some(Ok(response));
             }
+            RetryDecision::Refused { code: Code::PermissionDenied, message: detail, .. }
+            | RetryDecision::Failed(EndpointError { kind: EndpointErrorKind::Denied, detail, .. }) => {
+                let denied = ClientError::Denied { endpoint: target.address.to_string(), detail };
+                return Some(Err(self.refusal_error(denied, operation())));
+            }
             RetryDecision::Refused { code, gid, message } => {
                 let refused = ClientError::Refused { operation: operation(), code, gid, message };
                 return Some(Err(self.refusal_error(refused, operation())));

@@ -179,7 +179,14 @@ impl RetryState<'_> {
         let rounds_min = if self.options.route == Route::Controller { 1 } else { 5 };
         let is_permanent = |kind| {
             use EndpointErrorKind::{Incompatible, NotFlotilla, WrongCluster};
-            matches!(kind, WrongCluster | Incompatible | NotFlotilla)
+            matches!(
+                kind,
+                WrongCluster
+                    | Incompatible
+                    | NotFlotilla
+                    | EndpointErrorKind::PeerPort
+                    | EndpointErrorKind::Tls
+            )
         };
         self.rounds >= rounds_min
             && !self.attempts.is_empty()
@@ -196,6 +203,8 @@ impl RetryState<'_> {
         match failure.kind {
             EndpointErrorKind::WrongCluster => ClientError::WrongCluster { endpoint, detail },
             EndpointErrorKind::Incompatible => ClientError::Incompatible { endpoint, detail },
+            EndpointErrorKind::PeerPort => ClientError::Invalid(detail),
+            EndpointErrorKind::Tls => ClientError::Tls { endpoint, detail },
             _ => ClientError::NotFlotilla { endpoint, detail },
         }
     }

@@ -23,7 +23,7 @@ async fn admin_retries_reach_leader_with_one_request_id() {
     let (follower, leader) = (cluster.start_node(1).await, cluster.start_node(2).await);
     let address = leader.address.clone();
     follower.on_admin(move |_, _| {
-        let leader = LeaderHint { node: 2, address: address.clone(), controllers: Vec::new() };
+        let leader = LeaderHint { node: 2, address: address.clone(), ..LeaderHint::default() };
         Ok(AdminResponse { leader: Some(leader), response: None })
     });
     leader.on_admin(|nth, _| if nth < 2 { Err(Status::unavailable("connection lost")) } else { Ok(done(3)) });

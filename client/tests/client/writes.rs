@@ -35,6 +35,48 @@ async fn retries_reuse_the_write_id() {
 }
 
 #[tokio::test]
+async fn idempotency_key_is_sent_with_every_attempt_of_a_write_and_with_no_other_call() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(
+        |nth, command| if nth == 0 { Behavior::BreakStream } else { Behavior::Reply(ok(command)) },
+    );
+    let client = connect(&[&node]).await;
+    let keyed = client.with_idempotency_key("name").with_timeout(Duration::from_secs(30));
+    keyed.append("k", "v").await.unwrap();
+    keyed.get("k").await.unwrap();
+    client.append("k", "v").await.unwrap();
+    for name in [String::new(), "n".repeat(256)] {
+        let error = client.with_idempotency_key(name).append("k", "v").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    }
+    let sent: Vec<_> = node.received().into_iter().map(|sent| Some(sent.idempotency_key?.key)).collect();
+    assert_eq!(sent, [Some(Bytes::from("name")), Some(Bytes::from("name")), None, None]);
+}
+
+/// A write that the client kept retrying would hold a lane, which writes without a key need too.
+#[tokio::test]
+async fn shard_without_capacity_for_an_idempotency_key_fails_the_call_at_once() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(|_, _| {
+        Behavior::Reply(Reply { retry_after_ms: 1, ..refuse(Code::IdempotencyKeysFull, 1) })
+    });
+    let error = connect(&[&node]).await.with_idempotency_key("name").put("k", "v").await.unwrap_err();
+    assert!(error.is_retryable() && !error.is_indeterminate(), "{error}");
+    assert_eq!(node.received().len(), 1);
+}
+
+#[tokio::test]
+async fn increment_reply_without_an_integer_is_retried() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(|nth, command| {
+        let value = [None, Some("x"), Some("-4")][nth].map(Bytes::from);
+        Behavior::Reply(Reply { value, ttl_ms: 9, ..ok(command) })
+    });
+    let result = connect(&[&node]).await.increment("k", -4).await.unwrap();
+    assert_eq!((result.value, result.ttl), (-4, Some(Duration::from_millis(9))));
+}
+
+#[tokio::test]
 async fn write_lost_until_deadline_is_indeterminate() {
     let (_cluster, node) = FakeCluster::single().await;
     node.on_command(|_, _| Behavior::BreakStream);
@@ -92,7 +134,7 @@ async fn refusal_after_lost_attempt_is_indeterminate() {
     let refused = client.put("k", "v").await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Refused(Code::ReadOnly));
     assert!(!refused.is_indeterminate() && refused.is_retryable());
-    for code in [Code::ReadOnly, Code::SessionExpired, Code::TooLarge] {
+    for code in [Code::ReadOnly, Code::SessionExpired, Code::TooLarge, Code::PermissionDenied] {
         let requests = node.received().len();
         node.on_command(move |nth, _| {
             if nth == requests { Behavior::BreakStream } else { Behavior::Reply(refuse(code, 1)) }

@@ -36,7 +36,7 @@ pub use job::{
     Compensation, CompensationKind, FreezeAck, Job, JobEvent, JobFailure, JobFreeze, JobGroup, JobOwner,
     JobTotals,
 };
-pub use options::{FreezeUntil, JobOptions, JobTarget};
+pub use options::{FreezeUntil, JobOptions, JobTarget, validate_credentials_name};
 pub use refusal::{CommandError, Refusal, RefusalKind};
 pub use restore::{RestoreOutcome, RestoreRecord};
 pub use schedule::{BackupRecord, BackupSchedule, Backups};

@@ -14,6 +14,8 @@ pub const PARTS_MAX: u32 = 10_000;
 pub const PARTS_PER_COMMAND_MAX: usize = 1000;
 /// The maximum length of a URL or path.
 pub const URL_BYTES_MAX: usize = 1024;
+/// The maximum length of the name of a credentials file.
+pub const CREDENTIALS_NAME_BYTES_MAX: usize = 64;
 /// The maximum length of an ETag, upload id or object key.
 pub const IDENTIFIER_BYTES_MAX: usize = 1024;
 /// The maximum length of a file's start or end position, which is a key with a short prefix.

@@ -10,9 +10,9 @@ pub struct JobTarget {
     /// presigned upload URLs. At most 1024 bytes, with no user info, query or fragment.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// The path of a credentials file that exists on every node. If empty, each node uses its environment.
+    /// The name of a file in every node's `backup_credentials_dir`. If empty, each node uses its environment.
     #[prost(string, tag = "2")]
-    pub credentials_file: String,
+    pub credentials: String,
 }
 
 /// The point at which a job thaws the groups.
@@ -149,7 +149,7 @@ impl JobTarget {
     ///
     /// # Errors
     /// Returns an invalid-field [`Refusal`] if the URL is malformed, too long or may contain credentials, or
-    /// if the path of the credentials file is too long or contains a NUL byte.
+    /// if [`validate_credentials_name`] fails.
     pub fn validate(&self) -> Result<(), Refusal> {
         let (url, max) = (&self.url, limits::URL_BYTES_MAX);
         ensure(!url.is_empty(), || {
@@ -170,11 +170,23 @@ impl JobTarget {
         })?;
         let host = rest.split('/').next().unwrap_or_default();
         ensure(!host.is_empty(), || "target.url: has no bucket or host after the scheme".to_owned())?;
-        let file = &self.credentials_file;
-        ensure(file.len() <= max && !file.contains('\0'), || {
-            format!("target.credentials_file: must be at most {max} bytes (got {}), without NUL", file.len())
-        })
+        validate_credentials_name(&self.credentials)
     }
+}
+
+/// Checks that `name` is empty or a plain file name, which cannot lead out of the directory that holds it.
+///
+/// # Errors
+/// Returns an invalid-field [`Refusal`] for a path, a hidden file or a name that is too long.
+pub fn validate_credentials_name(name: &str) -> Result<(), Refusal> {
+    let max = limits::CREDENTIALS_NAME_BYTES_MAX;
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    ensure(is_plain && name.len() <= max && !name.starts_with('.'), || {
+        format!(
+            "credentials: must be the name of a file in the nodes' --backup-credentials-dir, not a path: at \
+             most {max} letters, digits, `-`, `_` or `.`, without a leading `.`"
+        )
+    })
 }
 
 impl FreezeUntil {

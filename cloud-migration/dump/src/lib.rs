@@ -51,7 +51,7 @@ pub use footer::Footer;
 pub use header::{FORMAT, FileHeader, ShardMetadata};
 pub use hex::{Digest, FileHasher};
 pub use index::IndexEntry;
-pub use manifest::{MANIFEST_NAME, Manifest, ManifestError, ManifestFile};
+pub use manifest::{MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, ManifestFile};
 pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};
 pub use position::Position;
 pub use reader::{Block, DumpReader};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::header::FORMAT;
-use super::hex::Digest;
+use super::hex::{self, Digest};
 use super::plan::position_range;
 use super::position::Position;
 use super::sums::Sums;
@@ -41,6 +41,34 @@ pub struct Manifest {
     pub sums: Sums,
     /// The files, ordered by shard and start position.
     pub files: Vec<ManifestFile>,
+    /// The users, roles and revoked certificates when the job was created. Absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<ManifestAccess>,
+}
+
+/// The access rules of the dumped cluster. They hold the hashes of tokens, but no token.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ManifestAccess {
+    /// The protobuf message `flotilla.ctrl.v1.AccessRules`, in hex.
+    rules: String,
+    /// The BLAKE3 digest of that message.
+    blake3: Digest,
+}
+
+impl ManifestAccess {
+    /// Wraps the encoded rules.
+    pub fn new(rules: &[u8]) -> Self {
+        Self { rules: hex::encode(rules), blake3: Digest::of(rules) }
+    }
+
+    /// Returns the encoded rules.
+    ///
+    /// # Errors
+    /// [`ManifestError::Inconsistent`] if they do not match their digest.
+    pub fn bytes(&self) -> Result<Vec<u8>, ManifestError> {
+        let corrupt = || ManifestError::Inconsistent("the access rules do not match their digest".to_owned());
+        hex::decode(&self.rules).filter(|rules| Digest::of(rules) == self.blake3).ok_or_else(corrupt)
+    }
 }
 
 /// The manifest entry of one dump file.
@@ -97,8 +125,8 @@ struct FormatVersion {
 }
 
 impl Manifest {
-    /// Builds the manifest from a job and its files. The result is deterministic, so every owner of the job
-    /// builds the same manifest.
+    /// Builds the manifest from a job and its files, without access rules. The result is deterministic, so
+    /// every owner of the job builds the same manifest.
     ///
     /// # Errors
     /// [`ManifestError::NotDumped`] if a file has no metadata, and [`ManifestError::Inconsistent`] if a key
@@ -120,6 +148,7 @@ impl Manifest {
             raw_bytes: files.iter().map(|file| file.raw_bytes).sum(),
             sums,
             files,
+            access: None,
         };
         manifest.validate()?;
         Ok(manifest)
@@ -167,6 +196,7 @@ impl Manifest {
         if sums != self.sums || bytes != self.bytes {
             return inconsistent("the totals do not match the sum over the files".to_owned());
         }
+        self.access.as_ref().map(ManifestAccess::bytes).transpose()?;
         let ends = self.shard_ends()?;
         match (0..self.shards).find(|shard| !ends.contains_key(shard)) {
             Some(shard) => inconsistent(format!("shard {shard} has no file")),

@@ -9,11 +9,15 @@ use std::path::Path;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 
+use crate::address::TargetAddress;
 use crate::error::ObjstoreError;
 
 /// The variable that holds a migration store's bearer token. A migration store requires the token if this is
 /// set in its own credentials, and clients send it if it is set in theirs.
 pub const STORE_TOKEN_VAR: &str = "FLOTILLA_STORE_TOKEN";
+/// The variable that holds the comma-separated URLs of the migration stores that a node may contact. It is to
+/// [`STORE_TOKEN_VAR`] what `AWS_ENDPOINT_URL` is to the access key.
+pub const STORE_URL_VAR: &str = "FLOTILLA_STORE_URL";
 /// The variable that, if `true` or `1`, allows credentials from the host's EC2 instance profile.
 ///
 /// This is opt-in because probing the instance metadata service is slow on hosts that do not have one.
@@ -50,10 +54,12 @@ impl Credentials {
         file.map_or_else(|| Ok(Self::from_env()), Self::from_file)
     }
 
-    /// Reads all non-empty `AWS_*` environment variables, [`STORE_TOKEN_VAR`] and [`INSTANCE_PROFILE_VAR`].
+    /// Reads all non-empty `AWS_*` environment variables, [`STORE_TOKEN_VAR`], [`STORE_URL_VAR`] and
+    /// [`INSTANCE_PROFILE_VAR`].
     pub fn from_env() -> Self {
-        let is_relevant =
-            |name: &str| name.starts_with("AWS_") || name == STORE_TOKEN_VAR || name == INSTANCE_PROFILE_VAR;
+        let is_relevant = |name: &str| {
+            name.starts_with("AWS_") || [STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
+        };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
             (is_relevant(&name) && !value.is_empty()).then_some((name, value))
@@ -118,6 +124,29 @@ impl Credentials {
         self.get(STORE_TOKEN_VAR)
     }
 
+    /// Checks that [`STORE_URL_VAR`] lists the migration store at `base`. Scheme, host, port and path must
+    /// all be the same.
+    pub(crate) fn check_store_allowed(&self, base: &str) -> Result<(), ObjstoreError> {
+        let requested = reqwest::Url::parse(base).ok();
+        let listed = self.get(STORE_URL_VAR).unwrap_or_default().split(',').map(str::trim);
+        let mut is_allowed = false;
+        for url in listed.filter(|url| !url.is_empty()) {
+            let Ok(TargetAddress::MigrationStore { base: allowed, id: None }) = url.parse() else {
+                return Err(credentials_error(format!(
+                    "{STORE_URL_VAR} must be a comma-separated list of URLs such as https://HOST:PORT"
+                )));
+            };
+            is_allowed |= requested.is_some() && reqwest::Url::parse(&allowed).ok() == requested;
+        }
+        if is_allowed {
+            return Ok(());
+        }
+        Err(ObjstoreError::Invalid(format!(
+            "{base} is not a migration store that the node may contact; correct the URL, or set \
+             {STORE_URL_VAR} to it in the environment or the credentials file of every node"
+        )))
+    }
+
     fn get(&self, name: &str) -> Option<&str> {
         self.settings.get(name).map(String::as_str)
     }
@@ -177,8 +206,8 @@ impl Credentials {
         }
         match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].iter().find(|name| self.get(name).is_none()) {
             Some(name) => Err(credentials_error(format!(
-                "{name} is not set; set it on every node (or, for `migration verify` and `gc`, where the \
-                 command runs), or pass --credentials-file"
+                "{name} is not set; set it in the environment or the credentials file of every node (or, for \
+                 `migration verify` and `gc`, where the command runs)"
             ))),
             None => Ok(()),
         }

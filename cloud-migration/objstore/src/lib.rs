@@ -38,6 +38,8 @@
 //!   A copy to a directory is checked against the file's BLAKE3 digest instead.
 //! * An existing manifest is never overwritten.
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
+//! * A target that a remote caller has chosen ([`Target::open_within`]) is contacted only at an endpoint that
+//!   the credentials name, or at a URL that such an endpoint has presigned. Redirects are not followed.
 //! * Dump files are streamed in chunks, so memory use does not grow with their size.
 //!
 //! # Limits
@@ -65,7 +67,7 @@ mod xml;
 pub use address::{STORE_PATH, TargetAddress};
 pub use bench_baseline::BaselineClient;
 pub use cpu_limit::with_cpu_permit;
-pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR};
+pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 pub use download::{DumpItem, DumpStream};
 pub use error::ObjstoreError;
 pub use gc::Orphans;

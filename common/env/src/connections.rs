@@ -130,7 +130,7 @@ impl Connection {
 }
 
 /// Returns whether `response` is from another node, or from a server that is not a Flotilla node.
-fn is_from_wrong_server(response: &Response<Body>) -> bool {
+pub fn is_from_wrong_server(response: &Response<Body>) -> bool {
     const UNIMPLEMENTED: &str = "12";
     let headers = response.headers();
     headers.contains_key(MISDIRECTED_METADATA)

@@ -74,7 +74,7 @@ pub mod failpoint {
         SLOW_PROPOSAL = "slow_proposal";
         /// The owner of a cloud migration sends a group its freeze again, after the thaw.
         LATE_FREEZE = "late_freeze";
-        /// A `WatchConfig` stream breaks and loses the update that it has just received.
+        /// A `WatchTopology` stream breaks and loses the update that it has just received.
         BROKEN_WATCH = "broken_watch";
         /// A dump file is uploaded in many small parts.
         TINY_PARTS = "tiny_parts";

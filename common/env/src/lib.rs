@@ -6,6 +6,7 @@
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
 //! * [`connections`] shares outgoing connections, and replaces those on which the wrong node answers.
+//! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
 //! * [`quota`] shares a node's memory and CPU among its client connections.
@@ -17,13 +18,17 @@
 mod accept;
 mod backoff;
 pub mod connections;
+mod credentials;
+pub mod duration;
 pub mod failpoints;
+pub mod http_server;
 pub mod leader;
 pub mod net;
 pub mod pausable_process;
 pub mod quota;
 mod rate_limiter;
 pub mod rng;
+pub mod tls;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -34,11 +39,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use crate::backoff::Backoff;
+use crate::credentials::TokenNetwork;
+pub use crate::credentials::{Credentials, InvalidToken, Token};
 use crate::failpoints::Failpoints;
 use crate::net::{Network, TcpNetwork};
 use crate::pausable_process::Process;
 pub use crate::rate_limiter::RateLimiter;
 pub use crate::rng::Rng;
+use crate::tls::Tls;
 
 /// A wall clock.
 pub trait Clock: Send + Sync + 'static {
@@ -132,6 +140,10 @@ pub struct Environment {
     pub failpoints: Failpoints,
     /// The directories outside its data directory that a node may use, for backups. The simulator has none.
     pub backup_dirs: Arc<[std::path::PathBuf]>,
+    /// The certificates that `network` uses, if any. [`Environment::with_credentials`] sets both.
+    pub tls: Option<Tls>,
+    /// The directory of the credentials files that a backup or a restore may select by name.
+    pub backup_credentials_dir: Option<Arc<std::path::Path>>,
 }
 
 impl Environment {
@@ -144,7 +156,22 @@ impl Environment {
             spawner: Spawner::default(),
             failpoints: Failpoints::none(),
             backup_dirs: Arc::default(),
+            backup_credentials_dir: None,
+            tls: None,
         }
+    }
+
+    /// Returns a copy of this environment whose calls present these credentials. With `tls`, the network is
+    /// replaced by a new one that uses TLS over TCP, for its listeners too. `token` is sent with every call.
+    pub fn with_credentials(&self, tls: Option<&Tls>, token: Option<&Token>) -> Self {
+        let mut env = self.clone();
+        if let Some(tls) = tls {
+            (env.network, env.tls) = (Arc::new(TcpNetwork::new(Some(tls.clone()))), Some(tls.clone()));
+        }
+        if let Some(token) = token {
+            env.network = Arc::new(TokenNetwork { inner: env.network, token: token.clone() });
+        }
+        env
     }
 
     /// Returns a copy of this environment with a child spawner (see [`Spawner::child`]).

@@ -19,9 +19,11 @@ use tonic::transport::{Endpoint, Server};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::accept::{self, Acceptor};
+use crate::accept::{self, Acceptor, ConnectionInfo};
 use crate::connections::Connections;
 use crate::quota::ClientQuota;
+use crate::tls::listen::Port;
+use crate::tls::{self, Tls};
 
 /// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -41,6 +43,13 @@ pub fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool 
     })
 }
 
+/// Returns the root cause of `error` if it is a failure to connect, in which case nothing was sent.
+pub fn connect_failure(error: &CallError) -> Option<String> {
+    let causes = || std::iter::successors(Some(error as &dyn std::error::Error), |cause| cause.source());
+    let is_unsent = is_connection_refused(error) || causes().any(|cause| cause.is::<tonic::ConnectError>());
+    causes().last().filter(|_| is_unsent).map(ToString::to_string)
+}
+
 /// A connection to one address, on which tonic's generated clients are built. Cheap to clone.
 pub type GrpcService = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, CallError>;
 
@@ -57,6 +66,8 @@ pub enum ConnectionClass {
     Append,
     /// Snapshots and the chunks of shard moves.
     Bulk,
+    /// The calls that a node relays for clients, and the probes with which a client decides to use a relay.
+    Relay,
     /// Client requests and all other calls.
     Client,
 }
@@ -101,7 +112,10 @@ pub trait Listener: Send {
     fn address(&self) -> SocketAddr;
 
     /// Sets the budgets that the connections share. A simulated listener has none.
-    fn set_quota(&mut self, _quota: crate::quota::NodeQuota) {}
+    fn set_quota(&mut self, _quota: std::sync::Arc<crate::quota::NodeQuota>) {}
+
+    /// Declares that the callers are other nodes, not clients. With TLS, each needs a node's certificate.
+    fn set_peer_port(&mut self) {}
 
     /// Serves `routes` until `stop` is cancelled, then lets requests in flight finish.
     ///
@@ -135,14 +149,22 @@ pub trait Network: Send + Sync + 'static {
     }
 }
 
-/// HTTP/2 over TCP.
+/// HTTP/2 over TCP, with or without TLS.
 pub struct TcpNetwork {
     connections: Connections,
+    tls: Option<Tls>,
+}
+
+impl TcpNetwork {
+    pub(crate) fn new(tls: Option<Tls>) -> Self {
+        let dialer_tls = tls.clone();
+        Self { connections: Connections::new(move |address| connect_tcp(address, dialer_tls.as_ref())), tls }
+    }
 }
 
 impl Default for TcpNetwork {
     fn default() -> Self {
-        Self { connections: Connections::new(connect_tcp) }
+        Self::new(None)
     }
 }
 
@@ -176,34 +198,43 @@ impl Network for TcpNetwork {
         let fail = |source| NetworkError::Listen { address, source };
         let socket = TcpListener::bind(address).await.map_err(fail)?;
         let address = socket.local_addr().map_err(fail)?;
-        Ok(Box::new(TcpGrpcListener { socket, address, quota: Default::default() }))
+        let tls = self.tls.clone();
+        Ok(Box::new(TcpGrpcListener { socket, address, tls, quota: Default::default(), is_peer_port: false }))
     }
 }
 
-fn connect_tcp(address: &str) -> Result<GrpcService, NetworkError> {
+fn connect_tcp(address: &str, tls: Option<&Tls>) -> Result<GrpcService, NetworkError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|source| NetworkError::Address { address: address.to_owned(), source: source.into() })?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES);
-    Ok(BoxCloneSyncService::new(endpoint.connect_lazy().map_err(|error| CallError(error.into()))))
+    if let Some(tls) = tls {
+        return Ok(tls::dial::connect(tls, endpoint, address));
+    }
+    let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy();
+    Ok(BoxCloneSyncService::new(channel.map_err(|error| CallError(error.into()))))
 }
 
 struct TcpGrpcListener {
-    quota: crate::quota::NodeQuota,
+    quota: std::sync::Arc<crate::quota::NodeQuota>,
+    is_peer_port: bool,
+    tls: Option<Tls>,
     socket: TcpListener,
     address: SocketAddr,
 }
 
 #[async_trait]
 impl Listener for TcpGrpcListener {
-    fn set_quota(&mut self, quota: crate::quota::NodeQuota) {
+    fn set_quota(&mut self, quota: std::sync::Arc<crate::quota::NodeQuota>) {
         self.quota = quota;
+    }
+
+    fn set_peer_port(&mut self) {
+        self.is_peer_port = true;
     }
 
     fn address(&self) -> SocketAddr {
@@ -211,12 +242,16 @@ impl Listener for TcpGrpcListener {
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let TcpGrpcListener { socket, address, quota } = *self;
-        let (routes, acceptor) =
-            (routes.prepare(), Acceptor::new(socket, accept::GRPC_LIMITS).with_quota(quota));
-        let service = tower::service_fn(move |request: http::Request<Body>| {
-            let quota = request.extensions().get::<ClientQuota>().cloned();
-            let quota = quota.unwrap_or_else(ClientQuota::standalone);
+        let TcpGrpcListener { socket, address, tls, quota, is_peer_port } = *self;
+        let port = if is_peer_port { Port::Peer } else { Port::Client };
+        let limits = if is_peer_port { accept::PEER_LIMITS } else { accept::GRPC_LIMITS };
+        let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
+        let routes = routes.prepare();
+        let service = tower::service_fn(move |mut request: http::Request<Body>| {
+            let info = request.extensions_mut().remove::<ConnectionInfo>();
+            let info = info.expect("the server adds it to every request");
+            let quota = info.quota.clone();
+            info.add_to(request.extensions_mut());
             routes.clone().oneshot(request).map_ok(|response| response.map(|body| track_body(body, quota)))
         });
         Server::builder()
@@ -238,16 +273,4 @@ fn track_body(body: Body, quota: ClientQuota) -> Body {
     Body::new(body.map_frame(move |frame| {
         frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
     }))
-}
-
-/// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port.
-///
-/// Each connection carries one request and is closed after 30 s at the latest, so handlers must respond with
-/// `Connection: close`.
-///
-/// # Errors
-/// Returns the server's error if it fails. Otherwise the function never returns.
-pub async fn serve_http(socket: TcpListener, routes: Routes) -> Result<(), BoxError> {
-    let acceptor = Acceptor::new(socket, accept::HTTP_LIMITS);
-    Ok(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(acceptor).await?)
 }

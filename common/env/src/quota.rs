@@ -13,7 +13,8 @@
 //!
 //! A node with less than 1 GiB of memory lowers its two limits.
 //!
-//! Only reads of keys wait. The last limit covers the responses of every other RPC.
+//! Only reads of keys wait. The last limit covers the responses of every other RPC. The gateway also counts
+//! its requests in progress and the rows that its scans buffer.
 //!
 //! **Expensive requests** take turns ([`ClientQuota::turn`]). A connection may queue only a few at the node,
 //! so a client with thousands of them delays another client's by only a few.
@@ -49,7 +50,7 @@ const PROGRESS_BYTES: usize = 1024 * 1024;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a read waits for memory before it is refused.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of requests of one [`Work`] class that a connection may have running or queued at the node.
+/// The number of expensive requests of one class that a connection may have running or queued at the node.
 const CLIENT_TURNS_MAX: usize = 2;
 /// The size from which a read counts as large.
 const LARGE_READ_BYTES: usize = 64 * 1024;
@@ -72,12 +73,43 @@ pub enum Work {
     Flush,
     /// Queries that wait for other nodes.
     FanOut,
+    /// The gateway's gets, and its batches with gets.
+    GatewayRead,
+    /// The gateway's small writes.
+    GatewayWrite,
+    /// The gateway's large writes, and its gets of large values.
+    GatewayLarge,
+    /// The pages of the gateway's scans.
+    GatewayScan,
+    /// The gateway's attempts to acquire a lock.
+    GatewayLock,
 }
 
-/// The number of requests that a node runs at a time, for each [`Work`] class in order.
-const NODE_TURNS_MAX: [usize; 5] = [4, 4, 4, 2, 16];
+/// For each [`Work`] class in order, the number of requests that a connection may have running or queued at
+/// the node, and the number that the node runs at a time. A gateway request may wait long for one group, and
+/// must not delay those for other groups. Only scans, which need every group, have a limit for the node.
+const TURNS_MAX: [(usize, Option<usize>); WORK_CLASSES] = [
+    (CLIENT_TURNS_MAX, Some(4)),
+    (CLIENT_TURNS_MAX, Some(4)),
+    (CLIENT_TURNS_MAX, Some(4)),
+    (CLIENT_TURNS_MAX, Some(2)),
+    (CLIENT_TURNS_MAX, Some(16)),
+    (128, None),
+    (256, None),
+    (4, None),
+    (CLIENT_TURNS_MAX, Some(16)),
+    (4, None),
+];
+const WORK_CLASSES: usize = 10;
 
-/// The budgets that all connections to one port share.
+impl Work {
+    /// Returns the number of requests of this class that one connection runs at a time.
+    pub fn connection_turns_max(self) -> usize {
+        TURNS_MAX[self as usize].0
+    }
+}
+
+/// The budgets that all connections to a node's gRPC ports share.
 pub struct NodeQuota {
     /// See `NODE_BYTES_SOFT_MAX`.
     soft_max: usize,
@@ -86,7 +118,7 @@ pub struct NodeQuota {
     released: Notify,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
-    turns: [Semaphore; 5],
+    turns: [Option<Semaphore>; WORK_CLASSES],
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
 }
@@ -106,7 +138,8 @@ struct Client {
     memory_queue: tokio::sync::Mutex<()>,
     evicted: AtomicBool,
     on_evicted: AtomicWaker,
-    turns: [Semaphore; 5],
+    authenticated: AtomicBool,
+    turns: [Semaphore; WORK_CLASSES],
     large_reads: LeakyBucket,
 }
 
@@ -129,7 +162,7 @@ impl Default for NodeQuota {
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
             soft_max: NODE_BYTES_SOFT_MAX,
-            turns: NODE_TURNS_MAX.map(Semaphore::new),
+            turns: TURNS_MAX.map(|(_, node)| node.map(Semaphore::new)),
             large_reads: LeakyBucket::default(),
         }
     }
@@ -150,7 +183,8 @@ impl NodeQuota {
             memory_queue: tokio::sync::Mutex::new(()),
             evicted: AtomicBool::new(false),
             on_evicted: AtomicWaker::new(),
-            turns: NODE_TURNS_MAX.map(|_| Semaphore::new(CLIENT_TURNS_MAX)),
+            authenticated: AtomicBool::new(false),
+            turns: TURNS_MAX.map(|(connection, _)| Semaphore::new(connection)),
             large_reads: LeakyBucket::default(),
         });
         let mut clients = self.clients.lock();
@@ -207,8 +241,8 @@ impl Client {
         if !self.evicted.swap(true, Ordering::AcqRel) {
             tracing::warn!(
                 unsent_bytes = self.unsent(),
-                "closing a connection whose client does not read its replies, because the node needs the \
-                 memory"
+                "closing a connection whose client does not read its replies or finish its requests, because \
+                 the node needs the memory"
             );
             self.on_evicted.wake();
         }
@@ -225,6 +259,16 @@ impl ClientQuota {
     /// Returns a quota that shares its budgets with no other.
     pub fn standalone() -> Self {
         Arc::new(NodeQuota::default()).connect()
+    }
+
+    /// Records that a request on the connection had valid credentials. Until then, a secure node may close
+    /// the connection to admit a new one.
+    pub fn set_authenticated(&self) {
+        self.0.authenticated.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.0.authenticated.load(Ordering::Acquire)
     }
 
     /// Returns whether the connection may have another reply of `bytes` now.
@@ -295,13 +339,19 @@ impl ClientQuota {
     pub async fn turn(&self, work: Work) -> Turn<'_> {
         // The semaphores are never closed.
         let own = self.0.turns[work as usize].acquire().await.ok();
-        Turn { _permits: [own, self.0.node.turns[work as usize].acquire().await.ok()] }
+        let Some(node) = &self.0.node.turns[work as usize] else { return Turn { _permits: [own, None] } };
+        Turn { _permits: [own, node.acquire().await.ok()] }
+    }
+
+    /// Returns whether this connection has recently read many large values.
+    pub fn reads_large_values(&self) -> bool {
+        self.0.large_reads.is_full()
     }
 
     /// Returns whether the connection's gets must take turns, because it has recently read many large values,
     /// or because many connections have begun to.
     pub fn reads_need_turn(&self) -> bool {
-        self.0.large_reads.is_full() || self.0.node.large_reads.is_full()
+        self.reads_large_values() || self.0.node.large_reads.is_full()
     }
 
     /// Records that a request has read `bytes` from storage, with or without a turn.

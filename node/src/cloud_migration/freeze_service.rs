@@ -3,11 +3,11 @@
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
-use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
+use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse, ThawRequest};
 use flotilla_proto::kv_v1::{Code, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::freeze::Freeze;
+use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tonic::{Request, Response, Status};
@@ -42,6 +42,15 @@ impl FreezeService for FreezeHandler {
             ))));
         };
         Ok(Response::new(self.apply_step(&group, step).await.unwrap_or_else(refusal_response)))
+    }
+
+    async fn thaw(&self, request: Request<ThawRequest>) -> Result<Response<FreezeResponse>, Status> {
+        let ThawRequest { gid, freeze } = request.into_inner();
+        flotilla_auth::audit::detail(format_args!("thaw freeze {freeze} of group {gid}"));
+        let step = Some(Step::Thaw(Thaw { freeze }));
+        let response = self.step(Request::new(FreezeRequest { gid, step })).await?;
+        flotilla_auth::audit::outcome(format_args!("{:?}", response.get_ref().code()));
+        Ok(response)
     }
 }
 

@@ -196,7 +196,7 @@ impl JobClient {
         node: u64,
         request: GetWorkerStatusRequest,
     ) -> Option<GetWorkerStatusResponse> {
-        let address = self.topology.current().address(NodeId(node))?.to_owned();
+        let address = self.topology.current().peer_address(NodeId(node))?.to_owned();
         let call = |mut grpc: Grpc, cluster| async move {
             grpc.get_worker_status(with_identity(request, Some(cluster))).await
         };
@@ -238,7 +238,7 @@ impl JobClient {
         };
         let registry = self.topology.current().registry;
         let requests: Vec<_> =
-            registry.nodes.iter().map(|node| ask(node.node, node.address.clone())).collect();
+            registry.nodes.iter().map(|node| ask(node.node, node.peer_address.clone())).collect();
         join_all(requests).await
     }
 
@@ -272,7 +272,8 @@ impl JobClient {
             let response = self.call_node(&address, call).await;
             let response = response.map_err(|status| FailedAttempt::new(status.message().to_owned()))?;
             let Some(leader) = response.redirect() else { return Ok(response) };
-            Err(FailedAttempt::redirect("it has no leader at the moment".to_owned(), &leader.address))
+            let hint = self.topology.current().peer_address(NodeId(leader.node)).map(str::to_owned);
+            Err(FailedAttempt { error: "it has no leader at the moment".to_owned(), hint })
         };
         find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|mut errors| {
             JobRpcError::Unreachable(

@@ -26,7 +26,7 @@ use super::job_client::{JobClient, JobRpcError};
 #[serde(default, deny_unknown_fields)]
 struct StartBody {
     target: String,
-    credentials_file: String,
+    credentials: String,
     freeze_until: String,
     part_bytes: u64,
     multipart_bytes: u64,
@@ -65,6 +65,7 @@ async fn start(
         Ok(request) => request,
         Err(message) => return error_response(StatusCode::BAD_REQUEST, &message),
     };
+    super::service::audit_target(request.target.as_ref());
     match api.job_client.start(request).await {
         Ok(response) => match (response.code(), &response.job) {
             (ChangeCode::Accepted, Some(job)) => Json(JobView::from_job(job)).into_response(),
@@ -116,7 +117,7 @@ fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequ
         keep_files: body.keep_files,
         ..JobOptions::default()
     };
-    let target = JobTarget { url: body.target, credentials_file: body.credentials_file };
+    let target = JobTarget { url: body.target, credentials: body.credentials };
     let new_id = || random.next_u64().max(1);
     let request_id = if body.request_id == 0 { new_id() } else { body.request_id };
     Ok(StartRequest {

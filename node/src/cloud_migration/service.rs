@@ -5,6 +5,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use flotilla_auth::audit;
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
 use flotilla_cloud_migration::{Command, Job, JobOptions, JobTarget};
 use flotilla_env::Environment;
@@ -32,6 +33,7 @@ use super::metrics::MigrationMetrics;
 use super::{dumper, preflight};
 use crate::controller::topology::Topology;
 use crate::replica::{HostedReplica, Replicas};
+use crate::server::redact;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveTracker;
 
@@ -118,11 +120,12 @@ impl MigrationHandler {
         let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
         peer.map_or_else(LeaderHint::default, |peer| LeaderHint {
             node: peer.node.get(),
-            address: peer.address,
+            address: self.topology.hint_address(peer.node.get()),
         })
     }
 
     fn redirect_response(&self) -> ChangeResponse {
+        audit::outcome(format_args!("Redirected"));
         ChangeResponse { leader: Some(self.leader_hint()), ..ChangeResponse::default() }
     }
 
@@ -194,6 +197,7 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
         Code::Refused | Code::Paused => ChangeCode::Refused,
         Code::TooMany => ChangeCode::TooMany,
     };
+    audit::outcome(format_args!("{code:?}, migration {}", response.migration));
     ChangeResponse {
         leader: None,
         code: code.into(),
@@ -204,6 +208,13 @@ fn change_response(group: &Group<ShardCtrler>, response: api::Response) -> Chang
         job: group.machine().migrations().get(&response.migration).cloned(),
         failure: None,
     }
+}
+
+pub(super) fn audit_target(target: Option<&JobTarget>) {
+    audit::detail(format_args!(
+        "target {}",
+        target.map(|target| redact::url(&target.url)).unwrap_or_default()
+    ));
 }
 
 async fn worker_statuses(quota: ClientQuota, client: JobClient, job: Job) -> Vec<GetWorkerStatusResponse> {
@@ -222,7 +233,9 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<PreflightRequest>,
     ) -> Result<Response<PreflightResponse>, Status> {
+        audit_target(request.get_ref().target.as_ref());
         if !self.is_leader() {
+            audit::outcome(format_args!("Redirected"));
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(PreflightResponse { leader: redirect, ..PreflightResponse::default() }));
         }
@@ -232,6 +245,7 @@ impl MigrationService for MigrationHandler {
 
     async fn start(&self, request: Request<StartRequest>) -> Result<Response<ChangeResponse>, Status> {
         let StartRequest { request_id, target, options, skip_preflight } = request.into_inner();
+        audit_target(target.as_ref());
         if !self.is_leader() {
             return Ok(Response::new(self.redirect_response()));
         }
@@ -250,6 +264,7 @@ impl MigrationService for MigrationHandler {
                 } else {
                     (ChangeCode::Refused, format!("{}: {}", check.name, check.message))
                 };
+                audit::outcome(format_args!("{code:?}"));
                 return Ok(Response::new(ChangeResponse {
                     code: code.into(),
                     message,
@@ -373,8 +388,13 @@ impl MigrationService for MigrationHandler {
         request: Request<SetScheduleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let SetScheduleRequest { request_id, schedule } = request.into_inner();
+        match &schedule {
+            Some(schedule) => audit_target(schedule.target.as_ref()),
+            None => audit::detail(format_args!("remove the schedule")),
+        }
         // Validate first, so that an oversized request never reaches the log.
         if let Some(Err(refusal)) = schedule.as_ref().map(|schedule| schedule.validate()) {
+            audit::outcome(format_args!("Invalid"));
             let (code, message) = (ChangeCode::Invalid.into(), refusal.message);
             return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
         }

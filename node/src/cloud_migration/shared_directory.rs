@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use flotilla_cloud_migration::{JobFailure, JobState};
 use flotilla_env::Environment;
-use flotilla_objstore::{Location, ObjstoreError, Target};
+use flotilla_objstore::{ObjstoreError, Target};
 use flotilla_proto::migration_v1::CheckDirectoryRequest;
 
 use super::job_client::JobClient;
@@ -76,7 +76,8 @@ fn open(env: &Environment, url: &str) -> Result<Target, ObjstoreError> {
     if !url.starts_with("file://") {
         return Err(ObjstoreError::Invalid("the URL of a directory must begin with file://".to_owned()));
     }
-    target::open_location(env, &Location { url: url.to_owned(), ..Location::default() }, target::FAIL_FAST)
+    let location = target::RequestedLocation { url: url.to_owned(), ..Default::default() };
+    target::open_location(env, &location, target::FAIL_FAST)
 }
 
 fn probe_name(request: &CheckDirectoryRequest) -> String {

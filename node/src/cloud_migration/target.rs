@@ -1,9 +1,12 @@
 //! Opens the object store that a migration writes to, and converts its errors into job failures.
+//!
+//! Every target that a request names is opened by [`open_location`], which confines it to the directories,
+//! credentials and endpoints that this node's settings allow.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Job, JobFailure, JobState};
+use flotilla_cloud_migration::{Job, JobFailure, JobState, validate_credentials_name};
 use flotilla_env::Environment;
 use flotilla_objstore::{Location, ObjstoreError, RequestOptions, RetryPolicy, Target};
 
@@ -16,6 +19,16 @@ pub const FAIL_FAST: RequestOptions = RequestOptions {
         delay_max: Duration::from_secs(1),
     },
 };
+
+/// A target as a request names it. No field is trusted, and empty ones are unset.
+#[derive(Clone, Debug, Default)]
+pub struct RequestedLocation {
+    pub url: String,
+    /// The name of a file in the node's `backup_credentials_dir`.
+    pub credentials: String,
+    /// The id of the dump in a migration store.
+    pub external_id: String,
+}
 
 /// Opens the job's target with this node's credentials and the default retry policy.
 ///
@@ -33,13 +46,25 @@ pub fn open_fail_fast(env: &Environment, job: &Job) -> Result<Target, ObjstoreEr
     open_location(env, &location(job), FAIL_FAST)
 }
 
-fn location(job: &Job) -> Location {
+fn location(job: &Job) -> RequestedLocation {
     let target = job.target.clone().unwrap_or_default();
-    Location {
+    RequestedLocation {
         url: target.url,
-        credentials_file: (!target.credentials_file.is_empty())
-            .then(|| PathBuf::from(target.credentials_file)),
-        external_id: (!job.external_id.is_empty()).then(|| job.external_id.clone()),
+        credentials: target.credentials,
+        external_id: job.external_id.clone(),
+    }
+}
+
+/// Returns the path of the credentials file `name`, or `None` for the node's environment.
+fn credentials_file(env: &Environment, name: &str) -> Result<Option<PathBuf>, ObjstoreError> {
+    validate_credentials_name(name).map_err(|refusal| ObjstoreError::Credentials(refusal.message))?;
+    match &env.backup_credentials_dir {
+        _ if name.is_empty() => Ok(None),
+        Some(dir) => Ok(Some(dir.join(name))),
+        None => Err(ObjstoreError::Credentials(format!(
+            "the node has no credentials named {name}; start every node with --backup-credentials-dir DIR \
+             and put the file there, or omit --credentials to use the nodes' environment"
+        ))),
     }
 }
 
@@ -47,12 +72,18 @@ fn location(job: &Job) -> Location {
 /// if it has one, as the simulator does. A directory must be in the environment's `backup_dirs`.
 ///
 /// # Errors
-/// Fails if the URL is invalid, or the credentials are missing or cannot be read.
+/// Fails if the URL is invalid or names a migration store that the credentials do not list, or if the
+/// credentials are missing or cannot be read.
 pub fn open_location(
     env: &Environment,
-    location: &Location,
+    location: &RequestedLocation,
     options: RequestOptions,
 ) -> Result<Target, ObjstoreError> {
+    let location = &Location {
+        url: location.url.clone(),
+        credentials_file: credentials_file(env, &location.credentials)?,
+        external_id: Some(location.external_id.clone()).filter(|id| !id.is_empty()),
+    };
     match env.network.object_store_service() {
         Some(stores) => Target::in_process(location, stores),
         None => Target::open_within(location, options, env.backup_dirs.clone()),

@@ -149,6 +149,7 @@ impl BootstrapHandler {
             disk: self.identity.disk.get(),
             process: self.identity.process,
             address: self.identity.address.clone(),
+            peer_address: self.identity.peer_address.clone(),
             bootstrap: plan.id,
             initialised: registry.revision > 0 || has_joined || has_state,
             shards: registry.shards.max(plan.shards),
@@ -225,7 +226,7 @@ fn unfinished_bootstrap(peer: &IdentifyResponse, shards: u32) -> Status {
     ))
 }
 
-/// Returns the initial replicas of the controller, each with its address.
+/// Returns the initial replicas of the controller, each with its peer address.
 pub fn initial_replicas(plan: &Plan) -> impl Iterator<Item = (Replica, &str)> {
     plan.controllers.iter().zip(1..).map(|(controller, member)| {
         (Replica { node: controller.node, member, disk: controller.disk }, controller.address.as_str())

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
 use flotilla_proto::bootstrap_v1::Plan;
-use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id};
+use flotilla_proto::identity::{BOOTSTRAP_METADATA, FROM_NODE_METADATA, format_bootstrap_id};
 use flotilla_raft_store::{Disk, OpenMode, blocking};
 use parking_lot::Mutex;
 use prost::Message;
@@ -125,7 +125,7 @@ fn decode(bytes: &[u8]) -> Option<Plan> {
     (u32::from_le_bytes(*crc) == crc32c::crc32c(body) && plan.id != 0).then_some(plan)
 }
 
-/// A network that adds the node's bootstrap id to the metadata of every gRPC call, Raft's included.
+/// A network that marks every gRPC call as a node's, Raft's included, and adds the node's bootstrap id.
 pub struct BootstrapNetwork {
     pub inner: Arc<dyn Network>,
     pub bootstrap: PinnedBootstrap,
@@ -136,6 +136,7 @@ impl Network for BootstrapNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let plan = self.bootstrap.plan.clone();
         let add_id = move |mut request: Request<Body>| {
+            request.headers_mut().insert(FROM_NODE_METADATA, HeaderValue::from_static("1"));
             let id = plan.borrow().id;
             if id != 0 {
                 let value =

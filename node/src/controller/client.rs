@@ -1,4 +1,5 @@
 //! The node's client for `ShardCtrlerService`. Commands go to the leader, and stale reads to any replica.
+//! Every address here is a peer address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +9,14 @@ use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, IdentifyResponse, Plan};
+use flotilla_proto::ctrl_v1::access::AccessChange;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, FinishReplicaChange, FinishReplicaChangeRequest, GetSchedulerStatusRequest, LeaderHint,
-    NodeHeartbeat, NodeHeartbeatRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Registry,
-    Report, ReportLoadsRequest, ReportRequest, Response, ShardConfig, TransferLocalLeaderRequest,
-    TransferLocalLeaderResponse, WatchConfigRequest, WatchConfigResponse,
+    AdminResponse, ChangeAccessRequest, FinishReplicaChange, FinishReplicaChangeRequest, GetAccessRequest,
+    GetAccessResponse, GetSchedulerStatusRequest, LeaderHint, NodeHeartbeat, NodeHeartbeatRequest,
+    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, Report, ReportLoadsRequest,
+    ReportRequest, Response, ShardConfig, TransferLocalLeaderRequest, TransferLocalLeaderResponse,
+    WatchTopologyRequest, WatchTopologyResponse,
 };
 use flotilla_proto::identity::with_identity;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -66,7 +69,8 @@ impl ControllerClient {
         let cached = self.topology.current();
         let group = cached.registry.group(0);
         let replicas = group.into_iter().flat_map(|group| &group.replicas);
-        let listed = replicas.filter_map(|replica| cached.address(NodeId(replica.node)).map(str::to_owned));
+        let listed =
+            replicas.filter_map(|replica| cached.peer_address(NodeId(replica.node)).map(str::to_owned));
         let mut addresses: Vec<String> = self.leader().into_iter().collect();
         for address in listed.chain(self.seeds.iter().cloned()) {
             if !addresses.contains(&address) {
@@ -76,7 +80,7 @@ impl ControllerClient {
         addresses
     }
 
-    /// Registers this node's disk id, address and zone. A refusal is returned as an `Ok` response.
+    /// Registers this node's disk id, addresses and zone. A refusal is returned as an `Ok` response.
     ///
     /// # Errors
     /// Fails with `FailedPrecondition` if the controller belongs to another cluster or speaks an incompatible
@@ -110,6 +114,34 @@ impl ControllerClient {
         self.call_admin(|mut grpc, cluster| {
             let request = FinishReplicaChangeRequest { finish: Some(change.clone()) };
             async move { grpc.finish_replica_change(with_identity(request, Some(cluster))).await }
+        })
+        .await
+    }
+
+    /// Commits an idempotent change of the access rules, without waiting for the nodes to apply it.
+    ///
+    /// # Errors
+    /// Fails if no leader replies. A refusal is returned as an `Ok` response.
+    pub async fn change_access(&self, change: &AccessChange) -> Result<Response, Status> {
+        self.call_admin(|mut grpc, cluster| {
+            let request = ChangeAccessRequest { request_id: 0, change: Some(change.clone()), wait_ms: 0 };
+            async move {
+                let response = grpc.change_access(with_identity(request, Some(cluster))).await?;
+                Ok(response.map(|it| AdminResponse { leader: it.leader, response: it.response }))
+            }
+        })
+        .await
+    }
+
+    /// Reads the access rules linearizably.
+    ///
+    /// # Errors
+    /// Fails if no leader replies.
+    pub async fn get_access(&self) -> Result<GetAccessResponse, Status> {
+        self.call_leader(|mut grpc, cluster| async move {
+            let request = with_identity(GetAccessRequest {}, Some(cluster));
+            let mut response = grpc.get_access(request).await?.into_inner();
+            Ok(response.leader.take().map_or(Ok(response), Err))
         })
         .await
     }
@@ -227,17 +259,17 @@ impl ControllerClient {
         Ok(response.into_inner())
     }
 
-    /// Opens a `WatchConfig` stream to the node at `address`.
+    /// Opens a `WatchTopology` stream to the node at `address`.
     ///
     /// # Errors
     /// Fails if the RPC fails or times out.
     pub async fn watch_at(
         &self,
         address: &str,
-        request: WatchConfigRequest,
-    ) -> Result<Streaming<WatchConfigResponse>, Status> {
+        request: WatchTopologyRequest,
+    ) -> Result<Streaming<WatchTopologyResponse>, Status> {
         let mut grpc = self.grpc(address)?;
-        let response = with_timeout(grpc.watch_config(with_identity(request, Some(self.cluster)))).await?;
+        let response = with_timeout(grpc.watch_topology(with_identity(request, Some(self.cluster)))).await?;
         Ok(response.into_inner())
     }
 
@@ -282,7 +314,7 @@ impl ControllerClient {
         let attempt = |address: String| async move {
             let grpc = self.grpc(&address).map_err(failed)?;
             let result = with_timeout(call(grpc, self.cluster)).await.map_err(failed)?;
-            result.map_err(|leader| FailedAttempt::redirect(None, &leader.address))
+            result.map_err(|leader| FailedAttempt::redirect(None, &leader.peer_address))
         };
         let (address, response) = find_leader(self.addresses(), attempt).await.map_err(summarize_errors)?;
         *self.leader.lock() = Some(address);
@@ -294,9 +326,11 @@ impl ControllerClient {
 fn summarize_errors(errors: Vec<Option<Status>>) -> Status {
     let none_known = Status::unavailable("no controller address is known");
     errors.into_iter().fold(none_known, |last, error| match error {
+        None if flotilla_auth::is_denial(&last) => last,
         None => Status::unavailable("the controller has no leader yet"),
         // "Wrong cluster" tells the operator more than a controller that is down.
         Some(_) if last.code() == tonic::Code::FailedPrecondition => last,
+        Some(_) if flotilla_auth::is_denial(&last) => last,
         Some(status) => status,
     })
 }

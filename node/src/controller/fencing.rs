@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::QueryRequest;
+use flotilla_proto::identity::is_wrong_port;
 use flotilla_raft_store::Store;
 use flotilla_shardctrler::fence_reason;
 use flotilla_types::NodeId;
@@ -38,7 +39,7 @@ pub struct FenceChecks {
 }
 
 impl FenceChecks {
-    /// Checks that the node may open its replicas. `listening` is the address of its gRPC listener.
+    /// Checks that the node may open its replicas. `listening` is the address of its peer listener.
     ///
     /// # Errors
     /// Fails if the replicas have no bootstrap id, if the cached registry has fenced the disk, or if another
@@ -53,13 +54,13 @@ impl FenceChecks {
             return Err(NodeError::Fenced { reason });
         }
         // A copy has the member ids of the original, so it must not send a single Raft message.
-        let registered = cached.address(node).filter(|address| *address != listening.to_string());
+        let registered = cached.peer_address(node).filter(|address| *address != listening.to_string());
         if let Some(address) = registered
             && let Ok(peer) = self.client.identify(address, disk).await
             && peer.disk == disk
             && peer.process != self.identity.process
         {
-            return Err(NodeError::Fenced { reason: describe_copy(node.get(), address) });
+            return Err(NodeError::Fenced { reason: describe_copy(node.get(), &peer.address) });
         }
         Ok(())
     }
@@ -67,9 +68,9 @@ impl FenceChecks {
     /// Asks the controller nodes who they are, at once and then periodically, until that shows that this node
     /// must stop. Returns the cause.
     pub async fn run(self) -> NodeError {
-        let (mut reported, mut round) = (BTreeSet::new(), 0);
+        let (mut reported, mut wrong_ports, mut round) = (BTreeSet::new(), BTreeSet::new(), 0);
         loop {
-            let checked = match self.check_controllers(&mut reported).await {
+            let checked = match self.check_controllers(&mut reported, &mut wrong_ports).await {
                 Ok(has_quorum) if has_quorum && round > 0 => Ok(()),
                 Ok(_) => self.ask_other_nodes(round).await,
                 Err(error) => Err(error),
@@ -102,29 +103,40 @@ impl FenceChecks {
             None
         };
         let addresses: Vec<String> =
-            turn.take(others.len().min(OTHER_NODES_MAX)).map(|record| record.address.clone()).collect();
+            turn.take(others.len().min(OTHER_NODES_MAX)).map(|record| record.peer_address.clone()).collect();
         let reason = join_all(addresses.into_iter().map(ask)).await.into_iter().flatten().next();
         reason.map_or(Ok(()), |reason| Err(NodeError::Fenced { reason }))
     }
 
     /// Returns whether most of the controller's nodes responded. `reported` holds the addresses at which the
-    /// previous check found another bootstrap.
-    async fn check_controllers(&self, reported: &mut BTreeSet<String>) -> Result<bool, NodeError> {
+    /// previous check found another bootstrap, and `wrong_ports` those that are known to be client addresses.
+    async fn check_controllers(
+        &self,
+        reported: &mut BTreeSet<String>,
+        wrong_ports: &mut BTreeSet<String>,
+    ) -> Result<bool, NodeError> {
         let (own, cached) = (self.topology.bootstrap().id(), self.topology.current());
         if own == 0 {
             return Ok(true);
         }
         let replicas = cached.registry.group(0).map_or(&[][..], |group| &group.replicas);
         let registered: Vec<&str> =
-            replicas.iter().filter_map(|replica| cached.address(NodeId(replica.node))).collect();
+            replicas.iter().filter_map(|replica| cached.peer_address(NodeId(replica.node))).collect();
         let listed: Vec<&str> = self.controllers.iter().map(|(_, address)| address.as_str()).collect();
         let mut addresses: BTreeSet<&str> = registered.iter().chain(&listed).copied().collect();
-        addresses.remove(self.identity.address.as_str());
-        let identify =
-            async |address: &&str| self.client.identify(address, self.identity.disk.get()).await.ok();
-        let answers: Vec<Option<IdentifyResponse>> = join_all(addresses.iter().map(identify)).await;
+        addresses.remove(self.identity.peer_address.as_str());
+        let identify = async |address: &&str| self.client.identify(address, self.identity.disk.get()).await;
+        let answers = join_all(addresses.iter().map(identify)).await;
         let (mut foreign, mut missing) = (BTreeSet::new(), 0);
-        for (address, peer) in addresses.into_iter().zip(answers) {
+        for (address, answer) in addresses.into_iter().zip(answers) {
+            // The node finds the controller through the registry, until the day that it needs the list.
+            if let Err(status) = &answer
+                && is_wrong_port(status.message())
+                && wrong_ports.insert(address.to_owned())
+            {
+                warn!("{}", status.message());
+            }
+            let peer = answer.ok();
             let is_controller =
                 |peer: &IdentifyResponse| replicas.iter().any(|replica| replica.disk == peer.disk);
             missing +=

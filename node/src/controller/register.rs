@@ -1,14 +1,14 @@
 //! Registers this node with the controller.
 //!
-//! The node registers again whenever the registry stops showing its disk id and address. The controller then
-//! either restores the record, or refuses because the node was replaced or removed, and the node exits.
+//! The node registers again whenever the registry stops showing its disk id and addresses. The controller
+//! then restores the record, or refuses because the node was replaced or removed, and the node exits.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Random;
 use flotilla_env::connections::is_misdirected;
-use flotilla_proto::ctrl_v1::{Code, Register, Registry};
+use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry};
 use flotilla_proto::identity::is_other_bootstrap;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -42,9 +42,9 @@ pub async fn keep_registered(
     topology: Topology,
     random: Arc<dyn Random>,
 ) -> Result<(), NodeError> {
-    let NodeIdentity { cluster, node, disk, address, .. } = identity;
-    let register =
-        Register { cluster: cluster.to_string(), node: node.get(), disk: disk.get(), address, zone };
+    let NodeIdentity { cluster, node, disk, address, peer_address, .. } = identity;
+    let (cluster, node, disk) = (cluster.to_string(), node.get(), disk.get());
+    let register = Register { cluster, node, disk, address, peer_address, zone };
     let mut topology_rx = topology.watch();
     let (mut backoff, mut first_refusal, mut logged) = (BACKOFF, None, None);
     loop {
@@ -80,6 +80,14 @@ pub async fn keep_registered(
             Err(status) if is_misdirected(&status) && topology.current().registry.revision > 0 => {
                 debug!(message = status.message(), "the wrong node answered the registration; retrying")
             }
+            // The certificate is that of a removed node.
+            Err(status) if status.code() == tonic::Code::PermissionDenied => {
+                return Err(NodeError::RegistrationRefused { message: status.message().to_owned() });
+            }
+            // The certificate is revoked, and the node loads a new one without a restart.
+            Err(status) if flotilla_auth::is_denial(&status) => {
+                topology.set_waiting_reason(Some(status.message().to_owned()));
+            }
             // Which side of two bootstraps has to stop is for `fencing` to decide.
             Err(status)
                 if status.code() == tonic::Code::FailedPrecondition && !is_other_bootstrap(&status) =>
@@ -100,17 +108,19 @@ pub async fn keep_registered(
     }
 }
 
-/// Returns whether a registry newer than `revision` lacks this node's disk id and address.
+/// Returns whether a registry newer than `revision` lacks this node's disk id and addresses.
 fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     let record = registry.node(own.node);
-    registry.revision > revision
-        && record.is_none_or(|record| (record.disk, &record.address) != (own.disk, &own.address))
+    registry.revision > revision && record.is_none_or(|record| !is_recorded(record, own))
+}
+
+/// Returns whether `record` has the disk id and both addresses of `request`.
+pub fn is_recorded(record: &NodeRecord, request: &Register) -> bool {
+    record.disk == request.disk && record.addresses() == [&request.address, &request.peer_address]
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::ctrl_v1::NodeRecord;
-
     use super::*;
 
     #[test]

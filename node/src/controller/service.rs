@@ -6,32 +6,36 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use flotilla_auth::{Caller, audit};
 use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, CancelMoveRequest, ChangeReplicasRequest, Code, ConfigureRequest, DrainRequest,
-    FinishReplicaChangeRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
-    GetStatusResponse, JoinRequest, LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
-    NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse,
-    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
-    ReportLoadsResponse, ReportRequest, ResetClockRequest, ShardConfig, TransferLeaderRequest,
-    TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest,
-    WatchConfigResponse,
+    AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest, Code,
+    ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
+    GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
+    LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeat, NodeHeartbeatRequest,
+    NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse,
+    Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse,
+    ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
+    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
+    WatchTopologyRequest,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{Kind, ResetClock};
 use flotilla_shardctrler::api::{Command, ConfigLookup, ControllerStatus, Query, QueryResult};
 use flotilla_types::{ConfigNum, NodeId};
-use futures::{Stream, stream};
+use futures::{Stream, TryStreamExt};
 use tonic::{Request, Response, Status};
 
+use crate::controller::access_service::{TopologyStream, confirm_deadline};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
 use crate::replica::group_client::GroupClient;
 use crate::scheduler::{Scheduler, admission, leader_transfer, node_admission, rebalance};
+use crate::server::redact;
 use crate::server::status::role_name;
 
 /// Implements `ShardCtrlerService`.
@@ -43,17 +47,25 @@ pub struct ControllerHandler {
     pub controller: ControllerClient,
     pub peers: GroupClient,
     pub scheduler: Scheduler,
+    /// Whether this node enforces the access rules.
+    pub enforces_access: bool,
 }
 
 impl ControllerHandler {
-    fn leader_hint(&self) -> LeaderHint {
+    pub(super) fn leader_hint(&self) -> LeaderHint {
         let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
-        let (node, address) = peer.map_or((0, String::new()), |peer| (peer.node.get(), peer.address));
-        LeaderHint { node, address, controllers: self.controller.addresses() }
+        let (node, peer_address) = peer.map_or((0, String::new()), |peer| (peer.node.get(), peer.address));
+        let registry = self.topology.current().registry;
+        let client_address = |peer_address: &String| {
+            let record = registry.nodes.iter().find(|record| record.peer_address == *peer_address)?;
+            Some(record.address.clone())
+        };
+        let controllers = self.controller.addresses().iter().filter_map(client_address).collect();
+        LeaderHint { node, address: self.topology.hint_address(node), controllers, peer_address }
     }
 
     /// Returns the local controller replica if it is the leader.
-    fn leader_replica(&self) -> Option<Group<ShardCtrler>> {
+    pub(super) fn leader_replica(&self) -> Option<Group<ShardCtrler>> {
         self.replicas.controller().filter(Group::is_leader)
     }
 
@@ -66,7 +78,7 @@ impl ControllerHandler {
     ) -> Option<Response<AdminResponse>> {
         let (group, command) = self.leader_replica().zip(command)?;
         let response = check(&self.scheduler.liveness, &group, command)?;
-        Some(Response::new(AdminResponse { leader: None, response: Some(response) }))
+        Some(admin_response(response))
     }
 
     /// Confirms that this node leads the controller, and returns a registry with every committed change.
@@ -80,6 +92,7 @@ impl ControllerHandler {
     }
 
     fn redirect(&self) -> Response<AdminResponse> {
+        audit::outcome(format_args!("Redirected"));
         Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None })
     }
 
@@ -88,14 +101,14 @@ impl ControllerHandler {
         request_id: u64,
         kind: Option<Kind>,
     ) -> Result<Response<AdminResponse>, Status> {
-        let redirect =
-            || Ok(Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None }));
+        let redirect = || Ok(self.redirect());
         let Some(group) = self.replicas.controller() else { return redirect() };
         let kind = kind
             .ok_or_else(|| Status::invalid_argument("the request has no body: fill in the message field"))?;
+        audit::detail(format_args!("{kind:?}"));
         let now_ms = group.command_timestamp().await;
         match group.propose(Command { request_id, now_ms, kind: Some(kind) }).await {
-            Ok(response) => Ok(Response::new(AdminResponse { leader: None, response: Some(response) })),
+            Ok(response) => Ok(admin_response(response)),
             Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => redirect(),
             Err(ProposeError::Unknown(reason)) => {
                 let message = format!("outcome unknown, retry with the same request id: {reason}");
@@ -125,7 +138,7 @@ impl ControllerHandler {
                 .is_some_and(|record| record.disk == peer_registration.disk)
         {
             self.store
-                .update_addresses([(NodeId(peer_registration.node), peer_registration.address.clone())]);
+                .update_addresses([(NodeId(peer_registration.node), peer_registration.peer_address.clone())]);
         }
     }
 
@@ -175,14 +188,33 @@ impl ControllerHandler {
     }
 }
 
+fn admin_response(response: flotilla_shardctrler::Response) -> Response<AdminResponse> {
+    audit::outcome(format_args!("{:?}", response.code()));
+    Response::new(AdminResponse { leader: None, response: Some(response) })
+}
+
 fn refusal_response(
     registry: &Registry,
     (code, message): node_admission::Refusal,
 ) -> Response<AdminResponse> {
     let revision = registry.revision;
-    let response =
-        flotilla_shardctrler::Response { code: code.into(), message, revision, ..Default::default() };
-    Response::new(AdminResponse { leader: None, response: Some(response) })
+    admin_response(flotilla_shardctrler::Response {
+        code: code.into(),
+        message,
+        revision,
+        ..Default::default()
+    })
+}
+
+/// Refuses an overlong lock name or holder as the state machine would, but before it is in the Raft log. Any
+/// user may send a lock request, and entries of many megabytes would delay the revocation of that user.
+fn refuse_long(field: &str, text: &str) -> Option<Response<AdminResponse>> {
+    const BYTES_MAX: usize = 256;
+    (text.len() > BYTES_MAX).then(|| {
+        let message = format!("{field}: length is {} bytes, must be 1 to {BYTES_MAX}", text.len());
+        let code = Code::Invalid.into();
+        admin_response(flotilla_shardctrler::Response { code, message, ..Default::default() })
+    })
 }
 
 async fn read_replica(
@@ -228,7 +260,7 @@ impl ShardCtrlerService for ControllerHandler {
             && let Some(refusal) =
                 admission::check_cancel_move(&self.peers, &group, request.request_id, &command).await
         {
-            return Ok(Response::new(AdminResponse { leader: None, response: Some(refusal) }));
+            return Ok(admin_response(refusal));
         }
         self.propose_admin(request.request_id, request.cancel.map(Kind::CancelMove)).await
     }
@@ -244,6 +276,36 @@ impl ShardCtrlerService for ControllerHandler {
     async fn configure(&self, request: Request<ConfigureRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
         self.propose_admin(request.request_id, request.configure.map(Kind::Configure)).await
+    }
+
+    async fn change_access(
+        &self,
+        request: Request<ChangeAccessRequest>,
+    ) -> Result<Response<ChangeAccessResponse>, Status> {
+        let ChangeAccessRequest { request_id, change, wait_ms } = request.into_inner();
+        // The state machine would refuse most such changes, but only after they are in the Raft log.
+        if change.as_ref().is_some_and(|change| change.contains_token()) {
+            return Err(Status::invalid_argument(
+                "the request contains a token in place of a name, a prefix or a hash; nothing was changed; \
+                 to revoke a token, give its id from flotilla user list",
+            ));
+        }
+        let deadline = confirm_deadline(wait_ms);
+        let proposed = self.propose_admin(request_id, change.map(Kind::Access)).await?;
+        Ok(Response::new(self.confirm_access(proposed.into_inner(), deadline).await))
+    }
+
+    async fn get_access(&self, _: Request<GetAccessRequest>) -> Result<Response<GetAccessResponse>, Status> {
+        self.read_access().await.map(Response::new)
+    }
+
+    type WatchTopologyStream = TopologyStream;
+
+    async fn watch_topology(
+        &self,
+        request: Request<WatchTopologyRequest>,
+    ) -> Result<Response<TopologyStream>, Status> {
+        self.topology_stream(request.into_inner()).map(Response::new)
     }
 
     async fn report_loads(
@@ -279,8 +341,9 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
-        let register = request.into_inner().register;
+        let (caller, register) = (Caller::of(&request)?, request.into_inner().register);
         if let Some(request) = &register {
+            caller.check_node(request.node)?;
             self.learn_peer_address(request);
             let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
             let (liveness, client) = (&self.scheduler.liveness, &self.controller);
@@ -308,13 +371,23 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let request = request.into_inner();
-        self.propose_admin(request.request_id, request.lock.map(Kind::Lock)).await
+        let (caller, request) = (Caller::of(&request)?, request.into_inner());
+        caller.check_lock(request.lock.as_ref().map_or("", |lock| &lock.name))?;
+        if let Some(lock) = &request.lock
+            && let Some(refusal) = refuse_long("name", &lock.name).or(refuse_long("holder", &lock.holder))
+        {
+            return Ok(refusal);
+        }
+        self.propose_admin(caller.scope_id(request.request_id), request.lock.map(Kind::Lock)).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<AdminResponse>, Status> {
-        let request = request.into_inner();
-        self.propose_admin(request.request_id, request.unlock.map(Kind::Unlock)).await
+        let (caller, request) = (Caller::of(&request)?, request.into_inner());
+        caller.check_lock(request.unlock.as_ref().map_or("", |unlock| &unlock.name))?;
+        if let Some(refusal) = request.unlock.as_ref().and_then(|unlock| refuse_long("name", &unlock.name)) {
+            return Ok(refusal);
+        }
+        self.propose_admin(caller.scope_id(request.request_id), request.unlock.map(Kind::Unlock)).await
     }
 
     async fn reset_clock(
@@ -376,11 +449,9 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
-        let Some(group) = self.leader_replica() else {
-            return Ok(Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None }));
-        };
-        let response = leader_transfer::handle_request(&self.scheduler, &group, request.get_ref()).await;
-        Ok(Response::new(AdminResponse { leader: None, response: Some(response) }))
+        let Some(group) = self.leader_replica() else { return Ok(self.redirect()) };
+        audit::detail(format_args!("{:?}", request.get_ref()));
+        Ok(admin_response(leader_transfer::handle_request(&self.scheduler, &group, request.get_ref()).await))
     }
 
     async fn transfer_local_leader(
@@ -394,6 +465,9 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<NodeHeartbeatRequest>,
     ) -> Result<Response<NodeHeartbeatResponse>, Status> {
+        if let Some(heartbeat) = &request.get_ref().heartbeat {
+            Caller::of(&request)?.check_node(heartbeat.node)?;
+        }
         if self.leader_replica().is_none() {
             return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
         }
@@ -424,7 +498,11 @@ impl ShardCtrlerService for ControllerHandler {
     }
 
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
-        self.handle_query(request.get_ref()).await.map(Response::new)
+        let mut response = self.handle_query(request.get_ref()).await?;
+        if !Caller::of(&request)?.is_admin() {
+            response.registry.iter_mut().for_each(redact::registry);
+        }
+        Ok(Response::new(response))
     }
 
     type WatchConfigStream = Pin<Box<dyn Stream<Item = Result<WatchConfigResponse, Status>> + Send>>;
@@ -433,31 +511,13 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        // The stream would outlast the check of the caller's bootstrap id.
-        if self.topology.bootstrap().id() == 0 {
-            return Err(Status::unavailable("this node is not initialised yet"));
-        }
-        let position = request.into_inner();
-        let topology_rx = self.topology.watch();
-        let stop = self.replicas.shutdown_token().clone();
-        let updates = stream::unfold((topology_rx, position), move |(mut topology_rx, position)| {
-            let stop = stop.clone();
-            async move {
-                let next_update = async {
-                    let changed = topology_rx.wait_for(|cached| {
-                        cached.config.num > position.config || cached.registry.revision > position.revision
-                    });
-                    let changed = changed.await.ok()?;
-                    Some(watch_update(&position, &changed.config, &changed.registry))
-                };
-                let (update, position) = tokio::select! {
-                    () = stop.cancelled() => return None,
-                    next_update = next_update => next_update?,
-                };
-                Some((Ok(update), (topology_rx, position)))
-            }
-        });
-        Ok(Response::new(Box::pin(updates)))
+        let (caller, WatchConfigRequest { config, revision }) = (Caller::of(&request)?, request.into_inner());
+        let updates =
+            self.topology_stream(WatchTopologyRequest { config, revision, access_revision: u64::MAX })?;
+        Ok(Response::new(Box::pin(updates.map_ok(move |mut update| {
+            update.registry.iter_mut().filter(|_| !caller.is_admin()).for_each(redact::registry);
+            WatchConfigResponse { config: update.config, registry: update.registry }
+        }))))
     }
 
     async fn get_status(
@@ -488,18 +548,4 @@ impl ShardCtrlerService for ControllerHandler {
         }
         Ok(Response::new(response))
     }
-}
-
-fn watch_update(
-    position: &WatchConfigRequest,
-    config: &ShardConfig,
-    registry: &Registry,
-) -> (WatchConfigResponse, WatchConfigRequest) {
-    let newer_config = (config.num > position.config || position.revision == 0).then(|| config.clone());
-    let newer_registry = (registry.revision > position.revision).then(|| registry.clone());
-    let position = WatchConfigRequest {
-        config: position.config.max(config.num),
-        revision: position.revision.max(registry.revision),
-    };
-    (WatchConfigResponse { config: newer_config, registry: newer_registry }, position)
 }

@@ -4,14 +4,18 @@
 //! an update does not matter. It is saved to a file, so that a restarted node finds its peers before any
 //! controller replies. The file is not fsynced, but it has a checksum, because its contents decide which
 //! replicas are opened and which are removed.
+//!
+//! The access rules have their own revision and their own file, which is fsynced. A node that knows no rules
+//! cannot tell old ones from new ones, so it takes its first rules only from the controller's leader.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use flotilla_auth::Access;
 use flotilla_proto::bootstrap_v1::Plan;
-use flotilla_proto::ctrl_v1::{Registry, ShardConfig, WatchConfigResponse};
+use flotilla_proto::ctrl_v1::{AccessRules, Registry, ShardConfig, WatchConfigResponse};
 use flotilla_raft_store::{Disk, OpenMode, blocking};
 use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
@@ -19,6 +23,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::controller::access_file::{AccessFile, FileState};
 use crate::controller::bootstrap_id::PinnedBootstrap;
 use crate::error::NodeError;
 
@@ -29,15 +34,27 @@ pub struct TopologySnapshot {
     pub config: Arc<ShardConfig>,
     /// The registry of nodes and groups. It has revision 0 if none is known yet.
     pub registry: Arc<Registry>,
+    /// The users, roles and revoked certificates, or `None` if this node knows none yet.
+    pub access: Option<Arc<AccessRules>>,
 }
 
 impl TopologySnapshot {
+    /// Returns the revision of the access rules, or `None` if this node knows none.
+    pub fn access_revision(&self) -> Option<u64> {
+        self.access.as_ref().map(|rules| rules.revision)
+    }
+
     /// Returns whether `node` is registered with `disk`.
     pub fn is_registered(&self, node: NodeId, disk: DiskId) -> bool {
         self.registry.node(node.get()).is_some_and(|record| record.disk == disk.get())
     }
 
-    /// Returns the advertised address of `node`, or `None` if it is not registered.
+    /// Returns the address at which this node calls `node`, or `None` if it is not registered.
+    pub fn peer_address(&self, node: NodeId) -> Option<&str> {
+        self.registry.node(node.get()).map(|record| record.peer_address.as_str())
+    }
+
+    /// Returns the address at which clients call `node`, or `None` if it is not registered.
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.registry.node(node.get()).map(|record| record.address.as_str())
     }
@@ -54,6 +71,18 @@ pub struct Topology {
     disk: Arc<dyn Disk>,
     save_lock: Arc<Mutex<()>>,
     file: PathBuf,
+    access: Arc<Mutex<AccessStore>>,
+    /// It has its own lock, because that of `access` is held during an fsync.
+    access_file_state: Arc<Mutex<FileState>>,
+    /// Gets each change before the cache shows it, so that the cached rules are always in force.
+    enforcer: Arc<OnceLock<Access>>,
+}
+
+/// What an update of the access rules needs. Its lock serializes the updates.
+struct AccessStore {
+    file: AccessFile,
+    /// The newest rules that arrived while the node knew none.
+    held_back: Option<Arc<AccessRules>>,
 }
 
 impl std::fmt::Debug for Topology {
@@ -73,14 +102,19 @@ impl Topology {
         let file = dir.join("topology");
         let bootstrap = PinnedBootstrap::open(disk.clone(), dir)?;
         let is_own = |cached: &TopologySnapshot| cached.registry.bootstrap == bootstrap.id();
-        let cached = match disk.files().read(&file) {
+        let mut cached = match disk.files().read(&file) {
             Ok(bytes) => decode(bytes.into()).filter(is_own).unwrap_or_default(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => TopologySnapshot::default(),
             Err(source) => return Err(NodeError::File { operation: "read", path: file, source }),
         };
+        let access_file = AccessFile::new(disk.clone(), dir);
+        cached.access = access_file.load(bootstrap.id())?.map(Arc::new);
         Ok(Self {
+            access: Arc::new(Mutex::new(AccessStore { file: access_file, held_back: None })),
             sender: Arc::new(watch::Sender::new(cached)),
+            access_file_state: Arc::default(),
             has_local_source: Arc::default(),
+            enforcer: Arc::default(),
             bootstrap,
             waiting_reason: Arc::default(),
             save_lock: Arc::default(),
@@ -89,9 +123,22 @@ impl Topology {
         })
     }
 
+    /// Makes `access` enforce the cached rules and registry, and all later ones. Call it once, before the
+    /// first update.
+    pub fn enforce_with(&self, access: Access) {
+        let (access, cached) = (self.enforcer.get_or_init(|| access), self.current());
+        access.set_registry(&cached.registry);
+        cached.access.iter().for_each(|rules| access.set_rules(rules));
+    }
+
     /// Returns the cached topology.
     pub fn current(&self) -> TopologySnapshot {
         self.sender.borrow().clone()
+    }
+
+    /// Returns the client address of `node` for a leader hint, or an empty string if it is not known.
+    pub fn hint_address(&self, node: u64) -> String {
+        self.sender.borrow().address(NodeId(node)).unwrap_or_default().to_owned()
     }
 
     /// Returns the bootstrap that this node, and so this topology, belongs to.
@@ -99,14 +146,15 @@ impl Topology {
         &self.bootstrap
     }
 
-    /// Returns why the node is not part of a cluster yet, or `None` if it is.
+    /// Returns why the node cannot take part in a cluster, or `None` if it does.
     pub fn waiting_reason(&self) -> Option<String> {
         if self.bootstrap.id() == 0 {
             let reason = "the node is not initialised: run flotilla init if the cluster is new; otherwise it \
                           joins as soon as a node in --controllers answers";
             return Some(reason.to_owned());
         }
-        self.waiting_reason.lock().clone()
+        let certificate = self.enforcer.get().and_then(Access::certificate_problem);
+        certificate.or_else(|| self.waiting_reason.lock().clone())
     }
 
     /// Records why the node is not registered, or that it is.
@@ -153,6 +201,7 @@ impl Topology {
                 cached.config = Arc::new(config);
             }
             if let Some(registry) = registry {
+                self.enforcer.get().inspect(|access| access.set_registry(&registry));
                 cached.registry = Arc::new(registry);
             }
             is_newer
@@ -165,6 +214,57 @@ impl Topology {
             );
         }
         true
+    }
+
+    /// Stores `rules` if they are newer than the cached ones. If the node knows no rules, they take effect
+    /// only with [`Self::set_first_access`].
+    pub fn update_access(&self, rules: Arc<AccessRules>) {
+        let mut store = self.access.lock();
+        match self.current().access_revision() {
+            Some(revision) if rules.revision > revision => self.publish_access(&store, rules),
+            Some(_) => {}
+            None => store.held_back = Some(newest(rules, store.held_back.take())),
+        }
+    }
+
+    /// Stores the node's first rules, or newer ones that have arrived meanwhile. `rules` must come from a
+    /// linearizable read, so that they are at least as new as any that this node has forgotten.
+    pub fn set_first_access(&self, rules: AccessRules) {
+        let mut store = self.access.lock();
+        if self.current().access.is_none() {
+            let rules = newest(Arc::new(rules), store.held_back.take());
+            self.publish_access(&store, rules);
+        }
+    }
+
+    // The rules take effect even if they cannot be saved: a full disk must not block a revocation.
+    fn publish_access(&self, store: &AccessStore, rules: Arc<AccessRules>) {
+        self.save_access(store, &rules);
+        self.enforcer.get().inspect(|access| access.set_rules(&rules));
+        self.sender.send_modify(|cached| cached.access = Some(rules));
+    }
+
+    fn save_access(&self, store: &AccessStore, rules: &AccessRules) {
+        let previous = *self.access_file_state.lock();
+        let state = blocking(|| store.file.save(self.bootstrap.id(), rules, previous));
+        *self.access_file_state.lock() = state;
+    }
+
+    /// Returns whether the latest attempt to save the access rules has failed.
+    pub fn has_unsaved_access(&self) -> bool {
+        *self.access_file_state.lock() != FileState::Current
+    }
+
+    /// Saves the access rules again.
+    pub fn retry_saving_access(&self) {
+        let store = self.access.lock();
+        self.current().access.iter().for_each(|rules| self.save_access(&store, rules));
+    }
+
+    /// Returns the revision of the access rules, unless this node knows none or could go back to older ones
+    /// by restarting.
+    pub fn confirmed_access_revision(&self) -> Option<u64> {
+        self.current().access_revision().filter(|_| *self.access_file_state.lock() != FileState::Outdated)
     }
 
     fn save(&self) -> std::io::Result<()> {
@@ -180,6 +280,10 @@ impl Topology {
         files.open(&temporary, OpenMode::Create)?.write_all_at(&encode(&message), 0)?;
         files.rename(&temporary, &self.file)
     }
+}
+
+fn newest(rules: Arc<AccessRules>, other: Option<Arc<AccessRules>>) -> Arc<AccessRules> {
+    other.filter(|other| other.revision > rules.revision).unwrap_or(rules)
 }
 
 // Config 0 also replaces an empty cache, because it carries the number of shards.
@@ -203,6 +307,7 @@ pub fn decode(bytes: Bytes) -> Option<TopologySnapshot> {
     Some(TopologySnapshot {
         config: Arc::new(message.config.unwrap_or_default()),
         registry: Arc::new(message.registry.unwrap_or_default()),
+        access: None,
     })
 }
 

@@ -1,16 +1,17 @@
 //! Keeps the topology cache current.
 //!
 //! The watcher reads the local controller replica while that replica has a leader. Otherwise it opens a
-//! `WatchConfig` stream to another node, and moves on to the next node when the stream breaks.
+//! `WatchTopology` stream to another node, and moves on to the next node when the stream breaks.
 //!
 //! A stream that delivers nothing for a second is replaced by one to the controller's leader. The watched
 //! node may be partitioned, or may have been removed from the controller without knowing it, and two such
 //! nodes would watch each other forever.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_proto::ctrl_v1::WatchConfigRequest;
+use flotilla_proto::ctrl_v1::WatchTopologyRequest;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{sleep, timeout, timeout_at};
@@ -40,7 +41,7 @@ pub struct TopologyWatcher {
     pub topology: Topology,
     pub replicas: Replicas,
     pub controller: ControllerClient,
-    /// This node's advertised address.
+    /// This node's peer address.
     pub address: String,
     pub faults: Failpoints,
 }
@@ -48,6 +49,31 @@ pub struct TopologyWatcher {
 impl TopologyWatcher {
     /// Runs until the node stops.
     pub async fn run(self) {
+        tokio::join!(biased; self.fetch_first_access(), self.keep_access_saved(), self.watch());
+    }
+
+    /// Retries while the access rules cannot be saved, for example on a full disk.
+    async fn keep_access_saved(&self) {
+        let mut topology_rx = self.topology.watch();
+        while topology_rx.wait_for(|_| self.topology.has_unsaved_access()).await.is_ok() {
+            sleep(POLL_INTERVAL).await;
+            self.topology.retry_saving_access();
+        }
+    }
+
+    /// Reads the access rules from the controller's leader, if this node knows none.
+    async fn fetch_first_access(&self) {
+        // The registry shows that the cluster exists, and pins its bootstrap id.
+        drop(self.topology.watch().wait_for(|cached| cached.registry.revision > 0).await);
+        while self.topology.current().access.is_none() {
+            match self.controller.get_access().await.map(|response| response.rules) {
+                Ok(Some(rules)) => self.topology.set_first_access(rules),
+                _ => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn watch(&self) {
         let mut address_index = 0usize;
         loop {
             match self.replicas.controller() {
@@ -78,7 +104,11 @@ impl TopologyWatcher {
             return NextSource::Another;
         };
         let cached = self.topology.current();
-        let request = WatchConfigRequest { config: cached.config.num, revision: cached.registry.revision };
+        let request = WatchTopologyRequest {
+            config: cached.config.num,
+            revision: cached.registry.revision,
+            access_revision: cached.access_revision().unwrap_or(0),
+        };
         let mut updates = match self.controller.watch_at(address, request).await {
             Ok(updates) => updates,
             Err(status) => {
@@ -105,6 +135,9 @@ impl TopologyWatcher {
             // A later update may consist of a config alone, which does not name its bootstrap.
             if !self.topology.update(update.config, update.registry) {
                 return NextSource::Another;
+            }
+            if let Some(rules) = update.access {
+                self.topology.update_access(Arc::new(rules));
             }
         }
     }
@@ -142,6 +175,7 @@ async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
             if newer {
                 topology.update(Some((**machine.latest_config()).clone()), Some((**registry).clone()));
             }
+            topology.update_access(machine.access().clone());
         }
         let changed = timeout_at(group.store().aligned_deadline(POLL_INTERVAL), raft_state.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {

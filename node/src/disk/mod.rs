@@ -182,7 +182,8 @@ async fn measure(store: Arc<Store>) {
 pub fn adds_data(op: &Op) -> bool {
     match &op.kind {
         None | Some(OpKind::Get(_) | OpKind::Delete(_)) => false,
-        Some(OpKind::Put(_) | OpKind::Append(_)) => true,
+        // An expire rewrites the whole row.
+        Some(OpKind::Put(_) | OpKind::Append(_) | OpKind::Increment(_) | OpKind::Expire(_)) => true,
         Some(OpKind::CompareAndSet(cas)) => cas.new.is_some(),
         Some(OpKind::Batch(batch)) => batch.ops.iter().any(adds_data),
     }

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use flotilla_auth::Caller;
 use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::op::Kind as OpKind;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::expiry::ExpiryPacer;
 use super::parked::{ParkState, ParkedRequests, ThawWaiters};
-use super::reply::{invalid, timed_out, wrong_leader};
+use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
@@ -43,6 +43,10 @@ pub struct CommandRouter {
     pub(super) spawner: Spawner,
     /// The quota of the connection that this clone serves; see [`CommandRouter::for_request`].
     pub(super) quota: ClientQuota,
+    /// The size of the largest value that this clone's client wants from a get or a scan.
+    pub(super) value_bytes_max: usize,
+    /// The caller whom this clone serves.
+    pub(super) caller: Caller,
 }
 
 /// A valid command whose group has a replica on this node.
@@ -52,6 +56,7 @@ pub(super) struct RoutedCommand {
     pub group: Group<ShardKv>,
     pub shard: ShardId,
     pub id: Option<WriteId>,
+    pub idempotency_key: Option<IdempotencyKey>,
     pub op: Op,
     pub consistency: Consistency,
     pub timeout_ms: u32,
@@ -103,6 +108,8 @@ impl CommandRouter {
             expiry,
             spawner,
             quota,
+            value_bytes_max: usize::MAX,
+            caller: Caller::unrestricted(),
         }
     }
 
@@ -111,9 +118,15 @@ impl CommandRouter {
         Self { expiry, ..self }
     }
 
-    /// Returns a router that counts its work against the quota of the connection on which `request` arrived.
-    pub(super) fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
-        Self { quota: ClientQuota::of(request), ..self.clone() }
+    /// Returns a router that acts for the caller of `request`, and counts its work against the quota of that
+    /// connection.
+    pub(super) fn for_request<T>(&self, request: &tonic::Request<T>) -> Result<Self, tonic::Status> {
+        Ok(Self {
+            quota: ClientQuota::of(request),
+            value_bytes_max: super::read::value_bytes_max(request),
+            caller: Caller::of(request)?,
+            ..self.clone()
+        })
     }
 
     /// Executes one command of a unary RPC. A write waits for a short freeze to end.
@@ -132,15 +145,24 @@ impl CommandRouter {
         }
     }
 
-    /// Validates a command, finds its replica and shard, and counts it towards the shard's load.
+    /// Authorises and validates a command, finds its replica and shard, and counts it towards the shard's
+    /// load.
     pub(super) fn route(&self, tag: u64, request: CommandRequest) -> Result<RoutedCommand, Reply> {
         let consistency = request.consistency();
-        let CommandRequest { gid, id, op, timeout_ms, .. } = request;
+        let CommandRequest { gid, id, op, timeout_ms, idempotency_key, .. } = request;
         let gid = GroupId(gid);
+        // This comes first, so that any node denies the command and the client need not find the leader.
+        op.iter().try_for_each(|op| self.caller.check_op(op)).map_err(|status| denied(gid, &status))?;
+        let id = id.map(|id| WriteId { client: self.caller.scope_id(id.client), ..id });
+        // Only a node, on behalf of its gateway's caller, may name the user.
+        let idempotency_key = idempotency_key.map(|key| match self.caller.is_node() {
+            true => key,
+            false => IdempotencyKey { user: self.caller.name().to_owned(), ..key },
+        });
         let group = self.group(gid)?;
         let no_key = || invalid(gid, "the operation has no key");
         let op = op.ok_or_else(no_key)?;
-        let key = routing_key(&op).ok_or_else(no_key)?;
+        let key = op.first_key().ok_or_else(no_key)?;
         if is_nested(&op) {
             return Err(invalid(gid, "batches cannot be nested: put the operations in the outer batch"));
         }
@@ -154,6 +176,7 @@ impl CommandRouter {
             group,
             shard,
             id,
+            idempotency_key,
             op,
             consistency,
             timeout_ms,
@@ -230,18 +253,6 @@ pub(super) fn is_transient(reply: &Reply) -> bool {
 pub(super) fn deadline(timeout_ms: u32) -> Instant {
     let requested = Duration::from_millis(timeout_ms.into());
     Instant::now() + if requested.is_zero() { TIMEOUT_DEFAULT } else { requested.min(TIMEOUT_MAX) }
-}
-
-/// Returns the key that decides an operation's shard. For a batch it is the first operation's key.
-pub(super) fn routing_key(op: &Op) -> Option<&Bytes> {
-    match op.kind.as_ref()? {
-        OpKind::Get(get) => Some(&get.key),
-        OpKind::Put(put) => Some(&put.key),
-        OpKind::Append(append) => Some(&append.key),
-        OpKind::Delete(delete) => Some(&delete.key),
-        OpKind::CompareAndSet(cas) => Some(&cas.key),
-        OpKind::Batch(batch) => batch.ops.first().filter(|op| !is_batch(op)).and_then(routing_key),
-    }
 }
 
 fn is_batch(op: &Op) -> bool {

@@ -1,6 +1,7 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
 use bytes::Bytes;
+use flotilla_auth::Permission;
 use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
@@ -9,7 +10,7 @@ use flotilla_types::{GroupId, ShardId};
 use tokio::time::timeout_at;
 
 use super::command_router::{CommandRouter, deadline};
-use super::reply::{propose_refusal, read_refusal};
+use super::reply::{denied, propose_refusal, read_refusal};
 
 /// A validated request for one page of one shard.
 pub(super) struct ScanParams {
@@ -32,6 +33,14 @@ impl CommandRouter {
         consistency: Consistency,
     ) -> Reply {
         match read(self, group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
+            Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
+                if value.len() > self.value_bytes_max =>
+            {
+                let (bytes, bytes_max) = (value.len(), self.value_bytes_max);
+                let message =
+                    format!("the value of {bytes} bytes exceeds the requested limit of {bytes_max}");
+                Reply { gid, ..Reply::refused(Code::TooLarge, message) }
+            }
             Ok(QueryResult::Reply(reply)) | Err(reply) => reply,
             Ok(_) => Reply::refused(Code::NotReady, "the read result is not ready: retry"),
         }
@@ -44,6 +53,9 @@ impl CommandRouter {
         consistency: Consistency,
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
+        // `scan` is the range after the cursor has been applied, so a forged cursor cannot widen it.
+        let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
+        checked.map_err(|status| denied(gid, &status))?;
         let group = self.group(gid)?;
         self.loads.record_op(scan.shard, false);
         let query = |now_ms| Query::Scan {
@@ -56,12 +68,23 @@ impl CommandRouter {
             now_ms,
         };
         match timeout_at(deadline(timeout_ms), read(self, &group, query, consistency)).await {
-            Ok(Ok(QueryResult::Page(page))) => Ok(page),
+            Ok(Ok(QueryResult::Page(mut page))) => {
+                for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
+                    row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
+                }
+                Ok(page)
+            }
             Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
             Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
             Err(_) => Err(Reply::refused(Code::Timeout, format!("the scan of group {gid} timed out"))),
         }
     }
+}
+
+/// Returns the size of the largest value that the sender of `request` wants from a get or a scan.
+pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
+    let requested = request.metadata().get(flotilla_proto::identity::VALUE_BYTES_MAX_METADATA);
+    requested.and_then(|bytes| bytes.to_str().ok()?.parse().ok()).unwrap_or(usize::MAX)
 }
 
 /// Runs a query on the local replica, after a ReadIndex round unless the read is stale.

@@ -6,10 +6,19 @@ use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::Response;
 use flotilla_types::GroupId;
 
-/// Builds the hint that points to a group's leader. An unknown leader is node 0 with an empty address.
+use crate::controller::topology::Topology;
+
+/// Builds the hint that points to a group's leader. An unknown leader is node 0. The hint has no address,
+/// because Raft knows only the peer address; see [`add_hint_address`].
 pub fn leader_hint(gid: GroupId, leader: Option<LeaderInfo>) -> Hint {
-    let (node, address) = leader.map_or((0, String::new()), |(_, peer)| (peer.node.get(), peer.address));
-    Hint { gid: gid.get(), node, address }
+    Hint { gid: gid.get(), node: leader.map_or(0, |(_, peer)| peer.node.get()), address: String::new() }
+}
+
+/// Adds the leader's client address to the hint of a reply that is about to be sent to a client.
+pub fn add_hint_address(reply: &mut Reply, topology: &Topology) {
+    if let Some(hint) = &mut reply.hint {
+        hint.address = topology.hint_address(hint.node);
+    }
 }
 
 /// Redirects the client to `leader`.
@@ -54,6 +63,12 @@ pub fn read_refusal(gid: GroupId, error: ReadError) -> Reply {
 /// Rejects a malformed request.
 pub fn invalid(gid: GroupId, message: &str) -> Reply {
     Reply { gid: gid.get(), ..Reply::refused(Code::Invalid, message) }
+}
+
+/// Converts a failed check of the caller into a reply.
+pub fn denied(gid: GroupId, status: &tonic::Status) -> Reply {
+    let code = if flotilla_auth::is_denial(status) { Code::PermissionDenied } else { Code::NotReady };
+    Reply { gid: gid.get(), ..Reply::refused(code, status.message()) }
 }
 
 /// Reports that a command's deadline passed. A write may still be applied.

@@ -19,13 +19,14 @@ use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::command_router::CommandRouter;
 use super::read::ScanParams;
+use super::reply::add_hint_address;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
@@ -58,7 +59,8 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl ShardKvService for KvHandler {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let reply = self.commands.for_request(&request).command(request.into_inner()).await;
+        let mut reply = self.commands.for_request(&request)?.command(request.into_inner()).await;
+        add_hint_address(&mut reply, &self.status.topology);
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
 
@@ -67,13 +69,14 @@ impl ShardKvService for KvHandler {
         request: Request<CommandBatchRequest>,
     ) -> Result<Response<CommandBatchResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let (router, commands) = (self.commands.for_request(&request), request.into_inner().commands);
+        let (router, commands) = (self.commands.for_request(&request)?, request.into_inner().commands);
         if commands.len() > BATCH_OPS_MAX {
             return Err(super::stream::too_many_commands(commands.len()));
         }
         let budget = ReadBudget::default();
         let replies = commands.into_iter().map(|command| execute_batch_item(&router, command, &budget));
-        let replies = futures::future::join_all(replies).await;
+        let mut replies = futures::future::join_all(replies).await;
+        replies.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
         Ok(Response::new(CommandBatchResponse { replies }))
     }
 
@@ -84,19 +87,25 @@ impl ShardKvService for KvHandler {
         request: Request<Streaming<CommandStreamRequest>>,
     ) -> Result<Response<Self::CommandStreamStream>, Status> {
         let responses = super::stream::serve(
-            self.commands.for_request(&request),
+            self.commands.for_request(&request)?,
             &self.replicas,
             &self.spawner,
             request.into_inner(),
             self.stream_in_flight_max,
         );
+        let topology = self.status.topology.clone();
+        let responses = responses.map_ok(move |mut response| {
+            let replies = response.replies.iter_mut().filter_map(|tagged| tagged.reply.as_mut());
+            replies.for_each(|reply| add_hint_address(reply, &topology));
+            response
+        });
         Ok(Response::new(Box::pin(responses)))
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
-        let (router, request) = (self.commands.for_request(&request), request.into_inner());
-        let response = match parse_scan(&request) {
+        let (router, request) = (self.commands.for_request(&request)?, request.into_inner());
+        let mut response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
                 let shard = scan.shard;
@@ -105,6 +114,7 @@ impl ShardKvService for KvHandler {
             }
             Err(reply) => refusal_response(reply),
         };
+        response.refusal.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
         Ok(Response::new(response))
     }
 
@@ -145,7 +155,11 @@ impl ShardKvService for KvHandler {
     ) -> Result<Response<GetStatusResponse>, Status> {
         let quota = ClientQuota::of(&request);
         let _turn = quota.turn(Work::Report).await;
-        Ok(Response::new(self.status.full_report(request.get_ref().gid)))
+        let mut report = self.status.full_report(request.get_ref().gid);
+        if !flotilla_auth::Caller::of(&request)?.is_admin() {
+            crate::server::redact::status(&mut report);
+        }
+        Ok(Response::new(report))
     }
 
     async fn list_leaders(
@@ -159,10 +173,12 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<ResetClockRequest>,
     ) -> Result<Response<ResetClockResponse>, Status> {
-        Ok(Response::new(match self.commands.group(GroupId(request.get_ref().gid)) {
+        let mut response = match self.commands.group(GroupId(request.get_ref().gid)) {
             Ok(group) => crate::clock::reset_shard(&group, request.into_inner()).await,
             Err(refusal) => ResetClockResponse { refusal: Some(refusal), ahead_ms: 0 },
-        }))
+        };
+        response.refusal.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
+        Ok(Response::new(response))
     }
 
     async fn compact(&self, request: Request<CompactRequest>) -> Result<Response<CompactResponse>, Status> {

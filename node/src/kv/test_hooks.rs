@@ -5,7 +5,7 @@ use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
-use super::command_router::{RoutedCommand, routing_key};
+use super::command_router::RoutedCommand;
 
 #[derive(Clone)]
 pub(super) struct TestHooks {
@@ -52,7 +52,7 @@ impl TestHooks {
 }
 
 fn current_version(write: &RoutedCommand) -> Option<u64> {
-    let key = routing_key(&write.op)?.clone();
+    let key = write.op.first_key()?.clone();
     match write.group.read_local(Query::Get { shard: write.shard, key, now_ms: 0 }) {
         Ok(QueryResult::Reply(reply)) if matches!(reply.code(), Code::Ok | Code::NoKey) => {
             Some(reply.version)

@@ -13,7 +13,7 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, timeout_at};
 
-use super::command_router::{CommandRouter, RoutedCommand, is_transient, routing_key};
+use super::command_router::{CommandRouter, RoutedCommand, is_transient};
 use super::reply::{applied_reply, propose_refusal};
 
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
@@ -64,7 +64,8 @@ impl CommandRouter {
         let (machine, disk_full) = (group.machine(), crate::disk::write_refusal(&group));
         for routed in writes.iter_mut() {
             let (shard, op) = (routed.shard.get(), Some(routed.op.clone()));
-            let write = command::Write { shard, id: routed.id, op, now_ms };
+            let idempotency_key = routed.idempotency_key.clone();
+            let write = command::Write { shard, id: routed.id, op, now_ms, idempotency_key };
             routed.reply = self.cutover_refusal(&machine, routed);
             routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
             if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
@@ -109,7 +110,7 @@ impl CommandRouter {
             return None;
         }
         let is_leader = group.is_leader() && group.leader().is_some();
-        let key = routing_key(&routed.op).filter(|_| is_leader)?.clone();
+        let key = routed.op.first_key().filter(|_| is_leader)?.clone();
         match group.read_local(Query::Get { shard, key, now_ms: 0 }) {
             Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
             _ => None,
@@ -142,9 +143,12 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
 fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
     match op {
         OpKind::Get(_) | OpKind::Batch(_) => None,
-        OpKind::Put(_) | OpKind::Append(_) | OpKind::Delete(_) | OpKind::CompareAndSet(_) => {
-            Some((gid, timeout_ms.checked_ilog2()))
-        }
+        OpKind::Put(_)
+        | OpKind::Append(_)
+        | OpKind::Delete(_)
+        | OpKind::CompareAndSet(_)
+        | OpKind::Increment(_)
+        | OpKind::Expire(_) => Some((gid, timeout_ms.checked_ilog2())),
     }
 }
 

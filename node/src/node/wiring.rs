@@ -6,7 +6,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use flotilla_auth::Access;
 use flotilla_env::Environment;
+use flotilla_env::quota::NodeQuota;
 use flotilla_raft_store::{RaftServer, Store};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -47,6 +49,7 @@ use crate::replica::manager::{ExecutorFactory, ReplicaManager};
 use crate::scheduler::heartbeat::HeartbeatSender;
 use crate::scheduler::load::{LoadTracker, report_loads};
 use crate::scheduler::{Scheduler, auto_rebalance};
+use crate::server::cross_site::AllowedHosts;
 use crate::server::http::{self, HttpServer};
 use crate::server::status::NodeStatus;
 use crate::server::{Services, health};
@@ -61,7 +64,9 @@ pub(super) struct Wiring {
     raft: RaftServer,
     pub replicas: Replicas,
     pub status: NodeStatus,
+    pub gateway: flotilla_gateway::Gateway,
     topology: Topology,
+    access: Access,
     controller: ControllerClient,
     peers: GroupClient,
     scheduler: Scheduler,
@@ -81,14 +86,18 @@ impl Wiring {
         env: Environment,
         store: Arc<Store>,
         local_addr: SocketAddr,
+        peer_addr: SocketAddr,
     ) -> Result<Self, NodeError> {
-        let address = options.advertise.clone().unwrap_or_else(|| local_addr.to_string());
-        let env = Environment { backup_dirs: options.settings.backup_dirs.clone().into(), ..env };
+        let (address, peer_address) = options.advertised(local_addr, peer_addr);
+        let env = options.settings.with_backup_paths(env);
         let cluster = options.cluster;
         let (disk, process) = (store.identity().disk, env.random.next_u64());
-        let identity = NodeIdentity { cluster, node: options.node, disk, process, address };
+        let identity = NodeIdentity { cluster, node: options.node, disk, process, address, peer_address };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
+        let access = Access::new(options.enforce_access);
+        env.tls.iter().for_each(|tls| access.guard_dialer(tls));
+        topology.enforce_with(access.clone());
         register::mark_if_unregistered(&identity, &topology);
         let network =
             BootstrapNetwork { inner: env.network.clone(), bootstrap: topology.bootstrap().clone() };
@@ -120,6 +129,7 @@ impl Wiring {
             budgets: Arc::new(limits::by_name(&options.settings)),
         };
         Ok(Self {
+            gateway: crate::server::gateway::create(&identity, &topology, &env),
             raft: RaftServer::new(cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
@@ -134,6 +144,7 @@ impl Wiring {
             ),
             migration_metrics: MigrationMetrics::default(),
             recovery_blocker: Arc::default(),
+            access,
             options,
             identity,
             env,
@@ -158,6 +169,7 @@ impl Wiring {
             stream_in_flight_max: self.options.settings.stream_in_flight_max,
         };
         let controller = ControllerHandler {
+            enforces_access: self.options.enforce_access,
             identity: self.identity.clone(),
             replicas: self.replicas.clone(),
             topology: self.topology.clone(),
@@ -192,13 +204,21 @@ impl Wiring {
             recovery: RecoveryHandler::new(self.identity.clone(), self.store.clone(), self.recovery_driver()),
             migration,
             raft: self.raft.clone(),
+            relay: crate::server::gateway::relay(&self.identity, &self.topology, &self.replicas, &self.env),
+            access: self.access.clone(),
             bootstrap: self.bootstrap(),
+            gateway: self.gateway.clone(),
         }
     }
 
     /// Opens the replicas and starts the background tasks.
-    pub async fn start(self, local_addr: SocketAddr, fatal: FatalErrorSender) -> Result<(), NodeError> {
-        self.fence_checks().before_opening(local_addr).await?;
+    pub async fn start(
+        self,
+        peer_addr: SocketAddr,
+        quota: Arc<NodeQuota>,
+        fatal: FatalErrorSender,
+    ) -> Result<(), NodeError> {
+        self.fence_checks().before_opening(peer_addr).await?;
         self.status.disk.start(&self.env.spawner, self.env.failpoints.clone());
         let manager = self.replica_manager();
         manager.open_existing().await?;
@@ -208,8 +228,15 @@ impl Wiring {
                 status: self.status.clone(),
                 jobs: self.jobs.clone(),
                 migration_metrics: self.migration_metrics.clone(),
+                access: self.access.clone(),
+                hosts: match self.env.tls {
+                    Some(_) => AllowedHosts::any(),
+                    None => AllowedHosts::new(&self.options.settings.http_hosts, &self.identity.address),
+                },
+                quota,
             };
-            let api = rest::routes(self.job_client.clone(), self.env.random.clone());
+            let api = rest::routes(self.job_client.clone(), self.env.random.clone())
+                .merge(flotilla_gateway::http::routes(self.gateway.clone()));
             self.spawn_essential("the HTTP server", &fatal, http::bind(address, server, api).await?);
         }
         self.spawn_essential("the replica manager", &fatal, manager.run());
@@ -218,8 +245,8 @@ impl Wiring {
         self.start_scheduler_tasks(&fatal);
         self.start_migration_tasks(&fatal);
         self.start_controller_tasks(fatal);
-        let NodeIdentity { node, address, cluster, .. } = self.identity;
-        info!(%node, address, %cluster, "node started");
+        let NodeIdentity { node, address, peer_address, cluster, .. } = self.identity;
+        info!(%node, address, peer_address, %cluster, "node started");
         Ok(())
     }
 
@@ -260,7 +287,7 @@ impl Wiring {
             topology: self.topology.clone(),
             replicas: self.replicas.clone(),
             controller: self.controller.clone(),
-            address: self.identity.address.clone(),
+            address: self.identity.peer_address.clone(),
             faults: self.env.failpoints.clone(),
         };
         self.spawn_essential("the topology watcher", &fatal, watcher.run());
@@ -293,7 +320,7 @@ impl Wiring {
 
     fn start_migration_tasks(&self, fatal: &FatalErrorSender) {
         let (env, jobs, client, node) = (&self.env, &self.jobs, &self.job_client, self.identity.node);
-        let address = self.identity.address.clone();
+        let address = self.identity.peer_address.clone();
         let watcher = watch_jobs(jobs.clone(), self.replicas.clone(), client.clone(), address);
         self.spawn_essential("the cloud migration watcher", fatal, watcher);
         let dumper = Dumper {
@@ -360,6 +387,7 @@ impl Wiring {
 
     pub fn heartbeat(&self) -> HeartbeatSender {
         HeartbeatSender {
+            topology: self.topology.clone(),
             store: self.store.clone(),
             identity: self.identity.clone(),
             replicas: self.replicas.clone(),
@@ -383,13 +411,14 @@ impl Wiring {
 
     pub fn restorer(&self) -> Restorer {
         Restorer {
+            controller: self.controller.clone(),
             env: self.env.clone(),
             replicas: self.replicas.clone(),
             topology: self.topology.clone(),
             peers: self.peers.clone(),
             jobs: self.jobs.clone(),
             job_client: self.job_client.clone(),
-            address: self.identity.address.clone(),
+            address: self.identity.peer_address.clone(),
             bulk_bytes_min: self.options.settings.bulk_bytes_min,
             files_max: Budgets::new(&self.options.settings).restore_files,
         }

@@ -46,6 +46,9 @@ pub enum RecoveryError {
     /// The nodes that are needed did not respond.
     #[error("{0}")]
     Unreachable(String),
+    /// The operator's credentials are refused, or are not those of an admin.
+    #[error("{0}")]
+    Denied(String),
     /// The survivor's data directory cannot be opened.
     #[error(transparent)]
     Node(#[from] crate::NodeError),

@@ -85,7 +85,9 @@ async fn force(
             survivor.node
         ));
     }
-    let cached = Topology::open(store.disk().clone(), dir)?.current().registry;
+    let topology = Topology::open(store.disk().clone(), dir)?.current();
+    let has_newer_rules = topology.access_revision() > plan.access.as_ref().map(|rules| rules.revision);
+    let cached = topology.registry;
     // The cache has the recovery only if the node has run since the plan was applied.
     if let Some(known) = cached.recoveries.iter().find(|known| known.plan == plan.recovery.plan) {
         return refused(format!(
@@ -94,7 +96,7 @@ async fn force(
             known.id
         ));
     }
-    if cached.revision > plan.registry.revision {
+    if cached.revision > plan.registry.revision || has_newer_rules {
         return refused(
             "the cluster has changed since the plan was made; start the node and plan again".into(),
         );
@@ -102,7 +104,8 @@ async fn force(
     let step = Some(Step::Begin(Box::new(plan.offline_command())));
     let kind = Some(Kind::Recover(Recover { step }));
     let command = Command { request_id: 0, now_ms: env.clock.now_ms(), kind };
-    let address = plan.registry.node(survivor.node).map(|record| record.address.clone()).unwrap_or_default();
+    let address =
+        plan.registry.node(survivor.node).map(|record| record.peer_address.clone()).unwrap_or_default();
     let forced = ForcedMembership {
         recovery: plan.recovery.id,
         first_new_member: MemberId(plan.recovery.first_new_member),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::ctrl_v1::{Code, Recovery, RefillSource};
+use flotilla_proto::ctrl_v1::{Code, NodeRecord, Recovery, RefillSource};
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::recovery_v1::recovery_service_client::RecoveryServiceClient;
 use flotilla_proto::recovery_v1::{
@@ -32,12 +32,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 pub struct Operator {
     env: Environment,
     endpoints: Vec<String>,
+    /// Selects the address at which to call a node.
+    address_of: fn(&NodeRecord) -> &String,
 }
 
 impl Operator {
     /// Creates an operator that finds the cluster through any one of `endpoints`.
     pub fn new(env: Environment, endpoints: Vec<String>) -> Self {
-        Self { env, endpoints }
+        Self { env, endpoints, address_of: |record| &record.address }
+    }
+
+    /// Creates an operator that runs on the node at `peer_address`, and so calls peer addresses.
+    pub(super) fn on_node(env: Environment, peer_address: String) -> Self {
+        Self { env, endpoints: vec![peer_address], address_of: |record| &record.peer_address }
     }
 
     /// Asks the endpoints, and then every node that they know of, what they hold.
@@ -75,11 +82,14 @@ impl Operator {
                         )));
                     }
                     Ok(_) => {}
+                    Err(status) if flotilla_auth::is_denial(&status) => {
+                        return Err(RecoveryError::Denied(status.message().to_owned()));
+                    }
                     Err(status) => errors.push(format!("{address}: {}", status.message())),
                 }
             }
             asked.extend(next);
-            let addresses = survey.registry.nodes.iter().map(|record| record.address.clone());
+            let addresses = survey.registry.nodes.iter().map(self.address_of).cloned();
             next = addresses.filter(|address| !asked.contains(address)).collect();
         }
         if survey.registry.revision == 0 {
@@ -113,7 +123,7 @@ impl Operator {
         let reader = reader.or(survey.controller_leader().map(|leader| leader.node));
         let reader =
             reader.or(survey.nodes.keys().next().copied()).and_then(|node| survey.registry.node(node));
-        let address = reader.map_or(&self.endpoints[0], |record| &record.address);
+        let address = reader.map_or(&self.endpoints[0], self.address_of);
         let checked = self.inspect(address, Some(refill)).await.map_err(|status| {
             RecoveryError::Refused(format!(
                 "the node at {address} cannot read the backup: {}",
@@ -131,7 +141,8 @@ impl Operator {
     pub async fn check_still_lost(&self, plan: &Plan) -> Result<(), RecoveryError> {
         let lost: Vec<_> =
             plan.recovery.lost_nodes.iter().filter_map(|node| plan.registry.node(*node)).collect();
-        let responses = join_all(lost.iter().map(|record| self.inspect(&record.address, None))).await;
+        let responses =
+            join_all(lost.iter().map(|record| self.inspect((self.address_of)(record), None))).await;
         for (record, response) in lost.into_iter().zip(responses) {
             if response.is_ok_and(|response| response.disk == record.disk) {
                 return Err(RecoveryError::Refused(format!(
@@ -204,7 +215,8 @@ impl Operator {
         let leader = survey.controller_leader().and_then(|leader| survey.registry.node(leader.node));
         let leader = leader.ok_or_else(|| unreachable("has no leader"))?;
         let failed = |status: Status| unreachable(&format!("did not respond: {}", status.message()));
-        let response = timeout(WORK_TIMEOUT, call(self.grpc(&leader.address).map_err(failed)?)).await;
+        let response =
+            timeout(WORK_TIMEOUT, call(self.grpc((self.address_of)(leader)).map_err(failed)?)).await;
         let response = response.map_err(|_| unreachable("did not respond in time"))?.map_err(failed)?;
         match response.into_inner().response {
             Some(response) if response.code() == Code::Ok => Ok(()),
@@ -234,6 +246,9 @@ fn add_response(survey: &mut Survey, mut response: InspectResponse) {
     let registry = response.registry.take().unwrap_or_default();
     if registry.revision > survey.registry.revision {
         survey.registry = registry;
+    }
+    if let Some(rules) = response.access.take().filter(|rules| rules.revision > survey.access.revision) {
+        survey.access = rules;
     }
     let config = response.config.take().unwrap_or_default();
     if config.num > survey.config.num || survey.config.shards.is_empty() {

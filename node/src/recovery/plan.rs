@@ -7,8 +7,8 @@ use flotilla_proto::recovery_v1::{BackupSummary, InspectResponse, InspectedRepli
 use flotilla_shardctrler::RECOVERY_STEP;
 use flotilla_shardctrler::api::recovery::Begin;
 use flotilla_shardctrler::api::{
-    GroupRecord, GroupState, RecoveredGroup, Recovery, RecoveryAction, RefillSource, Registry, Replica,
-    ShardLosses,
+    AccessRules, GroupRecord, GroupState, RecoveredGroup, Recovery, RecoveryAction, RefillSource, Registry,
+    Replica, ShardLosses,
 };
 use flotilla_shardkv::api::recovery::CopyReport;
 use flotilla_types::ShardConfig;
@@ -23,6 +23,8 @@ pub struct Survey {
     pub nodes: BTreeMap<u64, InspectResponse>,
     /// The newest registry that any of them knows.
     pub registry: Registry,
+    /// The newest access rules that any of them knows.
+    pub access: AccessRules,
     /// The newest config that any of them knows.
     pub config: ShardConfig,
 }
@@ -48,6 +50,9 @@ pub struct Plan {
     /// The backup to refill from.
     #[prost(message, optional, tag = "6")]
     pub backup: Option<BackupSummary>,
+    /// If the controller has lost its quorum, the newest access rules that a surviving node knows.
+    #[prost(message, optional, tag = "7")]
+    pub access: Option<AccessRules>,
 }
 
 /// The state in which planning found a group.
@@ -77,6 +82,7 @@ impl Plan {
             revision: self.registry.revision,
             registry: Some(self.registry.clone()),
             config: Some(self.config.clone()),
+            access: self.access.clone(),
         }
     }
 }
@@ -168,6 +174,7 @@ impl Survey {
         }
         self.check_worthwhile(&plan, &reports)?;
         self.choose_numbers(&mut plan, &reports);
+        plan.access = plan.controller_survivor().map(|_| self.access.clone());
         plan.losses = copies::choose(plan.registry.shards, &reports).losses;
         Ok(plan)
     }

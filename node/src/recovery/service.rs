@@ -60,7 +60,7 @@ impl RecoveryHandler {
         let overruled = || recovery.groups.iter().filter(|group| group.action() != RecoveryAction::Keep);
         overruled().next()?;
         let operator =
-            super::Operator::new(self.driver.restorer.env.clone(), vec![self.identity.address.clone()]);
+            super::Operator::on_node(self.driver.restorer.env.clone(), self.identity.peer_address.clone());
         let survey = match operator.survey().await {
             Ok(survey) => survey,
             Err(error) => return Some(error.to_string()),
@@ -73,9 +73,11 @@ impl RecoveryHandler {
 
     async fn propose(&self, step: Step) -> Result<Response<CommitResponse>, Status> {
         let Some(group) = self.driver.restorer.replicas.controller().filter(Group::is_leader) else {
+            flotilla_auth::audit::outcome(format_args!("Redirected"));
             return Ok(Response::new(CommitResponse::default()));
         };
         let response = propose(&group, step).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        flotilla_auth::audit::outcome(format_args!("{:?}", response.code()));
         Ok(Response::new(CommitResponse { response: Some(response) }))
     }
 }
@@ -98,6 +100,8 @@ impl RecoveryService for RecoveryHandler {
                 topology.config = machine.latest_config().clone();
             }
         }
+        let applied = replicas.controller().map(|group| group.machine().access().clone());
+        let access = topology.access.iter().chain(&applied).max_by_key(|rules| rules.revision);
         let (mut errors, open) = (replicas.errors(), replicas.all());
         for replica in self.store.replicas().map_err(|error| Status::unavailable(error.to_string()))? {
             if open.iter().all(|(id, _)| id.gid != replica.gid) {
@@ -134,6 +138,7 @@ impl RecoveryService for RecoveryHandler {
             config: Some((*topology.config).clone()),
             replicas: running.chain(errors.iter().map(stopped)).collect(),
             waiting_for: self.driver.waiting_for(),
+            access: access.map(|rules| (**rules).clone()),
             backup,
         }))
     }
@@ -141,11 +146,14 @@ impl RecoveryService for RecoveryHandler {
     async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<CommitResponse>, Status> {
         let BeginRequest { recovery, revision } = request.into_inner();
         if let Some(message) = Box::pin(self.find_objection(&recovery.clone().unwrap_or_default())).await {
+            flotilla_auth::audit::outcome(format_args!("Refused"));
             let code = flotilla_proto::ctrl_v1::Code::Refused.into();
             let response = flotilla_proto::ctrl_v1::Response { code, message, ..Default::default() };
             return Ok(Response::new(CommitResponse { response: Some(response) }));
         }
-        self.propose(Step::Begin(Box::new(Begin { recovery, revision, registry: None, config: None }))).await
+        let lost = recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_nodes);
+        flotilla_auth::audit::detail(format_args!("recover from the loss of nodes {lost:?}"));
+        self.propose(Step::Begin(Box::new(Begin { recovery, revision, ..Begin::default() }))).await
     }
 
     async fn finish(&self, request: Request<FinishRequest>) -> Result<Response<CommitResponse>, Status> {

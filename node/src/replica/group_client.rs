@@ -50,11 +50,10 @@ pub trait PeerResponse {
         matches!(self.status_parts().0, Code::WrongLeader | Code::NotReady)
     }
 
-    /// Returns the leader's address if the response is a redirect that names one.
-    fn leader_address(&self) -> Option<String> {
+    /// Returns the leader's node if the response is a redirect that names one.
+    fn leader_node(&self) -> Option<NodeId> {
         let (code, hint, _) = self.status_parts();
-        let hint = hint.filter(|hint| code == Code::WrongLeader && !hint.address.is_empty());
-        hint.map(|hint| hint.address.clone())
+        hint.filter(|hint| code == Code::WrongLeader && hint.node != 0).map(|hint| NodeId(hint.node))
     }
 }
 
@@ -199,7 +198,7 @@ impl NodeClient {
 }
 
 impl GroupClient {
-    /// Creates a client that looks up the groups' addresses in `topology`.
+    /// Creates a client that looks up the groups' peer addresses in `topology`.
     pub fn new(env: Environment, topology: Topology, cluster: ClusterId) -> Self {
         Self { env, topology, cluster, preferred: Arc::default(), timeouts: Arc::default() }
     }
@@ -208,8 +207,9 @@ impl GroupClient {
         let cached = self.topology.current();
         let replicas =
             cached.registry.group_at(gid.get(), config.get()).into_iter().flat_map(|group| &group.replicas);
-        let mut addresses: Vec<String> =
-            replicas.filter_map(|replica| cached.address(NodeId(replica.node)).map(str::to_owned)).collect();
+        let mut addresses: Vec<String> = replicas
+            .filter_map(|replica| cached.peer_address(NodeId(replica.node)).map(str::to_owned))
+            .collect();
         if let Some(preferred_address) = self.preferred.lock().get(&gid) {
             addresses.retain(|address| address != preferred_address);
             addresses.insert(0, preferred_address.clone());
@@ -348,7 +348,9 @@ impl GroupClient {
                     AttemptErrorKind::Other
                 };
                 let message = format!("group {gid} at {address} is not ready: {message}");
-                Err(FailedAttempt { error: (kind, message), hint: response.leader_address() })
+                let cached = self.topology.current();
+                let hint = response.leader_node().and_then(|node| cached.peer_address(node));
+                Err(FailedAttempt { error: (kind, message), hint: hint.map(str::to_owned) })
             }
             Ok(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),
             Err(_) => Err(failed_attempt(

@@ -120,7 +120,7 @@ impl ReplicaManager {
         let default = self.settings.snapshot_bytes_per_second;
         self.store.set_snapshot_rate_limit(configured.unwrap_or(default));
         let nodes = cached.registry.nodes.iter();
-        self.store.update_addresses(nodes.map(|record| (NodeId(record.node), record.address.clone())));
+        self.store.update_addresses(nodes.map(|record| (NodeId(record.node), record.peer_address.clone())));
         for (replica, hosted) in self.replicas.all() {
             if hosted.has_stopped() && !hosted.is_corrupt() && !hosted.needs_upgrade() {
                 self.reopen(replica).await;
@@ -289,7 +289,7 @@ impl ReplicaManager {
         (survivor.member == replica.member.get()).then(|| ForcedMembership {
             recovery: recovery.id,
             first_new_member: MemberId(recovery.first_new_member),
-            peer: Peer { node: self.identity.node, address: self.identity.address.clone() },
+            peer: Peer { node: self.identity.node, address: self.identity.peer_address.clone() },
             command: kv::Command { kind: Some(kv::command::Kind::Recovery(step)) },
         })
     }
@@ -456,7 +456,7 @@ pub fn desired_members(record: &GroupRecord, cached: &TopologySnapshot) -> BTree
 
 fn to_members(replicas: &[Replica], cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
     let peer = |node: u64| {
-        let address = cached.address(NodeId(node))?.to_owned();
+        let address = cached.peer_address(NodeId(node))?.to_owned();
         Some(Peer { node: NodeId(node), address })
     };
     let members = replicas.iter();

@@ -24,7 +24,9 @@ pub(super) fn describe_down_node(liveness: &Liveness, node: u64) -> String {
     let seconds = liveness.downtime(node).as_secs();
     match liveness.has_recent_heartbeat(node) {
         true => {
-            format!("node {node} sends heartbeats but has been unreachable at its address for {seconds} s")
+            format!(
+                "node {node} sends heartbeats but has been unreachable at its peer address for {seconds} s"
+            )
         }
         false => format!("node {node} has sent no heartbeat for {seconds} s"),
     }

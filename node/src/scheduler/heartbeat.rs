@@ -6,11 +6,12 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store};
 use flotilla_types::StateMachine;
-use tokio::time::sleep_until;
+use tokio::time::timeout_at;
 use tracing::debug;
 
 use super::liveness::Liveness;
 use crate::controller::client::ControllerClient;
+use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::{HostedReplica, Replicas};
 
@@ -23,6 +24,7 @@ pub struct HeartbeatSender {
     pub store: Arc<Store>,
     pub replicas: Replicas,
     pub controller: ControllerClient,
+    pub topology: Topology,
     /// Receives the heartbeat directly while this node leads the controller.
     pub liveness: Liveness,
 }
@@ -30,9 +32,13 @@ pub struct HeartbeatSender {
 impl HeartbeatSender {
     /// Runs until the node stops.
     pub async fn run(self) {
+        let mut topology_rx = self.topology.watch();
         loop {
+            let reported = self.topology.current().access_revision();
             self.send().await;
-            sleep_until(self.store.aligned_deadline(HEARTBEAT_INTERVAL)).await;
+            // New access rules are reported at once, because the admin who changed them is waiting.
+            let changed = topology_rx.wait_for(|cached| cached.access_revision() != reported);
+            drop(timeout_at(self.store.aligned_deadline(HEARTBEAT_INTERVAL), changed).await);
         }
     }
 
@@ -56,6 +62,7 @@ impl HeartbeatSender {
             node: self.identity.node.get(),
             disk: self.identity.disk.get(),
             groups: groups.collect(),
+            access_revision: self.topology.confirmed_access_revision(),
             stopping: replicas.is_shutting_down(),
             disk_low: self.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),

@@ -56,7 +56,7 @@ pub async fn transfer_to_node(
     let candidates = scheduler.liveness.leader(group).into_iter().chain(replicas).collect();
     let attempt = |candidate: u64| async move {
         let cached = scheduler.topology.current();
-        let address = cached.address(NodeId(candidate)).ok_or(FailedAttempt::new(None))?;
+        let address = cached.peer_address(NodeId(candidate)).ok_or(FailedAttempt::new(None))?;
         match scheduler.controller.transfer_local_leader(address, request).await {
             Ok(response) if response.done || !response.not_leader => Ok(response),
             Ok(response) => {

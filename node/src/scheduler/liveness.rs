@@ -154,6 +154,11 @@ impl Liveness {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_low)
     }
 
+    /// Returns the revision of the access rules in the node's latest heartbeat, however old that is.
+    pub fn access_revision(&self, node: u64) -> Option<u64> {
+        self.0.lock().nodes.get(&node)?.1.access_revision
+    }
+
     /// Returns whether the node has announced a graceful shutdown.
     pub fn is_stopping(&self, node: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopping)

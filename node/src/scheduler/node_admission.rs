@@ -8,10 +8,12 @@
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry, RemoveNode};
 use flotilla_shardctrler::fence_reason;
+use futures::future::join_all;
 
 use super::liveness::Liveness;
 use crate::controller::client::ControllerClient;
 use crate::controller::fencing::describe_copy;
+use crate::controller::register::is_recorded;
 
 /// The code and the message of a refusal.
 pub type Refusal = (Code, String);
@@ -30,36 +32,55 @@ pub async fn check_register(
         return Err((Code::Paused, "the controller has not committed the bootstrap yet".to_owned()));
     }
     let record = registry.node(request.node);
-    let is_unchanged = record.is_some_and(|old| (old.disk, &old.address) == (request.disk, &request.address));
+    let is_unchanged = record.is_some_and(|old| is_recorded(old, request));
     // The state machine gives the more specific error for another cluster and for a fenced disk.
     let is_refused_anyway = !request.cluster.eq_ignore_ascii_case(&registry.cluster)
         || fence_reason(registry, request.disk).is_some();
-    let is_taken = registry.nodes.iter().any(|other| other.address == request.address);
-    if is_unchanged || is_refused_anyway || (record.is_none() && !is_taken) {
+    if is_unchanged || is_refused_anyway {
         return Ok(());
     }
-    let moved_from = record.map(|old| &old.address).filter(|old| **old != request.address);
-    let (at_new, at_old) = tokio::join!(client.identify(&request.address, 0), async {
-        client.identify(moved_from?, 0).await.ok()
-    });
-    let at_new = at_new.ok();
-    let is_owner = |peer: &&IdentifyResponse| {
-        let other = registry.node(peer.node).filter(|other| other.node != request.node);
-        other.is_some_and(|other| other.address == request.address && peer.address == request.address)
-    };
-    if let Some(owner) = at_new.as_ref().filter(is_owner) {
-        let message = format!(
-            "node {} is already running at {}, the address that node {} advertises; correct --advertise",
-            owner.node, request.address, request.node
-        );
-        return Err((Code::AlreadyExists, message));
-    }
+    let moved_from = record.map(|old| &old.peer_address).filter(|old| **old != request.peer_address);
+    let identify = async |address: Option<&String>| client.identify(address?, 0).await.ok();
+    let (free, at_new, at_old) = tokio::join!(
+        check_addresses_free(client, registry, request),
+        identify(record.map(|_| &request.peer_address)),
+        identify(moved_from),
+    );
+    free?;
     let at_old = if moved_from.is_some() { at_old.as_ref() } else { at_new.as_ref() };
     record.map_or(Ok(()), |record| check_takeover(liveness, record, request, at_old, at_new.as_ref()))
 }
 
+/// Checks that no other node is running at one of the requested addresses. A node that has registered one is
+/// asked at its peer address whether it still advertises it.
+async fn check_addresses_free(
+    client: &ControllerClient,
+    registry: &Registry,
+    request: &Register,
+) -> Result<(), Refusal> {
+    let requested = [(request.address.as_str(), "--advertise"), (&request.peer_address, "--peer-advertise")];
+    let shares_address = |other: &&NodeRecord| {
+        other.node != request.node && requested.iter().any(|(address, _)| other.addresses().contains(address))
+    };
+    let others: Vec<&NodeRecord> = registry.nodes.iter().filter(shares_address).collect();
+    let answers = join_all(others.iter().map(|other| client.identify(&other.peer_address, 0))).await;
+    for (other, answer) in others.into_iter().zip(answers) {
+        let Some(owner) = answer.ok().filter(|peer| peer.node == other.node) else { continue };
+        let taken =
+            requested.iter().find(|(address, _)| owner.address == *address || owner.peer_address == *address);
+        if let Some((address, flag)) = taken {
+            let message = format!(
+                "node {} is already running at {address}, the address that node {} advertises; correct {flag}",
+                owner.node, request.node
+            );
+            return Err((Code::AlreadyExists, message));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that the process behind `record` is gone. `at_old` and `at_new` are the answers from the registered
-/// address and from the requested one.
+/// peer address and from the requested one.
 fn check_takeover(
     liveness: &Liveness,
     record: &NodeRecord,
@@ -68,8 +89,10 @@ fn check_takeover(
     at_new: Option<&IdentifyResponse>,
 ) -> Result<(), Refusal> {
     let NodeRecord { node, address, .. } = record;
-    let is_requester =
-        |peer: &IdentifyResponse| (peer.disk, &peer.address) == (request.disk, &request.address);
+    let is_requester = |peer: &IdentifyResponse| {
+        (peer.disk, &peer.address, &peer.peer_address)
+            == (request.disk, &request.address, &request.peer_address)
+    };
     let duplicate = || {
         format!(
             "node {node} is already running at {address} with another data directory; give this node an id \
@@ -93,8 +116,8 @@ fn check_takeover(
             Code::Paused,
             format!(
                 "the controller's leader cannot reach this process at {}, so it cannot replace node {node}; \
-                 check --advertise and firewalls",
-                request.address
+                 check --advertise, --peer-advertise and firewalls",
+                request.peer_address
             ),
         )),
         _ => Ok(()),

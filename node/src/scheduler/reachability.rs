@@ -1,6 +1,6 @@
-//! Checks that new nodes are reachable at their advertised address.
+//! Checks that new nodes are reachable at their peer address.
 //!
-//! A node that sends heartbeats may still be unreachable, because of a wrong `--advertise` or a firewall. It
+//! A node that sends heartbeats may still be unreachable, because of a wrong address or a firewall. It
 //! would stay the emptiest node and be chosen for every new replica, and none of those changes would finish.
 //! Nodes that already host a replica have been reached, and are not checked.
 
@@ -21,17 +21,17 @@ pub async fn check(liveness: &Liveness, controller: &ControllerClient, registry:
         !record.drained && !hosts.contains(&record.node) && liveness.has_recent_heartbeat(record.node)
     };
     let new: Vec<&NodeRecord> = registry.nodes.iter().filter(is_new).collect();
-    let results = join_all(new.iter().map(|record| controller.ping(&record.address))).await;
+    let results = join_all(new.iter().map(|record| controller.ping(&record.peer_address))).await;
     let unreachable: Vec<&NodeRecord> = new
         .into_iter()
         .zip(results)
         .filter_map(|(record, result)| result.is_err().then_some(record))
         .collect();
     liveness.set_unreachable(unreachable.iter().map(|record| record.node));
-    let describe = |NodeRecord { node, address, .. }: &NodeRecord| {
+    let describe = |NodeRecord { node, peer_address, .. }: &NodeRecord| {
         format!(
-            "node {node} sends heartbeats but is unreachable at {address}, so it gets no replicas: check \
-             its --advertise address and firewalls"
+            "node {node} sends heartbeats but is unreachable at {peer_address}, so it gets no replicas: \
+             check its --advertise and --peer-advertise addresses and firewalls"
         )
     };
     unreachable.into_iter().map(describe).collect()

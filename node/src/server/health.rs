@@ -6,7 +6,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use flotilla_env::Spawner;
-use flotilla_proto::DESCRIPTORS;
 use flotilla_raft_store::{Group, Store};
 use flotilla_types::StateMachine;
 use tokio::time::sleep_until;
@@ -20,6 +19,11 @@ use crate::replica::{HostedReplica, Replicas};
 /// The maximum number of committed but unapplied entries at which a replica counts as ready. A busy group
 /// always has some.
 pub const READY_LAG_MAX: u64 = 1000;
+/// The maximum size of a health check. It holds a service name, and anyone may send one.
+const HEALTH_REQUEST_BYTES_MAX: usize = 1024;
+/// The services whose health can be checked. The empty name stands for the node.
+const HEALTH_SERVICES: [&str; 4] =
+    ["", "flotilla.v1.Kv", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"];
 /// How often the gRPC health status is updated.
 const POLL_INTERVAL: Duration = Duration::from_millis(600);
 
@@ -54,7 +58,7 @@ pub fn services(
 ) -> RoutesBuilder {
     let mut routes = REFLECTION.clone();
     let (reporter, health) = tonic_health::server::health_reporter();
-    routes.add_service(health);
+    routes.add_service(health.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX));
     let (replicas, topology, store) = (replicas.clone(), topology.clone(), store.clone());
     spawner.spawn(async move {
         let mut last_ready = None;
@@ -63,7 +67,7 @@ pub fn services(
             // Set the status only when it changes, because every call wakes the health watchers.
             if last_ready.replace(ready) != Some(ready) {
                 let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-                for service in ["", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"] {
+                for service in HEALTH_SERVICES {
                     reporter.set_service_status(service, status).await;
                 }
             }
@@ -75,7 +79,8 @@ pub fn services(
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_file_descriptor_set(flotilla_auth::client_descriptors())
+        .register_encoded_file_descriptor_set(flotilla_gateway::ERROR_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 

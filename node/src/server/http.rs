@@ -1,44 +1,46 @@
-//! The HTTP server for operators: `/healthz` (liveness), `/readyz` (readiness), `/metrics` (Prometheus text)
-//! and the REST API for cloud migrations.
-//!
-//! It has the same limits on connections as the gRPC port.
+//! The HTTP port: `/healthz` (liveness), `/readyz` (readiness), `/metrics` (Prometheus text), the REST API
+//! for cloud migrations, and the gateway's `/v1`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Extension, State};
 use axum::http::StatusCode;
-use axum::http::header::CONNECTION;
-use axum::middleware::map_response;
-use axum::response::{IntoResponse, Response};
+use axum::middleware::from_fn_with_state;
 use axum::routing::get;
-use flotilla_env::Environment;
-use flotilla_env::net::{NetworkError, serve_http};
-use flotilla_env::quota::{ClientQuota, Work};
+use flotilla_env::net::NetworkError;
+use flotilla_env::quota::{ClientQuota, NodeQuota, Work};
+use flotilla_env::{Environment, http_server};
 use flotilla_proto::kv_v1::{GetStatusResponse, MoveProgress, ReplicaStatus, ShardPhase};
 use tokio::net::TcpListener;
+use tonic::service::Routes;
 
+use super::cross_site::{self, AllowedHosts};
 use super::health;
 use super::status::NodeStatus;
 use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::metrics::MigrationMetrics;
 
-/// The largest request body. A request holds a URL, a path and a few numbers.
+/// The largest JSON request body, which holds a URL and a few numbers. The gateway has its own limit.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// The number of log lines that this process could not write. The logger increments it.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// The sources of the readiness and metrics pages.
+/// The settings of the HTTP port, and the sources of the readiness and metrics pages.
 #[derive(Clone)]
 pub struct HttpServer {
     pub env: Environment,
     pub status: NodeStatus,
     pub jobs: JobCache,
     pub migration_metrics: MigrationMetrics,
+    pub access: flotilla_auth::Access,
+    pub hosts: AllowedHosts,
+    pub quota: Arc<NodeQuota>,
 }
 
 /// Binds `address`, and returns the task that serves the built-in pages and `api`. It ends only if it fails.
@@ -52,25 +54,18 @@ pub async fn bind(
 ) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
+    let (hosts, quota, access) = (server.hosts.clone(), server.quota.clone(), server.access.clone());
+    let tls = server.env.tls.clone();
     let routes = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .with_state(server)
         .merge(api)
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(map_response(add_connection_close));
-    Ok(async move {
-        if let Err(error) = serve_http(listener, routes.into()).await {
-            tracing::error!(%error, "the HTTP server failed");
-        }
-    })
-}
-
-// Disable keep-alive. The server limits the lifetime of a connection, and might close a reused one in the
-// middle of a request.
-async fn add_connection_close(response: Response) -> impl IntoResponse {
-    ([(CONNECTION, "close")], response)
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
+    let routes = access.guard(flotilla_auth::Port::Http, Routes::from(routes));
+    let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
+    Ok(http_server::serve(listener, tls, routes.into(), quota))
 }
 
 async fn readyz(State(server): State<HttpServer>) -> (StatusCode, String) {
@@ -87,6 +82,15 @@ async fn metrics(State(server): State<HttpServer>, Extension(quota): Extension<C
     let mut page = render(&server.status.full_report(None));
     let dropped = [(String::new(), DROPPED_LOG_LINES.load(Ordering::Relaxed))];
     page.metric("node_dropped_log_lines", "counter", "Log lines that could not be written.", dropped);
+    if let Some(certificate) = server.env.tls.as_ref().and_then(flotilla_env::tls::Tls::certificate) {
+        let left_ms = [(String::new(), certificate.not_after_ms.saturating_sub(server.env.clock.now_ms()))];
+        page.metric(
+            "node_certificate_ttl_milliseconds",
+            "gauge",
+            "Time until the certificate expires.",
+            left_ms,
+        );
+    }
     for (name, kind, help, samples) in
         server.migration_metrics.samples(&server.jobs.current(), server.env.clock.now_ms())
     {

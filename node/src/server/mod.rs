@@ -1,12 +1,18 @@
-//! The node's listeners: the gRPC server, the HTTP server for operators, health checks and status.
+//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, health checks and
+//! status.
 //!
-//! Each feature implements its own gRPC service. This module only puts them behind one port.
+//! Each feature implements its own gRPC service. This module only puts them behind the ports.
 
+pub mod cross_site;
+pub mod gateway;
 pub mod health;
 pub mod http;
 mod recipient;
+pub mod redact;
 pub mod status;
+pub mod wrong_port;
 
+use flotilla_auth::{Access, Port};
 use flotilla_env::connections::misdirected;
 use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapServiceServer;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
@@ -46,11 +52,20 @@ pub struct Services {
     pub migration: MigrationHandler,
     pub raft: RaftServer,
     pub bootstrap: BootstrapHandler,
+    pub gateway: flotilla_gateway::Gateway,
+    pub relay: flotilla_gateway::relay::Relay,
+    pub access: Access,
+}
+
+/// What each of the node's two gRPC ports serves.
+pub struct PortRoutes {
+    pub client: Routes,
+    pub peer: Routes,
 }
 
 impl Services {
     /// Returns the routes of all services, with the message size limit and the identity checks applied.
-    pub fn into_routes(self) -> Routes {
+    pub fn into_routes(self) -> PortRoutes {
         let status = &self.kv.status;
         let check = IdentityInterceptor(
             std::sync::Arc::new((status.identity.clone(), status.topology.clone())),
@@ -73,7 +88,16 @@ impl Services {
             .add_service(guarded!(MigrationServiceServer::new(self.migration)))
             .add_service(BootstrapServiceServer::with_interceptor(self.bootstrap, check_for(Callers::Any)))
             .add_service(InterceptedService::new(self.raft.service(), check_for(Callers::Own)));
-        routes.routes()
+        let routes = routes.routes();
+        self.gateway.set_local_routes(routes.clone());
+        let gateway = flotilla_gateway::KvService::new(self.gateway);
+        let routes = routes.add_service(InterceptedService::new(gateway, check));
+        let (client, peer) = (self.relay.wrap(routes.clone()), routes);
+        // Access control comes last, so that it covers every route.
+        PortRoutes {
+            client: self.access.guard(Port::Client, client),
+            peer: self.access.guard(Port::Peer, peer),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::options::NodeIdentity;
 
 /// Checks that a request is for this node.
 ///
-/// A request is for another node if it names that node, or if it was sent to the address that the registry
+/// A request is for another node if it names that node, or if it was sent to an address that the registry
 /// has for that node. Any other address is accepted, because clients may use aliases and load balancers.
 ///
 /// # Errors
@@ -18,12 +18,13 @@ use crate::options::NodeIdentity;
 pub fn check(metadata: &MetadataMap, identity: &NodeIdentity, topology: &Topology) -> Result<(), Status> {
     let text = |name| metadata.get(name).and_then(|value| value.to_str().ok());
     // This node may have taken over the address of a node that is gone. The name is right then.
-    let Some(address) = text(ADDRESS_METADATA).filter(|address| *address != identity.address) else {
+    let is_own = |address: &str| address == identity.address || address == identity.peer_address;
+    let Some(address) = text(ADDRESS_METADATA).filter(|address| !is_own(address)) else {
         return Ok(());
     };
     let registered = || {
         let cached = topology.current();
-        let mut nodes = cached.registry.nodes.iter().filter(|record| record.address == address);
+        let mut nodes = cached.registry.nodes.iter().filter(|record| record.addresses().contains(&address));
         let first = nodes.clone().next()?.node;
         Some(nodes.find(|record| record.node == identity.node.get()).map_or(first, |record| record.node))
     };

@@ -15,7 +15,7 @@ use crate::cloud_migration::freeze::FreezeSpec;
 fn write(number: u64) -> Option<CommandRequest> {
     let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms: now_ms() });
     let op = Some(Op { kind: Some(put(&format!("k{number}"), "v", 0)) });
-    Some(CommandRequest { gid: 1, id, op, consistency: 0, timeout_ms: 5000 })
+    Some(CommandRequest { gid: 1, id, op, timeout_ms: 5000, ..CommandRequest::default() })
 }
 
 /// Sends the commands in one message to the leader, or to a follower, and returns the replies in their order.

@@ -49,9 +49,9 @@ fn free_addresses(count: usize) -> Vec<SocketAddr> {
 }
 
 async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
-    let addresses = free_addresses(dirs.len());
+    let (addresses, peer_addresses) = (free_addresses(dirs.len()), free_addresses(dirs.len()));
     let controllers: Vec<_> =
-        addresses.iter().zip(1..).map(|(address, id)| (NodeId(id), address.to_string())).collect();
+        peer_addresses.iter().zip(1..).map(|(address, id)| (NodeId(id), address.to_string())).collect();
     let nodes = (0..dirs.len()).map(|index| {
         let options = NodeOptions {
             node: NodeId(index as u64 + 1),
@@ -59,9 +59,12 @@ async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
             dir: dirs[index].path().to_owned(),
             listen: addresses[index],
             advertise: None,
+            peer_listen: Some(peer_addresses[index]),
+            peer_advertise: None,
             http: None,
             controllers: controllers.clone(),
             zone: String::new(),
+            enforce_access: false,
             settings: settings(),
         };
         start_node(options)
@@ -171,7 +174,9 @@ impl TestCluster {
         let id = WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms() };
         let gid = self.owner(key.as_bytes()).get();
         let op = Some(Op { kind: Some(op) });
-        commands.command(CommandRequest { gid, id: Some(id), op, consistency: 0, timeout_ms: 2000 }).await
+        commands
+            .command(CommandRequest { gid, id: Some(id), op, timeout_ms: 2000, ..CommandRequest::default() })
+            .await
     }
 
     /// Executes one operation, trying the nodes in turn until the leader handles it.

@@ -63,7 +63,17 @@ fn operations_match_proto() {
     assert_matches_proto("flotilla.kv.v1.Put", &put);
     assert_matches_proto("flotilla.kv.v1.Append", &append);
     assert_matches_proto("flotilla.kv.v1.Delete", &delete);
+    let increment = kv::Increment { key: bytes("k"), delta: -3, ttl_ms: 1 };
+    let expire = kv::Expire { key: bytes("k"), ttl_ms: 1 };
+    assert_matches_proto("flotilla.kv.v1.Increment", &increment);
+    assert_matches_proto("flotilla.kv.v1.Expire", &expire);
+    let idempotency_key = kv::IdempotencyKey { key: bytes("k"), user: "u".to_owned() };
+    assert_matches_proto("flotilla.kv.v1.IdempotencyKey", &idempotency_key);
     let kinds = [
+        Kind::Increment(increment),
+        Kind::Expire(expire),
+        // prost writes a oneof at its lowest tag, so tags 4 and 5 would come out in another order.
+        Kind::CompareAndSet(kv::CompareAndSet { new: None, ttl_ms: 0, ..cas(Some(Expected::Exists(true))) }),
         Kind::Get(get),
         Kind::Put(put),
         Kind::Append(append),
@@ -99,11 +109,13 @@ fn replies_match_proto() {
         retry_after_ms: 4,
         time_ms: 5,
         migration: 6,
+        ttl_ms: 7,
+        created: true,
     };
     assert_matches_proto("flotilla.kv.v1.Reply", &reply);
     assert_matches_proto(
         "flotilla.kv.v1.ScanRow",
-        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1, expires_at_ms: 2 },
+        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1, expires_at_ms: 2, omitted_bytes: 3 },
     );
     let cursor = kv::TransferCursor {
         phase: 2,
@@ -201,7 +213,7 @@ fn controller_messages_match_proto() {
     let (cluster, address, zone) = ("c".to_owned(), "a:1".to_owned(), "z".to_owned());
     assert_matches_proto(
         "flotilla.ctrl.v1.Register",
-        &ctrl::Register { cluster, node: 1, disk: 2, address, zone },
+        &ctrl::Register { cluster, node: 1, disk: 2, address, peer_address: "a:2".to_owned(), zone },
     );
     assert_matches_proto(
         "flotilla.ctrl.v1.Report",
@@ -259,7 +271,8 @@ fn registry_matches_proto() {
     };
     assert_matches_proto("flotilla.ctrl.v1.GroupRecord", &group);
     let (address, zone) = ("a:1".to_owned(), "z".to_owned());
-    let node = ctrl::NodeRecord { node: 1, address, zone, disk: 2, drained: true };
+    let node =
+        ctrl::NodeRecord { node: 1, address, peer_address: "a:2".to_owned(), zone, disk: 2, drained: true };
     assert_matches_proto("flotilla.ctrl.v1.NodeRecord", &node);
     let cluster = "c".to_owned();
     let settings = ctrl::ClusterSettings {
@@ -293,6 +306,64 @@ fn registry_matches_proto() {
 }
 
 #[test]
+fn access_rules_match_proto() {
+    use ctrl::access::*;
+    let text = || "t".to_owned();
+    let grant = Grant::new(Permission::Write, "p");
+    assert_matches_proto("flotilla.ctrl.v1.Grant", &grant);
+    let role = Role { name: text(), grants: vec![grant] };
+    assert_matches_proto("flotilla.ctrl.v1.Role", &role);
+    let token = TokenRecord { hash: vec![1], created_ms: 2 };
+    assert_matches_proto("flotilla.ctrl.v1.TokenRecord", &token);
+    let user = User { name: text(), state: 2, roles: vec![text()], tokens: vec![token] };
+    assert_matches_proto("flotilla.ctrl.v1.User", &user);
+    let rules = AccessRules {
+        revision: 1,
+        users: vec![user],
+        roles: vec![role.clone()],
+        revoked_serials: vec![text()],
+    };
+    assert_matches_proto("flotilla.ctrl.v1.AccessRules", &rules);
+    let new_user = NewUser { name: text(), roles: vec![text()], token_hash: vec![1] };
+    assert_matches_proto("flotilla.ctrl.v1.NewUser", &new_user);
+    let user_role = UserRole { user: text(), role: text() };
+    assert_matches_proto("flotilla.ctrl.v1.UserRole", &user_role);
+    let new_token = NewToken { user: text(), hash: vec![1] };
+    assert_matches_proto("flotilla.ctrl.v1.NewToken", &new_token);
+    let user_token = UserToken { user: text(), id: 1 };
+    assert_matches_proto("flotilla.ctrl.v1.UserToken", &user_token);
+    // Many changes have the same type, so only their names show that the tags agree.
+    let changes = [
+        ("add_user", Change::AddUser(new_user)),
+        ("delete_user", Change::DeleteUser(text())),
+        ("enable_user", Change::EnableUser(text())),
+        ("disable_user", Change::DisableUser(text())),
+        ("enable_restored", Change::EnableRestored(true)),
+        ("grant_role", Change::GrantRole(user_role.clone())),
+        ("revoke_role", Change::RevokeRole(user_role)),
+        ("add_token", Change::AddToken(new_token)),
+        ("revoke_token", Change::RevokeToken(user_token)),
+        ("add_role", Change::AddRole(role.clone())),
+        ("delete_role", Change::DeleteRole(text())),
+        ("grant", Change::Grant(role.clone())),
+        ("revoke", Change::Revoke(role)),
+        ("revoke_certificate", Change::RevokeCertificate(text())),
+        ("unrevoke_certificate", Change::UnrevokeCertificate(text())),
+        ("import_rules", Change::Import(rules)),
+    ];
+    let descriptor = pool().get_message_by_name("flotilla.ctrl.v1.AccessChange").expect("in the .proto");
+    assert_eq!(descriptor.fields().len(), changes.len());
+    for (name, change) in changes {
+        let change = AccessChange::from(change);
+        assert_matches_proto(descriptor.full_name(), &change);
+        let decoded = DynamicMessage::decode(descriptor.clone(), &change.encode_to_vec()[..]).expect(name);
+        assert!(decoded.has_field_by_name(name), "{name}");
+    }
+    assert_enum_matches_proto::<Permission>("flotilla.ctrl.v1.Grant.Permission");
+    assert_enum_matches_proto::<UserState>("flotilla.ctrl.v1.User.UserState");
+}
+
+#[test]
 fn recovery_record_matches_proto() {
     let survivor = Some(ctrl::Replica { node: 1, member: 2, disk: 3 });
     let group = ctrl::RecoveredGroup { gid: 1, incarnation: 2, action: 1, survivor, replicas_wanted: 3 };
@@ -300,7 +371,7 @@ fn recovery_record_matches_proto() {
     let losses = ctrl::ShardLosses { stale: vec![1], partial: vec![2], missing: vec![3] };
     assert_matches_proto("flotilla.ctrl.v1.ShardLosses", &losses);
     let text = || "t".to_owned();
-    let refill = ctrl::RefillSource { url: text(), credentials_file: text(), external_id: text() };
+    let refill = ctrl::RefillSource { url: text(), credentials: text(), external_id: text() };
     assert_matches_proto("flotilla.ctrl.v1.RefillSource", &refill);
     let recovery = ctrl::Recovery {
         id: 1,
@@ -345,7 +416,7 @@ fn job() -> migration::Job {
         state: 4,
         progress: 5,
         detail: text(),
-        target: Some(migration::JobTarget { url: text(), credentials_file: text() }),
+        target: Some(migration::JobTarget { url: text(), credentials: text() }),
         options: Some(options()),
         owner: Some(migration::JobOwner { node: 1, epoch: 2, leased: true, renewals: 3 }),
         freeze: Some(migration::JobFreeze {

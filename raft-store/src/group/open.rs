@@ -150,6 +150,7 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
         snapshot_limiter: store.snapshot_limiter.clone(),
         heartbeat_senders: store.heartbeat_senders.clone(),
         spawner: env.spawner.clone(),
+        clock: env.clock.clone(),
         clocks: Arc::default(),
         disks: Arc::default(),
         read_index_acks: Arc::default(),

@@ -227,12 +227,11 @@ fn apply_commands<M: StateMachine>(
     meter: &MeteredReader<'_>,
     batch: Bytes,
 ) -> Result<Responses, EngineError> {
-    let failed = |error| EngineError::new("decode a log entry", error);
-    let batch = pb::CommandBatch::decode(batch).map_err(failed)?;
+    let commands = decode_batch(batch)?;
     txn.begin_entry();
-    txn.reserve(WRITES_PER_COMMAND * batch.commands.len());
-    let mut responses = Vec::with_capacity(batch.commands.len());
-    for command in batch.commands {
+    txn.reserve(WRITES_PER_COMMAND * commands.len());
+    let mut responses = Vec::with_capacity(commands.len());
+    for command in commands {
         let command = decode_strict(command)?;
         let charged = txn.entry_bytes();
         responses.push(match M::may_block(&command) {
@@ -245,17 +244,23 @@ fn apply_commands<M: StateMachine>(
     Ok(Responses::new(responses))
 }
 
+/// Splits the payload of an entry into its encoded commands.
+pub(super) fn decode_batch(batch: Bytes) -> Result<Vec<Bytes>, EngineError> {
+    let batch = pb::CommandBatch::decode(batch);
+    Ok(batch.map_err(|error| EngineError::new("decode a log entry", error))?.commands)
+}
+
 /// Decodes a command, and fails if it has fields that this build does not know.
 ///
 /// Protobuf decoding drops unknown fields, which shows as a shorter encoded length. Applying the command
 /// without them would make this replica diverge silently from replicas that run a newer version. A client
 /// cannot trigger this error, because the leader proposes its own encoding of the decoded command.
-fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
+pub(super) fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
     let len = stored.len();
     let command = T::decode_from(stored)?;
     match command.bytes_len() == len {
         true => Ok(command),
-        false => Err(EngineError::new("apply a log entry", UNKNOWN_COMMAND_ERROR)),
+        false => Err(EngineError::new("decode a log entry", UNKNOWN_COMMAND_ERROR)),
     }
 }
 

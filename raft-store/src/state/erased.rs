@@ -7,10 +7,11 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotilla_types::{EngineError, StateMachine};
 use tokio_util::sync::CancellationToken;
 
-use super::apply::ApplyBatch;
+use super::apply::{ApplyBatch, decode_batch, decode_strict};
 use super::dir::{DataDb, ReplicaDir};
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
 use super::view::{AppliedPosition, Replica};
@@ -33,6 +34,9 @@ pub(crate) trait ErasedReplica: Send + Sync {
 
     /// Returns the newest snapshot on disk.
     fn latest_snapshot(&self) -> Option<SnapshotHandle>;
+
+    /// Checks that an encoded `CommandBatch` decodes as [`Self::apply`] requires.
+    fn check_commands(&self, batch: Bytes) -> Result<(), EngineError>;
 
     fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError>;
 
@@ -66,6 +70,12 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
 
     fn latest_snapshot(&self) -> Option<SnapshotHandle> {
         self.snapshot.lock().clone()
+    }
+
+    fn check_commands(&self, batch: Bytes) -> Result<(), EngineError> {
+        decode_batch(batch)?
+            .into_iter()
+            .try_for_each(|command| decode_strict::<M::Command>(command).map(drop))
     }
 
     fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError> {

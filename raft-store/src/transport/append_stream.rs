@@ -282,7 +282,8 @@ impl ReplyStream<'_> {
                 *self.backoff = Duration::ZERO;
                 let clock_ms = reply.clock_ms;
                 self.peers.disks.record(self.member, reply.disk_pressure());
-                let result = convert::append_reply_from_pb(reply).map_err(network_error);
+                let valid = super::validate::check_append_reply(&reply, &*self.peers.clock);
+                let result = valid.and_then(|()| convert::append_reply_from_pb(reply)).map_err(network_error);
                 if let Some(sent) = sent {
                     self.peers.clocks.record(self.member, clock_ms, sent.at);
                     if matches!(&result, Ok(result) if accepts_leader(result)) {

@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 use crate::blocking::blocking;
 use crate::convert;
 use crate::log::replica_log::next_index;
-use crate::raft_types::{C, Raft, Runtime};
+use crate::raft_types::{C, Commands, Payload, Raft, Runtime};
 use crate::space::DiskSpace;
 use crate::state::erased::ErasedReplica;
 use crate::transport::read_index_acks::accepts_leader;
@@ -149,9 +149,13 @@ impl GroupHandler {
     }
 
     /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
-    pub fn stage_ssts(&self, request: &mut pb::AppendRequest) {
-        for entry in request.entries.iter_mut().filter(|entry| !entry.sst.is_empty()) {
-            entry.sst = self.stager.stage(&**self.replica.dir().disk(), entry.sst.clone());
+    pub fn stage_ssts(&self, request: &mut AppendEntriesRequest<C>) {
+        for entry in &mut request.entries {
+            if let Payload::Normal(Commands { sst, .. }) = &mut entry.payload
+                && !sst.is_empty()
+            {
+                *sst = self.stager.stage(&**self.replica.dir().disk(), sst.clone());
+            }
         }
     }
 

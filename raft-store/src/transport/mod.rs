@@ -13,8 +13,8 @@
 //! enforces its own timeouts, and openraft retries after a failure.
 //!
 //! * Sending: [`peer_client`] is openraft's network client, and [`append_stream`] replicates entries.
-//! * Receiving: [`server`] routes and checks requests, [`handler`] serves them, [`sst_staging`] writes their
-//!   SSTs.
+//! * Receiving: [`server`] routes requests, [`validate`] checks them, [`handler`] serves them, and
+//!   [`sst_staging`] writes their SSTs.
 //! * Both ends: [`coalesced_heartbeat`], [`snapshot`].
 //! * Leader state derived from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`].
 
@@ -28,3 +28,4 @@ pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_progress;
 pub(crate) mod sst_staging;
+pub(crate) mod validate;

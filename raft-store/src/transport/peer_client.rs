@@ -29,6 +29,7 @@ use tonic::{Code, Status};
 use super::clock_skew::PeerClocks;
 use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
+use super::validate;
 use crate::convert::{self, Route};
 use crate::group::disk_space::PeerDisks;
 use crate::group::options::RaftTimings;
@@ -65,6 +66,8 @@ pub(crate) struct PeerClients {
     /// outlive this replica.
     pub heartbeat_senders: Arc<HeartbeatSenders>,
     pub spawner: Spawner,
+    /// This node's wall clock, which bounds the terms in replies.
+    pub clock: Arc<dyn flotilla_env::Clock>,
     pub clocks: Arc<PeerClocks>,
     pub disks: Arc<PeerDisks>,
     pub read_index_acks: Arc<ReadIndexAcks>,
@@ -195,6 +198,7 @@ impl PeerClient {
         // waiting for append replies.
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
         let vote = reply.vote.ok_or_else(|| network_error("a vote reply without a vote"))?;
+        validate::check_term(vote.term, &*self.peers.clock).map_err(network_error)?;
         let last = reply.last_log_id.as_ref().map(convert::log_id_from_pb);
         Ok((VoteResponse::new(convert::vote_from_pb(&vote), last, reply.granted), reply.unapplied))
     }
@@ -238,6 +242,7 @@ impl RaftNetworkV2<C> for PeerClient {
         let reply = reply.map_err(|status| rpc_error(&status))?;
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
         self.peers.disks.record(self.target, reply.disk_pressure());
+        validate::check_append_reply(&reply, &*self.peers.clock).map_err(network_error)?;
         let result = convert::append_reply_from_pb(reply).map_err(network_error)?;
         if accepts_leader(&result) {
             self.peers.read_index_acks.record(self.target, term, sequence);

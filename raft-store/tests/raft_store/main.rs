@@ -8,6 +8,7 @@ mod directory_changes;
 mod expensive_apply;
 mod export_checkpoint;
 mod foreign_files;
+mod forged_messages;
 mod log_reversion;
 mod sideload;
 mod snapshots;

@@ -12,7 +12,7 @@ pub struct Command {
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
     /// The command. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 20, 21, 22, 25, 40")]
+    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 18, 20, 21, 22, 25, 40")]
     pub kind: Option<Kind>,
 }
 
@@ -55,6 +55,9 @@ pub enum Kind {
     /// Changes a cluster setting.
     #[prost(message, tag = "14")]
     Configure(Configure),
+    /// Changes a user, a role or the revoked certificates.
+    #[prost(message, tag = "15")]
+    Access(super::access::AccessChange),
     /// Undoes the effects of a clock excursion on the controller.
     #[prost(message, tag = "18")]
     ResetClock(ResetClock),
@@ -113,9 +116,12 @@ pub struct Register {
     /// replaced by a new member.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
-    /// The node's gRPC address, as `host:port`.
+    /// The address at which clients reach the node, as `host:port`.
     #[prost(string, tag = "4")]
     pub address: String,
+    /// The address at which other nodes reach the node, as `host:port`.
+    #[prost(string, tag = "6")]
+    pub peer_address: String,
     /// The node's failure domain, of up to 64 bytes. May be empty.
     #[prost(string, tag = "5")]
     pub zone: String,

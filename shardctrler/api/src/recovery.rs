@@ -90,9 +90,9 @@ pub struct RefillSource {
     /// The URL of the backup.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// The path of a credentials file on the nodes. If empty, they use their environment.
+    /// The name of a file in the nodes' `backup_credentials_dir`. If empty, they use their environment.
     #[prost(string, tag = "2")]
-    pub credentials_file: String,
+    pub credentials: String,
     /// The backup's id in a migration store. Empty otherwise.
     #[prost(string, tag = "3")]
     pub external_id: String,
@@ -197,6 +197,10 @@ pub struct Begin {
     /// The newest config that a surviving node knows. Set together with `registry`.
     #[prost(message, optional, tag = "4")]
     pub config: Option<ShardConfig>,
+    /// With `registry`, the newest access rules that a surviving node has applied. They replace the
+    /// controller's own.
+    #[prost(message, optional, tag = "5")]
+    pub access: Option<super::AccessRules>,
 }
 
 /// Creates the recovery's config from the groups' reports.

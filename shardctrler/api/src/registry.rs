@@ -133,9 +133,12 @@ pub struct NodeRecord {
     /// The node id, from 1.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// The node's gRPC address, as `host:port`.
+    /// The address at which clients reach the node, as `host:port`.
     #[prost(string, tag = "2")]
     pub address: String,
+    /// The address at which other nodes reach the node, as `host:port`.
+    #[prost(string, tag = "5")]
+    pub peer_address: String,
     /// The node's failure domain. May be empty.
     #[prost(string, tag = "3")]
     pub zone: String,
@@ -146,6 +149,13 @@ pub struct NodeRecord {
     /// nodes.
     #[prost(bool, tag = "20")]
     pub drained: bool,
+}
+
+impl NodeRecord {
+    /// Returns the node's client address and its peer address.
+    pub fn addresses(&self) -> [&str; 2] {
+        [&self.address, &self.peer_address]
+    }
 }
 
 /// The cluster's nodes, groups and settings.

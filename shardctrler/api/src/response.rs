@@ -50,7 +50,7 @@ pub struct Response {
     pub revision: u64,
     /// For `Lock`, the fencing token, which increases with every acquisition. For a migration command, the
     /// owner epoch, assignment number or freeze id that it created. For a step of a restore, the restore's
-    /// config.
+    /// config. For `Access`, the revision of the access rules.
     #[prost(uint64, tag = "5")]
     pub token: u64,
     /// The lock's holder, if the lock was acquired or the request was refused because the lock is held.

@@ -5,6 +5,7 @@
 //! M. Kleppmann, "How to do distributed locking" (2016).
 
 use crate::api::Code;
+use crate::api::access::MIGRATION_LOCK;
 use crate::api::command::{Lock, Unlock};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::LockRecord;
@@ -93,7 +94,8 @@ fn held_refusal(name: &str, lock: LockRecord) -> Refusal {
 /// Frees capacity for a new lock. Expired locks are removed lazily, only when the limit is reached.
 fn evict_expired_locks(txn: &mut CtrlerTxn<'_, '_, '_>, name: &str, now_ms: u64) -> Result<(), Refusal> {
     let limit = txn.options.locks_max;
-    if txn.locks.contains_key(name) || txn.locks.len() < limit {
+    // Users who hold the maximum number of locks must not be able to prevent backups.
+    if txn.locks.contains_key(name) || txn.locks.len() < limit || name == MIGRATION_LOCK {
         return Ok(());
     }
     let expired = txn.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);

@@ -104,6 +104,7 @@ impl JobStore for CtrlerTxn<'_, '_, '_> {
     }
 
     fn next_job_id(&mut self) -> u64 {
+        self.pin_dump_access();
         self.counters_mut().last_migration_id += 1;
         self.counters.last_migration_id
     }

@@ -3,6 +3,7 @@
 //! Every handler finishes validating before its first write. There is no rollback, so this order is what
 //! guarantees that a refused command changes nothing.
 
+mod access;
 mod bootstrap;
 mod clock;
 mod groups;
@@ -123,6 +124,7 @@ fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Co
         Kind::Drain(request) => replicas::drain(txn, request),
         Kind::MoveMany(request) => moves::move_many(txn, request),
         Kind::Configure(request) => settings::configure(txn, request),
+        Kind::Access(request) => access::change(txn, request, command.now_ms),
         Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
         Kind::Recover(_) => Err(Refusal::invalid("kind: internal error: misrouted Recover command")),
         Kind::Migration(_) => Err(Refusal::invalid("kind: internal error: misrouted Migration command")),

@@ -1,4 +1,4 @@
-//! The Register command, by which a node announces its address, zone and disk id, and RemoveNode.
+//! The Register command, by which a node announces its addresses, zone and disk id, and RemoveNode.
 
 use flotilla_types::limits::NODES_MAX;
 
@@ -37,6 +37,7 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
     let record = NodeRecord {
         node: request.node,
         address: request.address.clone(),
+        peer_address: request.peer_address.clone(),
         zone: request.zone.clone(),
         disk: request.disk,
         drained: txn.registry.node(request.node).is_some_and(|known| known.drained),
@@ -186,18 +187,10 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     }
     ensure(request.node >= 1, || "node: ids start at 1".to_owned())?;
     ensure(request.disk != 0, || "disk: the disk id is missing".to_owned())?;
-    address::check(&request.address).map_err(|reason| {
-        Refusal::invalid(format!(
-            "address: {:?} is not host:port: {reason}",
-            truncate_address(&request.address)
-        ))
-    })?;
-    ensure(!address::is_wildcard(&request.address), || {
-        format!(
-            "address: {} is a wildcard, which no peer can connect to; set --advertise to the node's own \
-             address",
-            request.address
-        )
+    check_address("address", &request.address, "--advertise")?;
+    check_address("peer_address", &request.peer_address, "--peer-advertise")?;
+    ensure(request.peer_address != request.address, || {
+        format!("peer_address: {} is also the client address; correct --peer-advertise", request.address)
     })?;
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
         format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())
@@ -207,6 +200,18 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
         return Err(Refusal::too_many(format!("node: the limit of {NODES_MAX} nodes is reached")));
     }
     Ok(())
+}
+
+/// Checks the address `text` in the request's `field`, which a node takes from `flag`.
+fn check_address(field: &str, text: &str, flag: &str) -> Result<(), Refusal> {
+    address::check(text).map_err(|reason| {
+        Refusal::invalid(format!("{field}: {:?} is not host:port: {reason}", truncate_address(text)))
+    })?;
+    ensure(!address::is_wildcard(text), || {
+        format!(
+            "{field}: {text} is a wildcard, which no peer can connect to; set {flag} to the node's own address"
+        )
+    })
 }
 
 /// Truncates an address so that a refusal message does not echo arbitrarily large input.

@@ -19,10 +19,10 @@ use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::recovery::{Advance, Assign, Begin, Recover, Step};
 use crate::api::{
-    ChangeCause, Code, GroupRecord, GroupState, Recovery, RecoveryAction, RecoveryPhase, Registry, Replica,
-    ReplicaChange,
+    AccessRules, ChangeCause, Code, GroupRecord, GroupState, Recovery, RecoveryAction, RecoveryPhase,
+    Registry, Replica, ReplicaChange,
 };
-use crate::apply::{migrations, nodes};
+use crate::apply::{access, migrations, nodes};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::txn::CtrlerTxn;
@@ -91,8 +91,12 @@ fn check_begin<'r>(state: &ShardCtrler, request: &'r Begin) -> Result<Option<&'r
     let is_same_cluster = !state.is_bootstrapped()
         || (&registry.cluster, registry.shards) == (&state.registry.cluster, state.registry.shards);
     let numbers = [recovery.id, recovery.first_new_member, registry.revision, registry.next_member];
-    let location = recovery.refill.iter().flat_map(|it| [&it.url, &it.credentials_file, &it.external_id]);
+    let location = recovery.refill.iter().flat_map(|it| [&it.url, &it.credentials, &it.external_id]);
+    let is_canonical = |rules: &AccessRules| {
+        access::validate(rules).is_ok_and(|valid| AccessRules { revision: rules.revision, ..valid } == *rules)
+    };
     let is_well_formed = is_same_cluster
+        && request.access.as_ref().is_none_or(|rules| rules.revision < NUMBER_MAX && is_canonical(rules))
         && (1..=SHARDS_MAX).contains(&registry.shards)
         && config.shards.len() == registry.shards as usize
         && request.registry.is_some() == request.config.is_some()
@@ -149,6 +153,7 @@ fn begin(
 ) -> Result<(), EngineError> {
     if let Some((registry, config)) = request.registry.as_ref().zip(request.config.as_ref()) {
         adopt_topology(txn, registry, config, planned);
+        adopt_access(txn, request.access.as_ref(), planned);
     }
     // A dump that is in progress may lose its workers or its frozen groups, and cannot be trusted.
     let cancel = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(JobKind::Cancel(Empty {})) };
@@ -215,6 +220,17 @@ fn adopt_topology(
     counters.last_freeze_id = counters.last_freeze_id.max(planned.id);
     counters.last_fencing_token = counters.last_fencing_token.max(planned.id * RECOVERY_STEP);
     counters.migrations_revision = counters.migrations_revision.max(planned.id * RECOVERY_STEP);
+}
+
+/// Continues from the newest access rules that a survivor had applied, and raises their revision above those
+/// that the lost part of the log may have issued.
+///
+/// The controller's own rules lose even if their revision is higher. They may come from the uncommitted
+/// entries of a deposed leader, which lack a revocation that its successor has committed.
+fn adopt_access(txn: &mut CtrlerTxn<'_, '_, '_>, known: Option<&AccessRules>, planned: &Recovery) {
+    let rules = known.unwrap_or(&txn.access).clone();
+    let revision = rules.revision.max(txn.access.revision).max(planned.id) + RECOVERY_STEP;
+    txn.put_access(AccessRules { revision, ..rules });
 }
 
 /// Starts a replica change that removes all replicas but `survivor`. Their nodes keep them until the survivor

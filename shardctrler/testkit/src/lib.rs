@@ -243,6 +243,7 @@ pub fn register(node: u64, disk: u64) -> Kind {
         node,
         disk,
         address: format!("10.0.0.{node}:7100"),
+        peer_address: format!("10.0.0.{node}:7400"),
         zone: String::new(),
     })
 }

@@ -27,7 +27,7 @@ struct Cluster {
 }
 
 fn target(url: &str) -> Option<JobTarget> {
-    Some(JobTarget { url: url.to_owned(), credentials_file: String::new() })
+    Some(JobTarget { url: url.to_owned(), credentials: String::new() })
 }
 
 fn hourly(url: &str, keep: u32) -> BackupSchedule {

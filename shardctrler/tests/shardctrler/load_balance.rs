@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_shardctrler::load_balance::{BalancePlan, PlannedMove, ShardUsage, plan};
+use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 const TOLERANCE: u64 = 20;
@@ -192,18 +193,17 @@ fn new_group_is_filled_from_heaviest_groups() {
     assert!(result.after.heaviest <= 1150 && result.after.lightest >= 800, "{:?}", result.after);
 }
 
-/// The time limit is far above the usual run time, so that the test passes on a busy host.
+/// The limit is on CPU time, and catches a change of complexity.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn planning_is_fast_for_1000_groups_and_10000_shards() {
     let live: BTreeSet<u64> = (1..=1000).collect();
     let mut shards: Vec<u64> = (0..10_000).map(|at| at * at % 97 % 1000 + 1).collect();
     let loads: Vec<ShardUsage> = (0..10_000u64)
         .map(|at| ShardUsage { bytes: (at * 7919 % 1009) << 20, milli_ops: at * 104_729 % 5003 })
         .collect();
-    let start = std::time::Instant::now();
+    let start = thread_cpu_time();
     let result = plan(&shards, &loads, &live, TOLERANCE);
-    let elapsed = start.elapsed();
+    let elapsed = thread_cpu_time() - start;
     assert!(elapsed.as_millis() < 1000, "a plan took {elapsed:?}");
     apply_plan(&mut shards, &result);
     println!("{} moves in {elapsed:?}: {:?} -> {:?}", result.moves.len(), result.before, result.after);

@@ -1,5 +1,6 @@
 //! Property tests and golden stories of the shard controller.
 
+mod access;
 mod backup_schedule;
 mod clock_and_request_ids;
 mod load_balance;

@@ -7,6 +7,7 @@ use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{ChangeCause, GroupRecord, NodeRecord, Registry, Replica, ReplicaChange};
 use flotilla_shardctrler::leader_balance::{self, GroupLeader};
 use flotilla_shardctrler::placement::{self, Health, PlacementPlan, StoppedReplicaHealth};
+use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 /// Calls `placement::plan` with no deferred changes and no stopped replicas.
@@ -427,7 +428,8 @@ fn busy_leaders_are_separated_by_a_swap() {
 }
 
 fn node(node: u64) -> NodeRecord {
-    NodeRecord { node, disk: node, address: format!("h{node}:1"), ..NodeRecord::default() }
+    let (address, peer_address) = (format!("h{node}:1"), format!("h{node}:2"));
+    NodeRecord { node, disk: node, address, peer_address, ..NodeRecord::default() }
 }
 
 fn replica_on(node: u64) -> Replica {
@@ -551,9 +553,8 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
 
 /// The controller's leader runs these planners every second. The two layouts are worst cases, in which almost
 /// every candidate is examined and rejected: one zone has capacity that no group may use, or there are too
-/// few zones. The time limit is far above the usual run time, so that the test passes on a busy host.
+/// few zones. The limit is on CPU time, and catches a change of complexity.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn planning_is_fast_for_1000_nodes_and_groups() {
     let health = (1..=1000).map(|node| (node, Health::Alive)).collect();
     for zones in [["a", "b", "c"], ["a", "a", "b"]] {
@@ -564,11 +565,11 @@ fn planning_is_fast_for_1000_nodes_and_groups() {
         let first =
             |group: &GroupRecord| (group.gid, GroupLeader { node: group.replicas[0].node, load: Some(1) });
         let leaders = registry.groups.iter().map(first).collect();
-        let start = std::time::Instant::now();
+        let start = thread_cpu_time();
         let changes = plan(&registry, &health, 2).changes;
         let balancing_change = balance(&registry, &health, |_, _| false);
         let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
-        let elapsed = start.elapsed();
+        let elapsed = thread_cpu_time() - start;
         println!("zones {zones:?}: {elapsed:?}");
         assert_eq!((changes.len(), balancing_change.is_some(), transfers.len()), (0, zones[1] == "a", 4));
         assert!(elapsed.as_millis() < 1000, "with zones {zones:?} planning took {elapsed:?}");
@@ -682,11 +683,16 @@ fn groups_without_quorum_do_not_block_other_repairs() {
 
 #[test]
 fn duplicate_node_addresses_are_reported() {
-    let duplicate = NodeRecord { address: "h1:1".to_owned(), ..node(2) };
-    let registry = Registry { nodes: vec![node(1), duplicate, node(3)], ..Registry::default() };
-    let mut health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
-    let blockers = plan(&registry, &health, 1).blockers;
-    assert!(blockers.len() == 1 && blockers[0].contains("nodes 1 and 2 both"), "{blockers:?}");
-    health.insert(1, Health::Lost);
-    assert!(plan(&registry, &health, 1).blockers.is_empty(), "a lost node's address may be reused");
+    for (address, peer_address) in [("h1:1", "h2:2"), ("h2:1", "h1:2"), ("h2:1", "h1:1"), ("h1:1", "h1:2")] {
+        let duplicate = NodeRecord { address: address.into(), peer_address: peer_address.into(), ..node(2) };
+        let registry = Registry { nodes: vec![node(1), duplicate, node(3)], ..Registry::default() };
+        let mut health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
+        let blockers = plan(&registry, &health, 1).blockers;
+        assert!(
+            blockers.len() == 1 && blockers[0].contains("nodes 1 and 2 both advertise h1:"),
+            "{blockers:?}"
+        );
+        health.insert(1, Health::Lost);
+        assert!(plan(&registry, &health, 1).blockers.is_empty(), "a lost node's address may be reused");
+    }
 }

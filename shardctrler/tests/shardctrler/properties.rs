@@ -33,7 +33,8 @@ fn register() -> impl Strategy<Value = Kind> {
     let cluster = prop_oneof![9 => Just(CLUSTER.to_owned()), 1 => Just("f".repeat(32)), 1 => any::<String>()];
     let address = prop_oneof![9 => (1u64..9).prop_map(|n| format!("h{n}:1")), 1 => any::<String>()];
     (cluster, 0u64..6, 0u64..4, address, name_string()).prop_map(|(cluster, node, disk, address, zone)| {
-        Kind::Register(Register { cluster, node, disk, address, zone })
+        let peer_address = format!("peer-{address}");
+        Kind::Register(Register { cluster, node, disk, address, peer_address, zone })
     })
 }
 
@@ -73,7 +74,7 @@ fn migration() -> impl Strategy<Value = Kind> {
     let first = |rest: std::ops::Range<u64>| prop_oneof![9 => Just(1u64), 1 => rest];
     let (id, gid, node, file) = (first(0..4), first(1..9), 1u64..4, 0u32..3);
     let create = Just(M::Create(c::Create {
-        target: Some(JobTarget { url: "s3://b".to_owned(), credentials_file: String::new() }),
+        target: Some(JobTarget { url: "s3://b".to_owned(), credentials: String::new() }),
         options: None,
     }));
     let set_progress =

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_shardctrler::api::command::{Join, Kind, Leave, NewGroup};
 use flotilla_shardctrler::{Code, Options, rebalance};
 use flotilla_shardctrler_testkit::{TestCtrler, assert_balanced, shard_counts};
+use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 /// Returns the minimum number of moves by trying every way to distribute the larger quotas. The cost is
@@ -112,18 +113,17 @@ fn rebalance_without_live_groups_changes_nothing() {
     assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new()), [1, 2, 0]);
 }
 
-/// The time limit is far above the usual few milliseconds, so that the test passes on a busy host.
+/// The limit is on CPU time, and catches a change of complexity.
 #[test]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test measures time")]
 fn rebalance_is_fast_for_10000_shards_and_200_groups() {
     let mut shards = vec![0; 10_000];
     let mut live = BTreeSet::new();
     let mut slowest = std::time::Duration::ZERO;
     for gid in 1..=200 {
         live.insert(gid);
-        let start = std::time::Instant::now();
+        let start = thread_cpu_time();
         shards = rebalance(&shards, &live);
-        slowest = slowest.max(start.elapsed());
+        slowest = slowest.max(thread_cpu_time() - start);
     }
     assert_balanced(&shards, &live);
     live.retain(|gid| gid % 2 == 0);

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! bootstrap [cluster=ID] [shards=N] [controllers=N]                          remove-node NODE
-//! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [zone=NAME]
+//! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [peer=HOST:PORT] [zone=NAME]
 //! join GID=NODE-NODE...          leave GID...
 //! move SHARD GID                 move-many BASE_CONFIG SHARD=GID...       cancel-move SHARD
 //! report GID INCARNATION SETTLED_CONFIG [initialised=BOOL] [member=ID]
@@ -145,7 +145,9 @@ impl StoryRunner {
         nodes
             .map(|n| {
                 let drained = if n.drained { " drained" } else { "" };
-                format!("n{} at {} zone {:?} disk {}{drained}", n.node, n.address, n.zone, n.disk)
+                let is_default = n.peer_address == format!("10.0.0.{}:7400", n.node);
+                let peer = if is_default { String::new() } else { format!(" peer {}", n.peer_address) };
+                format!("n{} at {}{peer} zone {:?} disk {}{drained}", n.node, n.address, n.zone, n.disk)
             })
             .collect::<Vec<_>>()
             .join("\n")
@@ -255,6 +257,7 @@ fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>>
         node,
         disk: keyword_arg(args, "disk", node.saturating_add(100))?,
         address: keyword_arg(args, "address", format!("10.0.0.{node}:7100"))?,
+        peer_address: keyword_arg(args, "peer", format!("10.0.0.{node}:7400"))?,
         zone: keyword_arg(args, "zone", String::new())?,
     })
 }

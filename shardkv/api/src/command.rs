@@ -95,6 +95,9 @@ pub struct Write {
     /// clock.
     #[prost(uint64, tag = "4")]
     pub now_ms: u64,
+    /// The key that deduplicates repeats of the write under other ids.
+    #[prost(message, optional, tag = "5")]
+    pub idempotency_key: Option<super::IdempotencyKey>,
 }
 
 /// Identifies a shard move.

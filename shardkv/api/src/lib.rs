@@ -16,6 +16,7 @@
 mod clock;
 pub mod command;
 pub mod freeze;
+mod idempotency;
 pub mod op;
 mod query;
 pub mod recovery;
@@ -27,7 +28,8 @@ mod transfer;
 pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use freeze::FreezeProof;
-pub use op::{Append, Batch, CompareAndSet, Delete, Get, Op, Put};
+pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, IdempotencyKey};
+pub use op::{Append, Batch, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
 pub use query::{Query, QueryResult, ScanPage, ScanRow};
 pub use reply::{Code, Hint, Reply};
 pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};

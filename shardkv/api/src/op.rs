@@ -6,8 +6,16 @@ use bytes::Bytes;
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Op {
     /// The operation. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub kind: Option<Kind>,
+}
+
+impl Op {
+    /// Returns the key that decides the operation's shard. For a batch it is the key of the first operation.
+    /// Returns `None` if that operation is missing or is another batch.
+    pub fn first_key(&self) -> Option<&Bytes> {
+        self.kind.as_ref()?.first_key()
+    }
 }
 
 /// The kinds of [`Op`].
@@ -31,9 +39,39 @@ pub enum Kind {
     /// Applies several operations on one shard atomically.
     #[prost(message, tag = "6")]
     Batch(Batch),
+    /// Adds to the integer that a key holds.
+    #[prost(message, tag = "7")]
+    Increment(Increment),
+    /// Sets or clears a key's TTL.
+    #[prost(message, tag = "8")]
+    Expire(Expire),
 }
 
-/// Reads a key. The reply is `Ok` with the value and its version, or `NoKey`.
+impl Kind {
+    /// Returns the operation's key, or `None` for a batch.
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Get(Get { key })
+            | Self::Put(Put { key, .. })
+            | Self::Append(Append { key, .. })
+            | Self::Delete(Delete { key })
+            | Self::CompareAndSet(CompareAndSet { key, .. })
+            | Self::Increment(Increment { key, .. })
+            | Self::Expire(Expire { key, .. }) => Some(key),
+            Self::Batch(_) => None,
+        }
+    }
+
+    /// See [`Op::first_key`].
+    pub fn first_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Batch(batch) => batch.ops.first()?.kind.as_ref()?.key(),
+            single => single.key(),
+        }
+    }
+}
+
+/// Reads a key. The reply is `Ok` with the value, its version and its remaining TTL, or `NoKey`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Get {
     /// The key: 1 to 4096 arbitrary bytes.
@@ -83,7 +121,7 @@ pub struct CompareAndSet {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     /// The expected state. If absent, the key must not exist.
-    #[prost(oneof = "Expected", tags = "2, 3")]
+    #[prost(oneof = "Expected", tags = "2, 3, 6")]
     pub expected: Option<Expected>,
     /// The new value, of up to 8 MiB. If absent, the key is deleted.
     #[prost(bytes = "bytes", optional, tag = "4")]
@@ -102,6 +140,36 @@ pub enum Expected {
     /// The key must exist and have this version.
     #[prost(uint64, tag = "3")]
     Version(u64),
+    /// If true, the key must exist, with any value. If false, it must not exist.
+    #[prost(bool, tag = "6")]
+    Exists(bool),
+}
+
+/// Adds to the signed 64-bit integer that a key holds as decimal text, like `INCRBY` in Redis. A missing key
+/// counts as 0, and an existing key keeps its TTL. The reply is `Ok` with the new value, its version and its
+/// remaining TTL, or the refusal `NotAnInteger` or `Overflow`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Increment {
+    /// The key: 1 to 4096 arbitrary bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// The number to add, which may be negative.
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    /// The time to live in milliseconds if this operation creates the key. 0 means that it never expires.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+}
+
+/// Replaces the TTL of a key and keeps its value. The reply is `Ok` with a new version, or `NoKey`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Expire {
+    /// The key: 1 to 4096 arbitrary bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// The time to live in milliseconds, from now. 0 means that the key never expires.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
 }
 
 /// Applies operations on keys of one shard atomically and in order. Each sees the effects of the earlier

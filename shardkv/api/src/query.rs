@@ -121,4 +121,7 @@ pub struct ScanRow {
     /// When the key expires, in milliseconds since the Unix epoch. 0 means never.
     #[prost(uint64, tag = "4")]
     pub expires_at_ms: u64,
+    /// The size of the value if the node left it out at the client's request. Otherwise 0.
+    #[prost(uint64, tag = "5")]
+    pub omitted_bytes: u64,
 }

@@ -18,7 +18,7 @@ pub enum Code {
     Unspecified = 0,
     /// The operation succeeded.
     Ok = 1,
-    /// The key of a get or a delete does not exist.
+    /// The key of a get, a delete or an expire does not exist.
     NoKey = 2,
     /// The comparison of a compare-and-set failed, and nothing was written.
     CompareFailed = 3,
@@ -57,6 +57,17 @@ pub enum Code {
     /// The shard has applied a different operation under this write id, and wrote nothing now. Do not retry
     /// with this id. It is a bug in the client, which must give each new write a higher `seq`.
     WriteIdReused = 14,
+    /// The caller's roles do not allow the operation. Do not retry.
+    PermissionDenied = 20,
+    /// The value to increment is not a signed 64-bit integer in decimal. Do not retry.
+    NotAnInteger = 16,
+    /// The result of an increment would not fit in a signed 64-bit integer. Do not retry.
+    Overflow = 17,
+    /// The shard has applied a different operation under this idempotency key. Do not retry with this key.
+    IdempotencyKeyReused = 18,
+    /// The shard has no capacity for another idempotency key. Writes without one, and repeats of earlier
+    /// writes, still work. Report the error, or retry after `retry_after_ms`.
+    IdempotencyKeysFull = 19,
 }
 
 /// The group or node at which to retry a request.
@@ -68,7 +79,7 @@ pub struct Hint {
     /// The node that leads that group, or 0 if unknown.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The gRPC address of that node, as `host:port`. Empty if unknown.
+    /// The client address of that node, as `host:port`. Empty if unknown, and in replies to internal calls.
     #[prost(string, tag = "3")]
     pub address: String,
 }
@@ -79,7 +90,7 @@ pub struct Reply {
     /// The result. Check it before using any other field.
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
-    /// The value that a get read. Absent for other operations and for a missing key.
+    /// The value that a get read or an increment wrote. Absent for other operations and for a missing key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
     /// The key's version after the operation. Each write to a shard increments the shard's write counter,
@@ -102,8 +113,8 @@ pub struct Reply {
     /// A human-readable explanation. Empty for an outcome.
     #[prost(string, tag = "8")]
     pub message: String,
-    /// The suggested delay before a retry in milliseconds, for `NotReady`, `Overloaded` and `ReadOnly`. 0
-    /// leaves it to the client.
+    /// The suggested delay before a retry in milliseconds, for `NotReady`, `Overloaded`, `ReadOnly` and
+    /// `IdempotencyKeysFull`. 0 leaves it to the client.
     #[prost(uint64, tag = "9")]
     pub retry_after_ms: u64,
     /// The shard's replicated time as Unix milliseconds, or 0 if unknown. A client can correct its clock with
@@ -114,6 +125,13 @@ pub struct Reply {
     /// With `ReadOnly`, the id of the cloud migration that froze the group. Otherwise 0.
     #[prost(uint64, tag = "11")]
     pub migration: u64,
+    /// The key's remaining TTL in milliseconds after a get, an increment or an expire. 0 if the key has none,
+    /// and for other operations.
+    #[prost(uint64, tag = "12")]
+    pub ttl_ms: u64,
+    /// Whether the operation created its key, which was missing or had expired.
+    #[prost(bool, tag = "13")]
+    pub created: bool,
 }
 
 impl Reply {

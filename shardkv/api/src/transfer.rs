@@ -55,7 +55,7 @@ pub enum TransferPhase {
 pub enum RowKind {
     /// A client's key and its value.
     Data = 0,
-    /// The session of one client lane: its last write and the reply to it.
+    /// The session of one client lane, or the record of one idempotency key: a write and the reply to it.
     Session = 1,
 }
 

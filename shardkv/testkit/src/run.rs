@@ -6,12 +6,12 @@ use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick};
 use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::{Code, Query, QueryResult, ShardPhase, TransferReply, WriteId};
+use flotilla_shardkv::api::{Code, IdempotencyKey, Query, QueryResult, ShardPhase, TransferReply, WriteId};
 use flotilla_shardkv::{Action, Options};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
 
 use crate::cluster;
-use crate::cluster::model::{ModelReply, ShardModel, is_read};
+use crate::cluster::model::{IDEMPOTENCY_RETENTION_MS, ModelReply, ShardModel, is_read};
 use crate::cluster::{ChunkInFlight, Group, TestCluster};
 use crate::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
 
@@ -20,7 +20,7 @@ pub struct ScheduleRunner {
     cluster: TestCluster,
     models: Vec<ShardModel>,
     /// Each client's writes so far. The write with sequence number `seq` is at index `seq - 1`.
-    writes: Vec<Vec<(WriteId, OpKind)>>,
+    writes: Vec<Vec<(WriteId, Option<u8>, OpKind)>>,
     deletes: Vec<(GroupId, MoveId)>,
     acknowledgements: Vec<(GroupId, MoveId)>,
     seals: Vec<(GroupId, Seal)>,
@@ -51,6 +51,7 @@ impl ScheduleRunner {
             options.limits.seal_threshold_bytes = seal_threshold_bytes;
             options.limits.delta_rounds_max = 2;
             options.limits.expire_keys_max = 2;
+            options.limits.idempotency_retention_ms = IDEMPOTENCY_RETENTION_MS;
             cluster.groups.push(Group::new(options));
         }
         cluster.configs.push(ShardConfig { num: 1, shards: vec![1, 2] });
@@ -75,6 +76,11 @@ impl ScheduleRunner {
         self.cluster.groups.iter().map(|group| group.leader.sideloaded_count).sum()
     }
 
+    /// Returns the number of writes that were answered from the record of their idempotency key.
+    pub fn repeat_count(&self) -> usize {
+        self.models.iter().map(|model| model.repeats).sum()
+    }
+
     fn group(&mut self, gid: u64) -> &mut Group {
         self.cluster.group(GroupId(gid)).expect("the group exists")
     }
@@ -90,13 +96,8 @@ impl ScheduleRunner {
 
     pub fn step(&mut self, step: Step) {
         match step {
-            Step::Write { client, gid, op } => {
-                let writes = &mut self.writes[client as usize];
-                let seq = writes.len() as u64 + 1;
-                let id = WriteId { client, lane: 0, seq, issued_at_ms: self.cluster.now_ms };
-                writes.push((id, op));
-                self.send(client, gid, 0);
-            }
+            Step::Write { client, gid, op } => self.send_new(client, gid, None, op),
+            Step::KeyedWrite { client, gid, op, key } => self.send_new(client, gid, Some(key), op),
             Step::Retry { client, gid, age } => self.send(client, gid, age),
             Step::Read { gid, key } => self.read(gid, KEYS[key]),
             Step::AdvanceTime { ms } => self.cluster.now_ms += ms,
@@ -209,17 +210,26 @@ impl ScheduleRunner {
         }
     }
 
+    fn send_new(&mut self, client: u64, gid: u64, key: Option<u8>, op: OpKind) {
+        let writes = &mut self.writes[client as usize];
+        let id = WriteId { client, lane: 0, seq: writes.len() as u64 + 1, issued_at_ms: self.cluster.now_ms };
+        writes.push((id, key, op));
+        self.send(client, gid, 0);
+    }
+
     fn send(&mut self, client: u64, gid: u64, age: u64) {
         let writes = &self.writes[client as usize];
         let Some(index) = writes.len().checked_sub(1 + age as usize) else { return };
-        let (id, op) = writes[index].clone();
+        let (id, key, op) = writes[index].clone();
+        self.cluster.next_idempotency_key =
+            key.map(|key| IdempotencyKey { key: vec![key].into(), user: String::new() });
         let shard = shard_of(&op);
         let serving = (1..=GROUPS).find(|gid| self.is_serving(*gid, shard));
         let gid = if gid == 0 { serving.unwrap_or(1) } else { gid };
         let serves = serving == Some(gid);
         let frozen = self.is_frozen(gid);
         if serves && frozen && !is_read(&op) {
-            return self.write_frozen(gid, id, &op);
+            return self.write_frozen(gid, id, key, &op);
         }
         let now_ms = self.clock(gid);
         let reply = self.cluster.write_at(GroupId(gid), &key_of(&op), id, op.clone(), now_ms);
@@ -230,7 +240,7 @@ impl ScheduleRunner {
             }
             assert_eq!(
                 ModelReply::from(&reply),
-                model.write(id, &op),
+                model.write(id, key, &op),
                 "client {client} write {} at g{gid}",
                 id.seq
             );
@@ -254,15 +264,13 @@ impl ScheduleRunner {
             // reply must also be correct at the leader's clock, unless the group is frozen.
             self.models[shard.get() as usize].advance_time(reply.time_ms);
             let mut model = self.models[shard.get() as usize].clone();
-            assert_eq!(ModelReply::from(&reply), model.get(key), "read of {key:?} at g{gid}");
+            // The remaining TTL is measured at the leader's clock.
+            let at_shard_time = ModelReply { ttl_ms: reply.ttl_ms, ..model.get(key) };
+            assert_eq!(ModelReply::from(&reply), at_shard_time, "read of {key:?} at g{gid}");
             if !self.is_frozen(gid) {
                 model.advance_time(now_ms);
-                assert_eq!(
-                    ModelReply::from(&reply),
-                    model.get(key),
-                    "the read ignored an expiry at the leader's clock"
-                );
             }
+            assert_eq!(ModelReply::from(&reply), model.get(key), "the read ignored the leader's clock");
         } else {
             assert!(
                 matches!(reply.code(), Code::WrongGroup | Code::NotReady),
@@ -412,8 +420,9 @@ impl ScheduleRunner {
 
     /// Sends a mutating write to a frozen group. A retry must get its recorded reply, and any other write
     /// `ReadOnly`.
-    fn write_frozen(&mut self, gid: u64, id: WriteId, op: &OpKind) {
-        let cached = self.models[shard_of(op).get() as usize].cached_reply(id).cloned();
+    fn write_frozen(&mut self, gid: u64, id: WriteId, key: Option<u8>, op: &OpKind) {
+        let model = &self.models[shard_of(op).get() as usize];
+        let cached = model.cached_reply(id).cloned().or_else(|| model.repeated_reply(key, op));
         let now_ms = self.clock(gid);
         let reply = self.cluster.write_at(GroupId(gid), &key_of(op), id, op.clone(), now_ms);
         match cached {

@@ -21,6 +21,13 @@ pub enum Step {
         gid: u64,
         op: OpKind,
     },
+    /// Like `Write`, with an idempotency key.
+    KeyedWrite {
+        client: u64,
+        gid: u64,
+        op: OpKind,
+        key: u8,
+    },
     /// Resends an earlier write of the client. `age` 0 is its latest write.
     Retry {
         client: u64,
@@ -116,14 +123,7 @@ pub fn same_shard_batch(ops: Vec<OpKind>) -> OpKind {
 }
 
 pub fn key_of(op: &OpKind) -> Bytes {
-    match op {
-        OpKind::Get(op) => op.key.clone(),
-        OpKind::Put(op) => op.key.clone(),
-        OpKind::Append(op) => op.key.clone(),
-        OpKind::Delete(op) => op.key.clone(),
-        OpKind::CompareAndSet(op) => op.key.clone(),
-        OpKind::Batch(batch) => batch.ops[0].kind.as_ref().map(key_of).unwrap_or_default(),
-    }
+    op.first_key().cloned().unwrap_or_default()
 }
 
 pub fn shard_of(op: &OpKind) -> ShardId {

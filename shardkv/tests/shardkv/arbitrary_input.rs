@@ -42,6 +42,12 @@ fn single_op() -> BoxedStrategy<op::Kind> {
         })),
         (bytes(), bytes()).prop_map(|(key, suffix)| op::Kind::Append(op::Append { key, suffix })),
         bytes().prop_map(|key| op::Kind::Delete(op::Delete { key })),
+        (bytes(), number(), number()).prop_map(|(key, delta, ttl_ms)| cluster::increment(
+            &key,
+            delta.cast_signed(),
+            ttl_ms
+        )),
+        (bytes(), number()).prop_map(|(key, ttl_ms)| cluster::expire(&key, ttl_ms)),
         (bytes(), prop::option::of(bytes()), number(), number()).prop_map(|(key, new, version, ttl_ms)| {
             let expected = (version > 2).then_some(op::Expected::Version(version));
             op::Kind::CompareAndSet(op::CompareAndSet { key, expected, new, ttl_ms })
@@ -87,7 +93,9 @@ fn row() -> BoxedStrategy<Row> {
         let (seq, issued) = (seq.to_be_bytes(), issued.to_be_bytes());
         Bytes::from([&[1][..], &seq, &issued, &[code], &[0; 8], &[0, batch]].concat())
     });
-    let lane = number().prop_map(|client| Bytes::from([&client.to_be_bytes()[..], &[0; 4]].concat()));
+    // The key of a session or of an idempotency record.
+    let lane = (number(), prop_oneof![Just(4), Just(10)])
+        .prop_map(|(client, rest)| Bytes::from([&client.to_be_bytes()[..], &[0; 10][..rest]].concat()));
     prop_oneof![
         4 => (bytes(), prop::option::weighted(0.8, data))
             .prop_map(|(key, value)| Row { kind: 0, key, value }),
@@ -129,8 +137,13 @@ fn kind() -> BoxedStrategy<Kind> {
     let at = (small_number(), number()).prop_map(|(shard, config)| MoveId { shard, config });
     let tick = (small_number(), number()).prop_map(|(shard, now_ms)| Tick { shard, now_ms });
     prop_oneof![
-        6 => (small_number(), id(), any_op(), number())
-            .prop_map(|(shard, id, op, now_ms)| Kind::Write(Write { shard, id, op, now_ms })),
+        6 => (small_number(), id(), any_op(), number(), prop::option::weighted(0.3, bytes())).prop_map(
+            |(shard, id, op, now_ms, key)| {
+                let idempotency_key =
+                    key.map(|key| flotilla_shardkv::api::IdempotencyKey { key, user: String::new() });
+                Kind::Write(Write { shard, id, op, now_ms, idempotency_key })
+            }
+        ),
         3 => (number(), prop::collection::vec(0u64..3, 0..4))
             .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
         5 => chunk().prop_map(Kind::InsertShards),
@@ -291,7 +304,9 @@ proptest! {
 fn only_batches_need_decode_check() {
     let command = |kind| {
         let op = Some(Op { kind: Some(kind) });
-        Command { kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0 })) }
+        Command {
+            kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0, idempotency_key: None })),
+        }
     };
     let put = cluster::put(b"a", b"1", 0);
     assert!(ShardKv::skip_decode_check(&command(put.clone())));
@@ -307,7 +322,7 @@ fn session_expired_reply_carries_time_above_floor() {
     let mut write = |client, issued_at_ms| {
         let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms });
         let op = Some(Op { kind: Some(cluster::put(b"a", b"1", 0)) });
-        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000 }))
+        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, idempotency_key: None }))
     };
     for client in 1..=6 {
         assert_eq!(write(client, 1_059_000 + client).code(), Code::Ok, "client {client}");

@@ -81,7 +81,7 @@ fn write(client: u64, op: OpKind) -> Kind {
 
 fn write_at(shard: u32, client: u64, now_ms: u64, op: OpKind) -> Kind {
     let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms });
-    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms })
+    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms, idempotency_key: None })
 }
 
 #[test]

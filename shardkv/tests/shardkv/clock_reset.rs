@@ -90,7 +90,7 @@ impl Shard {
         self.get(key).is_some()
     }
 
-    fn reset(&mut self) -> Code {
+    pub fn reset(&mut self) -> Code {
         let now_ms = self.cluster.now_ms;
         self.serving().commit(Kind::ResetClock(ResetClock { shard: 0, now_ms, clock_ms: now_ms })).code()
     }
@@ -102,7 +102,7 @@ impl Shard {
     }
 
     /// Performs each pending action of both groups once.
-    fn step(&mut self) {
+    pub fn step(&mut self) {
         for (index, gid) in [GroupId(1), GroupId(2)].into_iter().enumerate() {
             for action in self.cluster.groups[index].leader.kv.actions() {
                 self.cluster.step(gid, &action);

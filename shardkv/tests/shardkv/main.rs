@@ -4,6 +4,8 @@ mod arbitrary_input;
 mod bounded_work;
 mod clock_reset;
 mod convergence;
+mod idempotency;
+mod increment_and_expire;
 mod read_amplification;
 mod recovery;
 mod restore;

@@ -40,6 +40,9 @@ fn key() -> impl Strategy<Value = RowKey> {
         (prefix(), any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(prefix, bucket, client, lane)| {
             RowKey::SessionAge { prefix, bucket, client: ClientId(client), lane }
         }),
+        (prefix(), any::<[u8; 18]>()).prop_map(|(prefix, id)| RowKey::Idempotency { prefix, id }),
+        (prefix(), any::<u64>(), any::<[u8; 18]>())
+            .prop_map(|(prefix, at_ms, id)| RowKey::IdempotencyExpiry { prefix, at_ms, id }),
         (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Change { prefix, number }),
         (prefix(), kind(), bytes()).prop_map(|(prefix, kind, key)| RowKey::ChangeIndex { prefix, kind, key }),
         (prefix(), any::<u64>(), bytes()).prop_map(|(prefix, at_ms, key)| RowKey::Expiry {
@@ -52,11 +55,10 @@ fn key() -> impl Strategy<Value = RowKey> {
 
 fn op_result() -> impl Strategy<Value = OpResult> {
     let code = prop_oneof![Just(Code::Ok), Just(Code::NoKey), Just(Code::CompareFailed)];
-    (code, any::<u64>(), prop::option::of(bytes())).prop_map(|(code, version, value)| OpResult {
-        code,
-        version,
-        value,
-    })
+    let ttl_ms = prop_oneof![3 => Just(0), 1 => any::<u64>()];
+    (code, any::<u64>(), prop::option::of(bytes()), ttl_ms, any::<bool>()).prop_map(
+        |(code, version, value, ttl_ms, created)| OpResult { code, version, value, ttl_ms, created },
+    )
 }
 
 proptest! {
@@ -85,8 +87,12 @@ proptest! {
         last in op_result(),
         batch in prop::collection::vec(op_result(), 0..5),
     ) {
-        // Only the results inside a batch store a value.
-        let row = SessionRow { seq, issued_at_ms, fingerprint, result: OpResult { value: None, ..last }, batch };
+        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, batch };
+        if fingerprint.is_none() {
+            // The oldest format has no TTLs, and values only inside a batch.
+            (row.result.value, row.result.ttl_ms) = (None, 0);
+            row.batch.iter_mut().for_each(|result| result.ttl_ms = 0);
+        }
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }
 
@@ -110,7 +116,7 @@ proptest! {
 #[test]
 fn newer_format_is_refused() {
     assert_eq!(DataRow::decode(&Bytes::from_static(&[2; 40])), None);
-    assert_eq!(SessionRow::decode(&Bytes::from_static(&[3; 40])), None);
+    assert_eq!(SessionRow::decode(&Bytes::from_static(&[4; 40])), None);
     assert_eq!(ChangeRow::decode(&Bytes::from_static(&[2; 40])), None);
 }
 

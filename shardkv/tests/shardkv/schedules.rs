@@ -35,6 +35,11 @@ fn single_op() -> impl Strategy<Value = OpKind> {
             cluster::cas(KEYS[key], Some(Expected::Value(cluster::to_bytes(&old))), None)
         }),
         1 => key().prop_map(|key| cluster::get(KEYS[key])),
+        1 => (key(), any::<bool>())
+            .prop_map(|(key, exists)| cluster::cas(KEYS[key], Some(Expected::Exists(exists)), Some(b"7"))),
+        3 => (key(), prop_oneof![4 => -3i64..4, 1 => Just(i64::MAX)], prop_oneof![Just(0), 1u64..50])
+            .prop_map(|(key, delta, ttl)| cluster::increment(KEYS[key], delta, ttl)),
+        2 => (key(), prop_oneof![Just(0), 1u64..50]).prop_map(|(key, ttl)| cluster::expire(KEYS[key], ttl)),
     ]
 }
 
@@ -45,12 +50,22 @@ fn op() -> impl Strategy<Value = OpKind> {
     ]
 }
 
+fn repeatable_op() -> impl Strategy<Value = OpKind> {
+    key().prop_map(|key| match key % 2 {
+        0 => cluster::append(KEYS[key], b"1"),
+        _ => cluster::increment(KEYS[key], 1, 0),
+    })
+}
+
 fn step() -> impl Strategy<Value = Step> {
     let gid = 1..=GROUPS;
     // Group 0 stands for the group that serves the shard.
     let at = prop_oneof![4 => Just(0), 1 => 1..=GROUPS].boxed();
     prop_oneof![
         12 => (0u64..3, at.clone(), op()).prop_map(|(client, gid, op)| Step::Write { client, gid, op }),
+        // Few operations and idempotency keys, so that many are repeats.
+        6 => (0u64..3, at.clone(), prop_oneof![1 => op(), 4 => repeatable_op()], 0u8..2)
+            .prop_map(|(client, gid, op, key)| Step::KeyedWrite { client, gid, op, key }),
         10 => (0u64..3, at, 0u64..3).prop_map(|(client, gid, age)| Step::Retry { client, gid, age }),
         2 => (gid.clone(), key()).prop_map(|(gid, key)| Step::Read { gid, key }),
         1 => (0u64..40).prop_map(|ms| Step::AdvanceTime { ms }),
@@ -86,6 +101,7 @@ fn moving_shards_match_reference_model() {
     let seal_threshold_bytes = prop_oneof![Just(0u64), Just(100), Just(1 << 16)];
     let (completed, rolled_back, frozen, sideloaded) =
         (Cell::new(0), Cell::new(0), Cell::new(0), Cell::new(0));
+    let repeats = Cell::new(0);
     let result = TestRunner::new(config(64)).run(
         &(steps, chunk_bytes, seal_threshold_bytes),
         |(steps, chunk, seal)| {
@@ -96,6 +112,7 @@ fn moving_shards_match_reference_model() {
             rolled_back.set(rolled_back.get() + run.rolled_back_moves);
             frozen.set(frozen.get() + run.freezes_started);
             sideloaded.set(sideloaded.get() + run.sideloaded_count());
+            repeats.set(repeats.get() + run.repeat_count());
             run.heal();
             Ok(())
         },
@@ -110,6 +127,7 @@ fn moving_shards_match_reference_model() {
     );
     assert!(rolled_back.get() >= 16, "only {} moves were rolled back", rolled_back.get());
     assert!(sideloaded.get() >= 16, "only {} chunks were sideloaded", sideloaded.get());
+    assert!(repeats.get() >= 32, "only {} writes repeated an idempotency key", repeats.get());
     assert!(frozen.get() >= 32, "only {} freezes started", frozen.get());
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use flotilla_env::Credentials;
 use serde::Serialize;
 
 use crate::error::BenchError;
@@ -24,6 +25,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct BenchTarget {
     endpoints: Vec<String>,
+    credentials: Credentials,
     servers: Processes,
     target_state: TargetState,
     timeout: Duration,
@@ -45,6 +47,7 @@ impl BenchTarget {
         let servers = if servers.is_empty() { Processes::listening_on(&endpoints) } else { servers };
         Self {
             endpoints,
+            credentials: Credentials::default(),
             servers,
             target_state: TargetState::new(target, run_id, plan),
             timeout: DEFAULT_TIMEOUT,
@@ -54,6 +57,11 @@ impl BenchTarget {
     /// Sets the timeout for connecting and for each operation. Operations never get more than 10 s.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Sets the credentials for a secure Flotilla cluster. Other targets ignore them.
+    pub fn with_credentials(self, credentials: Credentials) -> Self {
+        Self { credentials, ..self }
     }
 
     /// Returns the kind of system under test.
@@ -78,10 +86,9 @@ impl BenchTarget {
         let clients = plan.clients.div_ceil(plan.connections);
         let mut stores = Vec::with_capacity(plan.connections);
         for index in 0..plan.connections {
-            stores.push(
-                Box::pin(AnyStore::open(self.target(), &self.endpoints, index, clients, self.timeout))
-                    .await?,
-            );
+            let Self { endpoints, credentials, timeout, .. } = &*self;
+            let store = AnyStore::open(self.target(), endpoints, credentials, index, clients, *timeout);
+            stores.push(Box::pin(store).await?);
         }
         Box::pin(run(&mut self.target_state, &stores, plan, &self.servers, on_progress)).await
     }

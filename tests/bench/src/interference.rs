@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Batch, Client, ClientError, ClientOptions};
-use flotilla_env::Environment;
+use flotilla_env::Credentials;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Op, Put};
 use flotilla_types::limits::BATCH_OPS_MAX;
@@ -76,10 +76,11 @@ pub struct InterferenceReport {
 /// cannot be written in time.
 pub async fn measure_interference(
     endpoints: &[String],
+    credentials: &Credentials,
     disturbance: Disturbance,
     duration: Duration,
 ) -> Result<InterferenceReport, BenchError> {
-    let (writer, other) = (connect(endpoints).await?, connect(endpoints).await?);
+    let (writer, other) = (connect(endpoints, credentials).await?, connect(endpoints, credentials).await?);
     // The key is short, so that a batch is small on the wire.
     let (config, large) = (writer.config(), "bench-big");
     let owner = |key: &str| config.owner(shard_of_key(key.as_bytes(), writer.registry().shards));
@@ -119,9 +120,9 @@ pub async fn measure_interference(
     Ok(InterferenceReport { alone, disturbed, elections: terms.saturating_sub(terms_before), work_done })
 }
 
-async fn connect(endpoints: &[String]) -> Result<Client, BenchError> {
+async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
     let options = ClientOptions::new(endpoints.iter().cloned());
-    let client = Box::pin(Client::connect_with(options, &Environment::real())).await;
+    let client = Box::pin(Client::connect_with(options, &credentials.environment())).await;
     let client = client.map_err(|error| BenchError::Connect {
         target: "flotilla",
         endpoints: endpoints.join(","),

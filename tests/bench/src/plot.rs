@@ -162,6 +162,7 @@ fn colour(target: Target) -> &'static str {
     match target {
         Target::Flotilla => "#0072b2",
         Target::Etcd => "#d55e00",
+        Target::Gateway => "#009e73",
         Target::Redis => "#999999",
     }
 }

@@ -12,6 +12,8 @@ use crate::op::Op;
 pub enum Target {
     /// A Flotilla cluster.
     Flotilla,
+    /// A Flotilla cluster, through the gateway's gRPC service.
+    Gateway,
     /// An etcd cluster.
     Etcd,
     /// A Redis server.
@@ -20,12 +22,13 @@ pub enum Target {
 
 impl Target {
     /// All targets.
-    pub const ALL: [Self; 3] = [Self::Flotilla, Self::Etcd, Self::Redis];
+    pub const ALL: [Self; 4] = [Self::Flotilla, Self::Gateway, Self::Etcd, Self::Redis];
 
     /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Flotilla => "flotilla",
+            Self::Gateway => "gateway",
             Self::Etcd => "etcd",
             Self::Redis => "redis",
         }
@@ -56,7 +59,7 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|target| target.name() == text);
-        found.ok_or_else(|| format!("unknown target {text:?}: choose flotilla, etcd or redis"))
+        found.ok_or_else(|| format!("unknown target {text:?}: choose flotilla, gateway, etcd or redis"))
     }
 }
 

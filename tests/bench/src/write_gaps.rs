@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
+use flotilla_env::Credentials;
 use flotilla_proto::ctrl_v1::Registry;
 use flotilla_types::shard_of_key;
 use tokio::task::JoinSet;
@@ -73,12 +73,13 @@ impl GapMonitor {
     /// Returns [`BenchError::Connect`] if the cluster is unreachable.
     pub async fn start(
         endpoints: &[String],
+        credentials: &Credentials,
         writers_per_group: u32,
         run_id: u32,
         connect_timeout: Duration,
     ) -> Result<Self, BenchError> {
         let options = ClientOptions::new(endpoints.iter().cloned()).timeout(connect_timeout);
-        let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
+        let connected = Box::pin(Client::connect_with(options, &credentials.environment())).await;
         let client = connected.map_err(|error| BenchError::Connect {
             target: "flotilla",
             endpoints: endpoints.join(","),

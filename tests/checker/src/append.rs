@@ -61,7 +61,7 @@ fn may_reset(op: &Operation) -> bool {
     match &op.action {
         Action::Get | Action::Append { .. } => false,
         Action::Put { .. } => is_relevant(op),
-        Action::Delete | Action::Swap { .. } => acted,
+        Action::Delete | Action::Swap { .. } | Action::Increment { .. } | Action::Expire { .. } => acted,
     }
 }
 

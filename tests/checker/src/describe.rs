@@ -52,6 +52,8 @@ fn action(action: &Action) -> String {
         Action::Put { value: new } => format!("put {}", value(new)),
         Action::Append { value: suffix } => format!("append {}", value(suffix)),
         Action::Delete => "delete".to_owned(),
+        Action::Increment { delta } => format!("increment by {delta}"),
+        Action::Expire { ttl_ms } => format!("expire in {ttl_ms} ms"),
         Action::Swap { expected, new } => {
             let new = new.as_ref().map_or_else(|| "nothing (remove)".to_owned(), value);
             format!("swap {} for {new}", self::expected(expected))
@@ -77,8 +79,8 @@ fn outcome(op: &Operation) -> String {
 
 fn describe_reply(action: &Action, reply: &OpReply) -> String {
     let message = match action {
-        Action::Get => optional_value(reply.value.as_ref()),
-        Action::Delete if !reply.done => "not found".to_owned(),
+        Action::Get | Action::Increment { .. } => optional_value(reply.value.as_ref()),
+        Action::Delete | Action::Expire { .. } if !reply.done => "not found".to_owned(),
         Action::Swap { .. } if !reply.done => "condition not met".to_owned(),
         _ => "done".to_owned(),
     };

@@ -75,8 +75,8 @@ fn version_step(op: &Operation, before: &VersionedValue) -> Vec<VersionedValue> 
 fn may_apply(action: &Action, before: &VersionedValue) -> bool {
     match action {
         Action::Get => false,
-        Action::Put { .. } | Action::Append { .. } => true,
-        Action::Delete => before.value.is_some(),
+        Action::Put { .. } | Action::Append { .. } | Action::Increment { .. } => true,
+        Action::Delete | Action::Expire { .. } => before.value.is_some(),
         Action::Swap { expected: Expected::Absent, new } => before.value.is_none() && new.is_some(),
         Action::Swap { expected: Expected::Value(value), .. } => before.value.as_ref() == Some(&value.0),
         Action::Swap { expected: Expected::Version(version), .. } => {

@@ -96,6 +96,16 @@ pub enum Action {
     },
     /// Deletes the key.
     Delete,
+    /// Adds to the integer in the key. An absent key counts as 0.
+    Increment {
+        /// The number to add.
+        delta: i64,
+    },
+    /// Gives an existing key a new TTL and a new version, and keeps its value.
+    Expire {
+        /// The TTL, which outlasts the run, or 0 for none. See [`crate::expiry`] for shorter ones.
+        ttl_ms: u64,
+    },
     /// Compare-and-swap: writes `new` if the key matches `expected`.
     Swap {
         /// The condition.
@@ -138,10 +148,11 @@ pub enum OpOutcome {
 /// The reply to an acknowledged operation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct OpReply {
-    /// The value that a get read. `None` for an absent key and for other actions.
+    /// The value that a get read or an increment wrote. `None` for an absent key and for other actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<ByteString>,
-    /// For a delete, whether the key existed. For a swap, whether the condition held. Otherwise true.
+    /// For a delete or an expire, whether the key existed. For a swap, whether the condition held. Otherwise
+    /// true.
     pub done: bool,
     /// The key's version after the operation. For an absent key, the shard's write counter.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -27,7 +27,30 @@ pub(crate) fn step(action: &Action, reply: Option<&OpReply>, value: &Value) -> O
         }
         Action::Delete => reply.is_none_or(|reply| reply.done == value.is_some()).then_some(None),
         Action::Swap { expected, new } => swap(expected, new.as_ref(), reply, value),
+        Action::Expire { .. } => {
+            reply.is_none_or(|reply| reply.done == value.is_some()).then(|| value.clone())
+        }
+        Action::Increment { delta } => {
+            let old = value.as_deref().map_or(Some(0), integer);
+            let Some(sum) = old.and_then(|old| old.checked_add(*delta)) else {
+                // The increment is refused, so it cannot have been acknowledged.
+                return reply.is_none().then(|| value.clone());
+            };
+            let new = Some(Bytes::from(sum.to_string()));
+            step(&Action::Get, reply, &new)
+        }
     }
+}
+
+/// Parses the value of a counter.
+pub(crate) fn integer(text: &[u8]) -> Option<i64> {
+    let number = std::str::from_utf8(text).ok()?.parse::<i64>().ok()?;
+    (number.to_string().as_bytes() == text).then_some(number)
+}
+
+/// Returns whether an operation is an increment. On a key that has one, a value does not identify its writer.
+pub(crate) fn is_increment(op: &Operation) -> bool {
+    matches!(op.action, Action::Increment { .. })
 }
 
 fn swap(
@@ -71,6 +94,6 @@ pub(crate) fn written_value(action: &Action) -> Option<&ByteString> {
     match action {
         Action::Put { value } | Action::Append { value } => Some(value),
         Action::Swap { new, .. } => new.as_ref(),
-        Action::Get | Action::Delete => None,
+        Action::Get | Action::Delete | Action::Increment { .. } | Action::Expire { .. } => None,
     }
 }

@@ -70,11 +70,12 @@ fn operation(model_op: ModelOp<'_>) -> porcupine_rs::Operation<KeyModel<'_>> {
 }
 
 /// Removes unknown writes whose value appears in no reply; each would double the search without changing the
-/// verdict. Keys with deletes or swaps are left unchanged, since those replies reveal whether the key
-/// existed.
+/// verdict. Keys with deletes, swaps or expires are left unchanged, since those replies reveal whether the
+/// key existed.
 fn without_unobserved_writes<'a>(entries: Vec<SearchEntry<'a>>) -> Vec<SearchEntry<'a>> {
-    let observes_presence =
-        |entry: &SearchEntry<'_>| matches!(entry.op.action, Action::Delete | Action::Swap { .. });
+    let observes_presence = |entry: &SearchEntry<'_>| {
+        matches!(entry.op.action, Action::Delete | Action::Swap { .. } | Action::Expire { .. })
+    };
     if entries.iter().all(|entry| entry.reply.is_some()) || entries.iter().any(observes_presence) {
         return entries;
     }

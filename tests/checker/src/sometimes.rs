@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 48] = [
+pub const ALL: [SometimesAssertion; 51] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("snapshots_built", "a replica built a snapshot"),
     sometimes("snapshots_installed", "a replica installed a snapshot from its leader"),
@@ -31,6 +31,8 @@ pub const ALL: [SometimesAssertion; 48] = [
     sometimes("seals", "the source of a move sealed the shard"),
     sometimes("dedup_hits", "a duplicate write received the reply cached in its session"),
     sometimes("session_expired_refused", "a write was refused because its session had expired"),
+    sometimes("increments", "a counter was incremented"),
+    sometimes("repeats", "a write was repeated with its idempotency key and got the first result"),
     sometimes("late_writes", "a completed write was replayed later by another sender"),
     sometimes("wrong_group", "a group refused a key of a shard that it does not own"),
     sometimes("stale_config", "a request with a stale config was refused"),
@@ -69,6 +71,7 @@ pub const ALL: [SometimesAssertion; 48] = [
     sometimes("log_purged", "a replica purged the log entries that a snapshot covers"),
     sometimes("net_lost_request", "a request was lost"),
     sometimes("net_duplicated", "a request arrived twice"),
+    sometimes("net_relayed_stream", "a client reached a node through another one"),
     sometimes("net_reset", "a connection was reset"),
 ];
 

@@ -223,6 +223,7 @@ impl RandomClient {
             Action::Put { value } => Ok(write_response(self.client.put(key, value.0.clone()).await?)),
             Action::Append { value } => Ok(write_response(self.client.append(key, value.0.clone()).await?)),
             Action::Delete => Ok(self.client.delete(key).await?.map(write_response).unwrap_or_default()),
+            Action::Increment { .. } | Action::Expire { .. } => unreachable!("this load has no counters"),
             Action::Swap { expected, new } => {
                 let (expected, new) = (to_client_expected(expected), new.as_ref().map(|text| text.0.clone()));
                 Ok(match self.client.compare_and_set(key, expected, new).await? {

@@ -40,8 +40,8 @@ pub struct LinkFaults {
 /// Counters and controls shared by all connections of a proxy.
 #[derive(Debug, Default)]
 struct ProxyState {
-    /// The address to which new connections are forwarded.
-    target: watch::Sender<String>,
+    /// For each port, the address to which new connections are forwarded.
+    targets: watch::Sender<Vec<String>>,
     /// Signals all open connections to close.
     cut_all: tokio::sync::Notify,
     connections: AtomicU64,
@@ -56,9 +56,10 @@ struct ProxyState {
     corrupt_pattern: watch::Sender<Option<&'static [u8]>>,
 }
 
-/// A proxy in front of one address. Dropping it closes all its connections.
+/// A proxy in front of one address, or of both gRPC addresses of a node. Its faults and counters cover all of
+/// its ports. Dropping it closes all its connections.
 pub struct Proxy {
-    address: String,
+    addresses: Vec<String>,
     state: Arc<ProxyState>,
     task: AbortHandle,
 }
@@ -66,23 +67,46 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy for `target` on a free port.
     pub async fn start(target: String, link_faults: LinkFaults) -> Self {
-        let address = format!("127.0.0.1:{}", ports::allocate());
-        let listener = TcpListener::bind(&address).await.expect("the port was free a moment ago");
-        let state = Arc::<ProxyState>::default();
-        state.target.send_replace(target);
-        let task = tokio::spawn(serve(listener, link_faults, state.clone())).abort_handle();
-        Self { address, state, task }
+        Self::start_all(vec![target], link_faults).await
     }
 
-    /// Returns the proxy's listen address.
+    /// Starts a proxy for a node's client address and its peer address, on two free ports.
+    pub async fn start_for_node(target: String, peer_target: String, link_faults: LinkFaults) -> Self {
+        Self::start_all(vec![target, peer_target], link_faults).await
+    }
+
+    async fn start_all(targets: Vec<String>, link_faults: LinkFaults) -> Self {
+        let addresses: Vec<_> = targets.iter().map(|_| format!("127.0.0.1:{}", ports::allocate())).collect();
+        let state = Arc::<ProxyState>::default();
+        state.targets.send_replace(targets);
+        let mut servers = Vec::new();
+        for (port, address) in addresses.iter().enumerate() {
+            let listener = TcpListener::bind(address).await.expect("the port was free a moment ago");
+            servers.push(serve(listener, port, link_faults, state.clone()));
+        }
+        let task = tokio::spawn(futures::future::join_all(servers)).abort_handle();
+        Self { addresses, state, task }
+    }
+
+    /// Returns the proxy's listen address. For a node, it leads to the client port.
     pub fn address(&self) -> String {
-        self.address.clone()
+        self.addresses[0].clone()
+    }
+
+    /// Returns the listen address that leads to the node's peer port. Requires [`Proxy::start_for_node`].
+    pub fn peer_address(&self) -> String {
+        self.addresses[1].clone()
     }
 
     /// Forwards new connections to `target`. Open connections keep their target, as they do when a DNS record
     /// changes.
     pub fn set_target(&self, target: &str) {
-        self.state.target.send_replace(target.to_owned());
+        self.state.targets.send_modify(|targets| target.clone_into(&mut targets[0]));
+    }
+
+    /// Like [`Proxy::set_target`], for the connections to [`Proxy::peer_address`].
+    pub fn set_peer_target(&self, target: &str) {
+        self.state.targets.send_modify(|targets| target.clone_into(&mut targets[1]));
     }
 
     /// Closes all open connections.
@@ -90,7 +114,7 @@ impl Proxy {
         self.state.cut_all.notify_waiters();
     }
 
-    /// Closes all connections and the port, so that new connections are refused.
+    /// Closes all connections and ports, so that new connections are refused.
     pub async fn close(&self) {
         self.task.abort();
         while !self.task.is_finished() {
@@ -145,19 +169,20 @@ impl Drop for Proxy {
     }
 }
 
-async fn serve(listener: TcpListener, link_faults: LinkFaults, state: Arc<ProxyState>) {
+/// Serves the proxy's port with the index `port`.
+async fn serve(listener: TcpListener, port: usize, link_faults: LinkFaults, state: Arc<ProxyState>) {
     // Dropping the set aborts all connections when this task is aborted.
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
         state.connections.fetch_add(1, Ordering::Relaxed);
-        connections.spawn(proxy_connection(client, link_faults, state.clone()));
+        connections.spawn(proxy_connection(client, port, link_faults, state.clone()));
     }
 }
 
-async fn proxy_connection(client: TcpStream, link_faults: LinkFaults, state: Arc<ProxyState>) {
+async fn proxy_connection(client: TcpStream, port: usize, link_faults: LinkFaults, state: Arc<ProxyState>) {
     let cut_all = state.cut_all.notified();
-    let target = state.target.borrow().clone();
+    let target = state.targets.borrow()[port].clone();
     // If the target is down, returning closes the client's connection too.
     let Ok(server) = TcpStream::connect(&target).await else { return };
     if client.set_nodelay(true).is_err() || server.set_nodelay(true).is_err() {

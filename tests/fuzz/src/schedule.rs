@@ -31,6 +31,12 @@ pub fn run(data: &[u8]) {
 
 fn choose_step(kind: u8, choices: &mut Choices<'_>) -> Step {
     match kind % 22 {
+        1 if kind >= 128 => Step::KeyedWrite {
+            client: choices.below(3),
+            gid: choose_gid_or_owner(choices),
+            op: choose_op(choices),
+            key: kind % 3,
+        },
         0 | 1 => Step::Write {
             client: choices.below(3),
             gid: choose_gid_or_owner(choices),
@@ -87,6 +93,11 @@ fn choose_single_op(choices: &mut Choices<'_>) -> OpKind {
     let kind = choices.byte();
     let key = KEYS[choices.index(KEYS.len())];
     match kind % 8 {
+        0 if kind >= 128 => {
+            let delta = [1, -7, i64::MAX, i64::MIN][choices.index(4)];
+            cluster::increment(key, delta, choices.below(50))
+        }
+        3 if kind >= 128 => cluster::expire(key, choices.below(50)),
         0 | 1 => cluster::append(key, choices.slice(3)),
         2 => cluster::put(key, choices.slice(3), 0),
         3 => cluster::put(key, choices.slice(3), 1 + choices.below(50)),

@@ -147,10 +147,22 @@ fn kv_commands() -> Vec<Kind> {
             ];
             ops.into_iter().zip(4 * seq..).map(move |(op, seq)| {
                 let op = Some(kv_v1::Op { kind: Some(op) });
-                Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
+                Kind::Write(Write {
+                    shard,
+                    id: Some(WriteId { seq, ..write_id() }),
+                    op,
+                    now_ms: seq,
+                    idempotency_key: None,
+                })
             })
         })
         .collect();
+    for (op, seq) in [cluster::increment(b"n", -3, 5), cluster::expire(b"n", 2)].into_iter().zip(20..) {
+        let (shard, id) = (flotilla_types::shard_of_key(b"n", 3).get(), Some(WriteId { seq, ..write_id() }));
+        let key = kv_v1::IdempotencyKey { key: seq.to_string().into(), user: "ada".to_owned() };
+        let op = Some(kv_v1::Op { kind: Some(op) });
+        examples.push(Kind::Write(Write { shard, id, op, now_ms: seq, idempotency_key: Some(key) }));
+    }
     examples.push(Kind::InsertShards(chunk()));
     let last = Some(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1, clock: None });
     let cursor = chunk().next;
@@ -193,6 +205,7 @@ fn controller_commands() -> Vec<ctrl::Command> {
             node: 1,
             disk: 7,
             address: "h:1".into(),
+            peer_address: "h:2".into(),
             zone: "z".into(),
         }),
     ];
@@ -387,7 +400,13 @@ fn freeze_commands() -> Vec<Kind> {
     let write = |seq| {
         let op = Some(kv_v1::Op { kind: Some(cluster::put(b"a", b"v", 0)) });
         let shard = flotilla_types::shard_of_key(b"a", 3).get();
-        Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
+        Kind::Write(Write {
+            shard,
+            id: Some(WriteId { seq, ..write_id() }),
+            op,
+            now_ms: seq,
+            idempotency_key: None,
+        })
     };
     let freeze = |freeze| freeze::Freeze {
         freeze,

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use flotilla_proto::{
-    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, recovery_v1, restore_v1,
+    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, recovery_v1, restore_v1, v1,
 };
 use flotilla_types::{ShardConfig, Wire};
 
@@ -71,6 +71,12 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<ctrl_v1::NodeHeartbeatResponse>(),
     message_kind::<ctrl_v1::GetSchedulerStatusRequest>(),
     message_kind::<ctrl_v1::GetSchedulerStatusResponse>(),
+    message_kind::<ctrl_v1::ChangeAccessRequest>(),
+    message_kind::<ctrl_v1::ChangeAccessResponse>(),
+    message_kind::<ctrl_v1::GetAccessRequest>(),
+    message_kind::<ctrl_v1::GetAccessResponse>(),
+    message_kind::<ctrl_v1::WatchTopologyRequest>(),
+    message_kind::<ctrl_v1::WatchTopologyResponse>(),
     message_kind::<migration_v1::PreflightRequest>(),
     message_kind::<migration_v1::PreflightResponse>(),
     message_kind::<migration_v1::StartRequest>(),
@@ -94,6 +100,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::GetWorkerStatusRequest>(),
     message_kind::<migration_v1::GetWorkerStatusResponse>(),
     message_kind::<freeze_v1::FreezeRequest>(),
+    message_kind::<freeze_v1::ThawRequest>(),
     message_kind::<freeze_v1::FreezeResponse>(),
     message_kind::<restore_v1::RunRequest>(),
     message_kind::<restore_v1::RestoreProgress>(),
@@ -133,6 +140,28 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<recovery_v1::CommitResponse>(),
     message_kind::<kv_v1::CompactRequest>(),
     message_kind::<kv_v1::CompactResponse>(),
+    message_kind::<v1::GetRequest>(),
+    message_kind::<v1::GetResponse>(),
+    message_kind::<v1::PutRequest>(),
+    message_kind::<v1::PutResponse>(),
+    message_kind::<v1::AppendRequest>(),
+    message_kind::<v1::AppendResponse>(),
+    message_kind::<v1::DeleteRequest>(),
+    message_kind::<v1::DeleteResponse>(),
+    message_kind::<v1::CompareAndSetRequest>(),
+    message_kind::<v1::CompareAndSetResponse>(),
+    message_kind::<v1::IncrementRequest>(),
+    message_kind::<v1::IncrementResponse>(),
+    message_kind::<v1::ExpireRequest>(),
+    message_kind::<v1::ExpireResponse>(),
+    message_kind::<v1::BatchRequest>(),
+    message_kind::<v1::BatchResponse>(),
+    message_kind::<v1::ScanRequest>(),
+    message_kind::<v1::ScanResponse>(),
+    message_kind::<v1::LockRequest>(),
+    message_kind::<v1::LockResponse>(),
+    message_kind::<v1::UnlockRequest>(),
+    message_kind::<v1::UnlockResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

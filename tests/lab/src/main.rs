@@ -49,7 +49,13 @@ fn main() -> ExitCode {
     ExitCode::from(flotilla_cli::run(None, dispatch(Args::parse())))
 }
 
-async fn dispatch(Args { global, command }: Args) -> Result<()> {
+async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
+    if matches!(command, Command::Bench(_)) {
+        global.load_credentials()?;
+        if global.relay != flotilla_client::Relay::Auto {
+            return Err(flotilla_cli::exit::usage_error("benchmarks support only --relay auto"));
+        }
+    }
     match command {
         Command::Bench(args) => Box::pin(bench::run(&global, *args)).await,
         Command::Chaos(args) => Box::pin(chaos::run(&global, *args)).await,

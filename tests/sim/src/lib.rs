@@ -21,6 +21,7 @@
 //!   6. checks       run the history checkers                                   (final_checks)
 //!
 //!   throughout      poll every node and check the invariants                   (monitor, observe)
+//!                   with --users, enforce and change access rules              (user_workload)
 //!                   hash every message, poll and outcome                       (trace)
 //! ```
 //!
@@ -85,4 +86,5 @@ mod slips;
 mod stale_replay;
 pub mod tcp;
 pub mod trace;
+pub mod user_workload;
 pub mod world;

@@ -84,7 +84,7 @@ impl MigrationWorkload {
     fn next_start_request(&mut self, options: fn(&Rng) -> JobOptions) -> (String, StartRequest) {
         self.migrations_started += 1;
         let prefix = format!("j{}", self.migrations_started);
-        let target = JobTarget { url: url(&prefix), credentials_file: String::new() };
+        let target = JobTarget { url: url(&prefix), credentials: String::new() };
         let request_id = self.rng.next_u64();
         let (target, options) = (Some(target), Some(options(&self.rng)));
         (prefix, StartRequest { request_id, target, options, skip_preflight: true })

@@ -107,6 +107,8 @@ pub struct SimPlan {
     pub rocksdb: bool,
     /// Whether an operator's slips replace the nemesis, and the run ends with a second bootstrap.
     pub slips: bool,
+    /// Whether the nodes enforce access rules, and a workload changes them.
+    pub users: bool,
     /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
@@ -186,6 +188,9 @@ pub struct Overrides {
     /// Instead of random faults, start nodes with duplicate ids and addresses, and bootstrap a second time.
     #[arg(long, conflicts_with_all = ["tcp", "case", "loses_quorum"])]
     pub slips: bool,
+    /// Enforce access control, and add and revoke users and tokens alongside the workload.
+    #[arg(long, conflicts_with_all = ["tcp", "case", "slips"])]
+    pub users: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
@@ -217,6 +222,7 @@ impl Overrides {
             ("late-replies", self.late_replies),
             ("loses-quorum", self.loses_quorum),
             ("slips", self.slips),
+            ("users", self.users),
             ("excursions", self.excursions),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
@@ -338,6 +344,7 @@ impl SimPlan {
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
             loses_quorum: overrides.loses_quorum,
             slips: overrides.slips,
+            users: overrides.users,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
                 ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),
@@ -419,6 +426,8 @@ fn random_kv_limits(rng: &Rng) -> KvLimits {
     match rng.below(10) {
         0 => KvLimits { session_window_ms: rng.range(2_000, 8_000), ..KvLimits::default() },
         1 => KvLimits { session_rows_max: rng.range(4, 16), ..KvLimits::default() },
+        // A shard has capacity for only a few idempotency keys.
+        2 => KvLimits { idempotency_bytes_max: 300, ..KvLimits::default() },
         _ => KvLimits::default(),
     }
 }
@@ -461,6 +470,9 @@ fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
         batch_per_mille: 80,
         scan_per_mille: 15,
         expire_per_mille: 40,
+        uses_gateway: rng.fork("gateway", 0).permille(500),
+        counter_per_mille: 60,
+        repeat_per_mille: 80,
         ..workload::WorkloadOptions::default()
     };
     if !rng.fork("hot", 0).permille(100) {

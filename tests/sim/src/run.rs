@@ -24,6 +24,7 @@ use crate::objstore::ObjectStoreFaults;
 use crate::plan::{Overrides, SimPlan};
 use crate::schedule_workload::ScheduleWorkload;
 use crate::trace::Trace;
+use crate::user_workload::{self, UserWorkload};
 use crate::world::World;
 use crate::{
     fault_matrix, final_checks, idle_checks, liveness, nemesis, observe, restore_workload, run_status,
@@ -163,15 +164,19 @@ async fn run_phases(
     case: Option<MatrixCase>,
 ) -> Result<u64, RunError> {
     let plan = &world.plan;
-    let restores = plan.restores && case.is_none();
     run_status::enter_phase("bootstrap");
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = bootstrap(world, context, plan.initial_groups).await?;
 
     run_status::enter_phase("safety");
-    let workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
+    let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
+    if plan.excursions {
+        // Idempotency keys expire by the shard's time, which an excursion moves hours ahead.
+        workload.repeat_per_mille = 0;
+    }
     let workload = Workload::start(workload, context);
     let admins = AdminWorkload::start(admin_options(plan), context);
+    let users = UserWorkload::start(world, &client);
     let (stop, migrations) = (CancellationToken::new(), MigrationWorkload::new(world.clone()));
     let schedule = match plan.migrates && plan.schedules {
         true => Some(ScheduleWorkload::start(world.clone(), &migrations).await),
@@ -206,6 +211,7 @@ async fn run_phases(
         admin_op_counts.map_err(|_| RunError::new("liveness", "an admin call hung after healing"))?;
     admin_op_counts.iter().for_each(|(name, count)| world.count(&format!("admin_{name}"), *count));
     stop.cancel();
+    Box::pin(users.finish()).await?;
     if plan.excursions {
         // The lock of a migration expires only after a reset. A freeze may delay it, so do not wait for it.
         let (world, client) = (world.clone(), client.clone());
@@ -242,15 +248,29 @@ async fn run_phases(
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
     idle_checks::check_leaks(world);
-    if plan.slips {
-        Box::pin(crate::slips::bootstrap_again(world, &client)).await.map_err(crate::slips::violation)?;
-    } else if plan.loses_quorum && case.is_none() {
-        Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, &client)).await?;
-    } else if restores {
-        count_jobs(world);
-        Box::pin(restore_workload::wipe_and_restore(world, context)).await?;
+    if case.is_none() {
+        Box::pin(run_last_phase(world, context, &client, &users)).await?;
     }
     Ok(healed_ns)
+}
+
+/// Runs the second bootstrap, the disaster or the restore, if the plan has one.
+async fn run_last_phase(
+    world: &Arc<World>,
+    context: &WorkloadContext,
+    client: &Client,
+    users: &UserWorkload,
+) -> Result<(), RunError> {
+    if world.plan.slips {
+        Box::pin(crate::slips::bootstrap_again(world, client)).await.map_err(crate::slips::violation)?;
+    } else if world.plan.loses_quorum {
+        let disaster = Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, client));
+        users.around_recovery(client, disaster).await?;
+    } else if world.plan.restores {
+        count_jobs(world);
+        users.around_restore(context, Box::pin(restore_workload::wipe_and_restore(world, context))).await?;
+    }
+    Ok(())
 }
 
 /// Waits for the cluster to form and joins the plan's first `groups` groups.
@@ -280,6 +300,9 @@ pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
 /// Waits until all nodes have registered, then joins the first `groups` groups.
 pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, groups: usize) -> Client {
     let pause = Duration::from_millis(100);
+    if world.plan.users {
+        Box::pin(user_workload::create_admin(world)).await;
+    }
     let client = loop {
         match Box::pin(context.connect(HARNESS_CLIENT)).await {
             Ok(client) => break client,

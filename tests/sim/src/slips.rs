@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::disk::SimDisk;
-use crate::net::{HostId, HostNetwork, address};
+use crate::net::{HostId, HostNetwork, address, peer_address};
 use crate::observe;
 use crate::run::RunError;
 use crate::world::World;
@@ -152,12 +152,23 @@ async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) ->
     refused?;
 
     let victim = rng.one_of(&world.host_ids());
-    let advertise = Some(address(victim));
-    let options = NodeOptions { node: NodeId(STRAY_HOST), advertise, ..world.node_options(victim) };
-    Stray::start(world, STRAY_HOST, options, empty_disk(rng))
-        .await
-        .expect_exit("correct --advertise")
-        .await?;
+    let disks = rng.fork("duplicate addresses", 0);
+    for (client_host, peer_host, cause, rng) in [
+        (victim, victim, "correct --advertise", rng),
+        (victim, STRAY_HOST, "correct --advertise", &disks),
+        (STRAY_HOST, victim, "correct --peer-advertise", &disks),
+    ] {
+        let (advertise, peer_advertise) = (Some(address(client_host)), Some(peer_address(peer_host)));
+        let options =
+            NodeOptions { node: NodeId(STRAY_HOST), advertise, peer_advertise, ..world.node_options(victim) };
+        Stray::start(world, STRAY_HOST, options, empty_disk(rng)).await.expect_exit(cause).await?;
+    }
+
+    // The operator lists the controller nodes at their client addresses.
+    let mut options = NodeOptions { node: NodeId(STRAY_HOST), ..world.node_options(victim) };
+    options.controllers.iter_mut().for_each(|(node, listed)| *listed = address(node.get()));
+    let stray = Stray::start(world, STRAY_HOST, options, empty_disk(&disks)).await;
+    stray.expect_exit("is the client address of node").await?;
 
     let after = wait_for_registry(client, "the controller answers", |_| true).await?;
     let disks = |registry: &Registry| registry.nodes.iter().map(|it| (it.node, it.disk)).collect::<Vec<_>>();

@@ -15,7 +15,7 @@ use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::net::{HostId, address};
+use crate::net::{HostId, address, peer_address};
 use crate::observe;
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
@@ -43,11 +43,13 @@ pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
 
 /// Sends the registration that produced `record` to every controller node again.
 pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
-    let NodeRecord { node, address: node_address, zone, disk, .. } = record;
-    let register = Register { cluster: CLUSTER.to_string(), node, disk, address: node_address, zone };
+    let register = {
+        let NodeRecord { node, address, peer_address, zone, disk, .. } = record;
+        Register { cluster: CLUSTER.to_string(), node, disk, address, peer_address, zone }
+    };
     let env = world.client_env(REGISTRATION_REPLAY_CLIENT);
     for controller in 1..=world.plan.controllers {
-        let Ok(service) = env.network.connect(&address(controller), ConnectionClass::Client) else {
+        let Ok(service) = env.network.connect(&peer_address(controller), ConnectionClass::Client) else {
             continue;
         };
         let request = RegisterRequest { register: Some(register.clone()) };

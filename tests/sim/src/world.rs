@@ -26,7 +26,7 @@ use crate::counters::with_aliases;
 use crate::host::{Host, NodeIncarnation, NodeStatus};
 use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
-use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address};
+use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, peer_address};
 use crate::objstore::SimObjectStore;
 use crate::plan::{FaultClass, SimPlan};
 use crate::trace::Trace;
@@ -148,8 +148,15 @@ impl World {
         )
     }
 
-    /// Returns the environment of client `number`. Its clock is off by up to 100 ms.
+    /// Returns the environment of client `number`. If the nodes enforce access rules, it acts as an admin.
     pub fn client_env(&self, number: u64) -> Environment {
+        let token =
+            self.plan.users.then(|| crate::user_workload::ADMIN_TOKEN.parse().expect("a valid token"));
+        self.anonymous_env(number).with_credentials(None, token.as_ref())
+    }
+
+    /// Returns the environment of client `number`, without credentials. Its clock is off by up to 100 ms.
+    pub fn anonymous_env(&self, number: u64) -> Environment {
         let rng = self.rng.fork("client", number);
         let offset = i64::try_from(rng.range(0, 200)).unwrap_or(0) - 100;
         // Successive clients may reuse a number. Forking by time gives each one its own session id.
@@ -158,6 +165,8 @@ impl World {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
             random: Arc::new(self.rng.fork("client session", number).fork("at", now_ns)),
             backup_dirs: Arc::default(),
+            backup_credentials_dir: None,
+            tls: None,
             network: Arc::new(HostNetwork::new(
                 self.net.clone(),
                 FIRST_CLIENT_HOST + number,
@@ -396,6 +405,8 @@ impl World {
             clock: clock.clone(),
             random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
             backup_dirs: Arc::default(),
+            backup_credentials_dir: None,
+            tls: None,
             network: Arc::new(
                 HostNetwork::new(self.net.clone(), id, token.clone()).with_object_store(object_store),
             ),
@@ -438,9 +449,12 @@ impl World {
             dir: self.host(id).disk.dir().to_owned(),
             listen: address(id).parse().expect("a node's address is a valid socket address"),
             advertise: None,
+            peer_listen: None,
+            peer_advertise: None,
             http: None,
-            controllers: controllers.map(|node| (NodeId(node), address(node))).collect(),
+            controllers: controllers.map(|node| (NodeId(node), peer_address(node))).collect(),
             zone: String::new(),
+            enforce_access: self.plan.users,
             settings: self.plan.settings.clone(),
         }
     }

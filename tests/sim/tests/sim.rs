@@ -13,6 +13,8 @@ use flotilla_sim::runner::{self, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSu
 use flotilla_sim::{fault_matrix, shrink};
 
 mod disk_space;
+mod relay;
+mod users;
 
 /// How long fresh seeds run, unless `FLOTILLA_SIM_SECONDS` is set.
 const DEFAULT_RUN_SECONDS: u64 = 150;
@@ -173,7 +175,7 @@ fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
         let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         assert_eq!(summary.violations, [], "{options}");
         let count = |name: &str| summary.counts.get(name).copied().unwrap_or(0);
-        assert_eq!((count("strays_refused"), count("second_bootstraps")), (5, 1), "{options}");
+        assert_eq!((count("strays_refused"), count("second_bootstraps")), (8, 1), "{options}");
         kept += count("replicas_kept_by_strays");
     }
     assert!(kept > 0, "no replaced node had a replica to keep");
@@ -303,4 +305,20 @@ fn fake_fsync_is_detected_and_shrunk() {
         "{:?}",
         smallest.violations
     );
+}
+
+/// Half of all seeds use the gateway, so these are enough to reach it.
+#[test]
+fn histories_through_the_gateway_are_linearizable_under_faults() {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for seed in 1..=4 {
+        let options =
+            format!("--seed {seed} --with crash,partition --migrates false --clients 6 --faults-ms 8000");
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    for name in ["gateway_ops", "gateway_repeats", "moves", "crashes"] {
+        assert!(counts.get(name) > Some(&0), "no {name}: {counts:?}");
+    }
 }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a fixture that fails should fail its test")]
 
+pub mod cpu_time;
 pub mod ports;
 pub mod rpc_methods;
 pub mod seaweed;
+pub mod tools;

@@ -4,10 +4,14 @@
 //! is how the checkers recognize a batch. If a compare fails, it is recorded as a completed operation and the
 //! rest of the batch as definitely not applied.
 
+use std::time::Duration;
+
 use flotilla_checker::history::{Action, OpOutcome, OpReply, Operation};
 use flotilla_client::{Batch, BatchResult, Client, OpResult};
 
-use crate::execute::{error_outcome, from_versioned, history_operation, to_client_expected, written};
+use crate::execute::{
+    error_outcome, from_versioned, history_operation, incremented, to_client_expected, written,
+};
 use crate::keys::Key;
 use crate::stopwatch::Stopwatch;
 
@@ -41,6 +45,9 @@ fn add_to_batch(batch: Batch, key: &str, action: &Action) -> Batch {
         Action::Put { value } => batch.put(key, value.0.clone()),
         Action::Append { value } => batch.append(key, value.0.clone()),
         Action::Delete => batch.delete(key),
+        Action::Increment { delta } => batch.increment(key, *delta),
+        Action::Expire { ttl_ms: 0 } => batch.persist(key),
+        Action::Expire { ttl_ms } => batch.expire(key, Duration::from_millis(*ttl_ms)),
         Action::Swap { expected, new } => {
             batch.compare_and_set(key, to_client_expected(expected), new.as_ref().map(|new| new.0.clone()))
         }
@@ -53,6 +60,7 @@ fn success_outcome(result: OpResult) -> OpOutcome {
         // A batch reports no version for a read of an absent key.
         OpResult::Read(None) => OpReply { done: true, ..OpReply::default() },
         OpResult::Written(write) => written(write),
+        OpResult::Incremented(result) => incremented(result),
         OpResult::NoKey => OpReply::default(),
     })
 }

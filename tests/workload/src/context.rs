@@ -7,6 +7,7 @@ use flotilla_checker::history::{Event, HistoryLine};
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
 
+use crate::gateway::GatewayClient;
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
 
@@ -58,6 +59,18 @@ impl WorkloadContext {
     /// Returns the error of [`Client::connect_with`], for example if no node is reachable.
     pub async fn connect(&self, number: u64) -> Result<Client, ClientError> {
         Client::connect_with(self.options.clone(), &(self.env_factory)(number)).await
+    }
+
+    /// Returns connections to the gateways of the endpoints, using the environment for client `number`.
+    pub(crate) fn gateway(
+        &self,
+        number: u64,
+        uses_idempotency_keys: bool,
+        rng: flotilla_env::Rng,
+    ) -> GatewayClient {
+        let ClientOptions { endpoints, tls, token, .. } = &self.options;
+        let env = (self.env_factory)(number).with_credentials(tls.as_ref(), token.as_ref());
+        GatewayClient::new(&env, endpoints, uses_idempotency_keys, rng)
     }
 
     /// Allocates a unique id for a logical client in the history.

@@ -1,8 +1,11 @@
 //! Executes single-key operations and converts the client's results into history operations.
 
+use std::time::Duration;
+
 use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
 use flotilla_client::{
-    CasResult, Client, ClientError, Expected as ClientExpected, ReadResult, VersionedValue, WriteResult,
+    CasResult, Client, ClientError, Expected as ClientExpected, IncrementResult, ReadResult, VersionedValue,
+    WriteResult,
 };
 
 use crate::stopwatch::Stopwatch;
@@ -53,6 +56,11 @@ async fn call_client(client: &Client, key: &str, action: &Action) -> Result<OpRe
         Action::Put { value } => written(client.put(key, value.0.clone()).await?),
         Action::Append { value } => written(client.append(key, value.0.clone()).await?),
         Action::Delete => client.delete(key).await?.map(written).unwrap_or_default(),
+        Action::Increment { delta } => incremented(client.increment(key, *delta).await?),
+        Action::Expire { ttl_ms: 0 } => client.persist(key).await?.map(written).unwrap_or_default(),
+        Action::Expire { ttl_ms } => {
+            client.expire(key, Duration::from_millis(*ttl_ms)).await?.map(written).unwrap_or_default()
+        }
         Action::Swap { expected, new } => {
             let new = new.as_ref().map(|new| new.0.clone());
             match client.compare_and_set(key, to_client_expected(expected), new).await? {
@@ -74,11 +82,11 @@ pub(crate) fn to_client_expected(expected: &Expected) -> ClientExpected {
 /// Converts a row returned by a batch or a scan into the reply of a read.
 pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
     let VersionedValue { value, version, config, gid } = row;
-    read(ReadResult { value: Some(value), version, config, gid })
+    read(ReadResult { value: Some(value), version, ttl: None, config, gid })
 }
 
 fn read(read: ReadResult) -> OpReply {
-    let ReadResult { value, version, config, gid } = read;
+    let ReadResult { value, version, config, gid, .. } = read;
     OpReply {
         value: value.map(ByteString),
         done: true,
@@ -86,6 +94,10 @@ fn read(read: ReadResult) -> OpReply {
         config: Some(config),
         gid: Some(gid),
     }
+}
+
+pub(crate) fn incremented(result: IncrementResult) -> OpReply {
+    OpReply { value: Some(result.value.to_string().into_bytes().into()), ..written(result.written) }
 }
 
 pub(crate) fn written(written: WriteResult) -> OpReply {

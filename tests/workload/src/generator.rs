@@ -7,7 +7,7 @@ use flotilla_checker::history::{Action, Expected, OpOutcome, OpReply, Operation}
 
 use crate::keys::Key;
 use crate::options::{OpMix, WorkloadOptions};
-use crate::ttl::has_short_ttl;
+use crate::ttl::{LONG_TTL, has_short_ttl};
 use flotilla_env::Rng;
 
 /// The maximum number of keys in [`LastValues`].
@@ -82,6 +82,16 @@ pub(crate) fn random_action(
             let new = (!rng.permille(100)).then(|| random_value(options, token, rng));
             Action::Swap { expected, new }
         }
+    }
+}
+
+/// Draws an action for a counter. The deltas are large, so that a sum identifies the increments in it.
+pub(crate) fn random_counter_action(rng: &Rng) -> Action {
+    match rng.below(10) {
+        0..3 => Action::Get,
+        3 => Action::Expire { ttl_ms: LONG_TTL.as_secs() * 1000 },
+        4 => Action::Expire { ttl_ms: 0 },
+        _ => Action::Increment { delta: rng.below(1 << 48).cast_signed() - (1 << 47) },
     }
 }
 

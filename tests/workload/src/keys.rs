@@ -11,18 +11,20 @@ use flotilla_env::Rng;
 const EXTRA_BATCH_KEYS_MAX: usize = 2;
 /// Kept low because each expiring value doubles the work of the linearizability search.
 const OPS_PER_EXPIRING_KEY: u64 = 20;
+/// Kept low because each increment with an unknown outcome does the same.
+const OPS_PER_COUNTER: u64 = 30;
 
 /// The keys shared by one set of workers.
 ///
 /// The pool has a fixed number of entries: append-only keys, then keys for the full operation mix, then one
-/// key for values with a TTL. When a key reaches its operation limit, its entry switches to a fresh key. Keys
-/// are named `{prefix}{kind}{pool_index}-{generation}-{index}`.
+/// key for values with a TTL, then one counter. When a key reaches its operation limit, its entry switches to
+/// a fresh key. Keys are named `{prefix}{kind}{pool_index}-{generation}-{index}`.
 #[derive(Debug)]
 pub(crate) struct KeyPool {
     prefix: String,
     pool_index: usize,
     append_keys: usize,
-    /// The number of entries, not counting the TTL entry.
+    /// The number of entries, not counting the TTL entry and the counter.
     regular_keys: usize,
     ops_max: u64,
     entries: Mutex<Vec<PoolEntry>>,
@@ -64,7 +66,7 @@ impl KeyPool {
             append_keys: options.append_keys,
             regular_keys,
             ops_max: options.ops_per_key.clamp(1, OPS_PER_KEY_MAX),
-            entries: Mutex::new(vec![PoolEntry::default(); regular_keys + 1]),
+            entries: Mutex::new(vec![PoolEntry::default(); regular_keys + 2]),
         }
     }
 
@@ -78,6 +80,11 @@ impl KeyPool {
     /// Returns the key for values with a TTL and counts one operation against its limit.
     pub fn ttl_key(&self) -> Key {
         self.take(&mut self.entries(), self.regular_keys, OPS_PER_EXPIRING_KEY)
+    }
+
+    /// Returns the counter and counts one operation against its limit.
+    pub fn counter_key(&self) -> Key {
+        self.take(&mut self.entries(), self.regular_keys + 1, OPS_PER_COUNTER)
     }
 
     /// Draws up to [`EXTRA_BATCH_KEYS_MAX`] other keys in the same shard as `key`, and counts one operation
@@ -99,7 +106,7 @@ impl KeyPool {
     /// Draws a current key and returns the range of keys with the same kind and generation.
     pub fn random_range(&self, rng: &Rng) -> KeyRange {
         let entries = self.entries();
-        let index = usize::try_from(rng.below(entries.len() as u64)).unwrap_or(0);
+        let index = usize::try_from(rng.below(self.regular_keys as u64 + 1)).unwrap_or(0);
         let (kind, generation) = (self.kind(index), entries[index].generation);
         let same_kind = (0..entries.len()).filter(|index| self.kind(*index) == kind);
         KeyRange {
@@ -133,7 +140,8 @@ impl KeyPool {
         match index {
             index if index < self.append_keys => 'a',
             index if index < self.regular_keys => 's',
-            _ => 'x',
+            index if index == self.regular_keys => 'x',
+            _ => 'c',
         }
     }
 

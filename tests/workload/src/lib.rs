@@ -4,6 +4,8 @@
 //! Workload::start       workers, each with its own client and one request in flight
 //!                         |  draw keys from a shared pool, and an action     (keys, generator)
 //!                         |  run an operation, batch, scan or put with TTL   (execute, batch, scan, ttl)
+//!                         |  repeat some writes with an idempotency key      (repeat)
+//!                         |  or send the request to any node's gateway       (gateway)
 //!                         |  timestamp the call and the return               (stopwatch)
 //!                         v
 //!                       HistorySink                                          (sink)
@@ -38,10 +40,12 @@ mod batch;
 mod context;
 mod execute;
 mod final_reads;
+mod gateway;
 mod generator;
 mod keys;
 mod options;
 mod rate_limit;
+mod repeat;
 mod scan;
 mod sink;
 pub mod status_views;

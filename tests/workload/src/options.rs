@@ -42,6 +42,10 @@ pub struct WorkloadOptions {
     pub scan_per_mille: u32,
     /// The share of operations, per mille, that use the key for values with a TTL.
     pub expire_per_mille: u32,
+    /// The share of operations, per mille, that increment or read a counter, or change its TTL.
+    pub counter_per_mille: u32,
+    /// The share of single writes, per mille, that are sent three times with an idempotency key.
+    pub repeat_per_mille: u32,
     /// The share of operations, per mille, that get a very short timeout to provoke unknown outcomes.
     pub short_timeout_per_mille: u32,
     /// The range of those short timeouts.
@@ -50,6 +54,8 @@ pub struct WorkloadOptions {
     pub reconnect_per_mille: u32,
     /// The number of operations after which each worker exits, or `None` to run until stopped.
     pub ops_per_client: Option<u64>,
+    /// Whether every second worker sends its requests through the gateway, except for those with a short TTL.
+    pub uses_gateway: bool,
 }
 
 /// The relative weights of the operation kinds.
@@ -91,10 +97,13 @@ impl Default for WorkloadOptions {
             batch_per_mille: 40,
             scan_per_mille: 5,
             expire_per_mille: 20,
+            counter_per_mille: 30,
+            repeat_per_mille: 30,
             short_timeout_per_mille: 5,
             short_timeout: Duration::from_millis(1)..Duration::from_millis(50),
             reconnect_per_mille: 1,
             ops_per_client: None,
+            uses_gateway: false,
         }
     }
 }

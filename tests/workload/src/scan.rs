@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_checker::history::{Action, ByteString, HistoryLine, OpOutcome, OpReply, Operation, Violation};
-use flotilla_client::{Client, ClientError, ScanOptions, ScanRange, VersionedValue};
+use flotilla_client::{Client, ClientError, ScanOptions, ScanRange};
 use tokio::time::timeout;
 
 use crate::context::WorkloadContext;
 use crate::execute;
+use crate::gateway::GatewayClient;
 use crate::keys::KeyRange;
 
 /// The timeout for a whole scan. A scan reads every shard, so one unavailable shard delays the recorded reads
@@ -22,17 +23,25 @@ use crate::keys::KeyRange;
 /// too.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Scans `range` in pages of `page_size` rows. Returns no operations if the scan fails or times out.
+/// Scans `range` in pages of `page_size` rows, through `gateway` if there is one. Returns no operations if
+/// the scan fails or times out.
 pub(crate) async fn scan(
     client: &Client,
+    gateway: Option<&GatewayClient>,
     context: &WorkloadContext,
     range: KeyRange,
     page_size: usize,
 ) -> Vec<Operation> {
     let called_ns = context.stopwatch().now_ns();
-    let found = timeout(SCAN_TIMEOUT, Box::pin(scan_all_pages(client, &range.prefix, page_size))).await;
+    let scanning = async {
+        match gateway {
+            Some(gateway) => gateway.scan(&range.prefix, page_size).await.ok(),
+            None => scan_all_pages(client, &range.prefix, page_size).await.ok(),
+        }
+    };
+    let found = timeout(SCAN_TIMEOUT, Box::pin(scanning)).await;
     let returned_ns = context.stopwatch().now_ns();
-    let Ok(Ok(found)) = found else { return Vec::new() };
+    let Ok(Some(found)) = found else { return Vec::new() };
     if !is_strictly_ascending(&found) {
         let keys: Vec<ByteString> = found.iter().map(|(key, _)| ByteString(key.clone())).collect();
         let message = format!("scan returned unordered or duplicate keys: {keys:?}");
@@ -43,7 +52,7 @@ pub(crate) async fn scan(
     let missing = range.names.into_iter().map(Bytes::from).filter(|name| !present.contains(name));
     // A scan reports no version for an absent key.
     let missing = missing.map(|key| (key, OpReply { done: true, ..OpReply::default() }));
-    let replies = found.into_iter().map(|(key, row)| (key, execute::from_versioned(row))).chain(missing);
+    let replies = found.into_iter().chain(missing);
     let operation = |(key, reply)| Operation {
         client: context.new_client_id(),
         key: ByteString(key),
@@ -59,18 +68,18 @@ async fn scan_all_pages(
     client: &Client,
     prefix: &str,
     page_size: usize,
-) -> Result<Vec<(Bytes, VersionedValue)>, ClientError> {
+) -> Result<Vec<(Bytes, OpReply)>, ClientError> {
     let range = ScanRange::Prefix(prefix.to_owned().into());
     let mut scan = client.scan(range, ScanOptions { page: page_size, ..ScanOptions::default() });
     let mut found = Vec::new();
     while let Some(rows) = scan.next_page().await? {
-        found.extend(rows);
+        found.extend(rows.into_iter().map(|(key, row)| (key, execute::from_versioned(row))));
     }
     Ok(found)
 }
 
 /// Returns whether the keys are sorted and distinct.
-fn is_strictly_ascending(rows: &[(Bytes, VersionedValue)]) -> bool {
+fn is_strictly_ascending(rows: &[(Bytes, OpReply)]) -> bool {
     rows.is_sorted_by(|previous, next| previous.0 < next.0)
 }
 
@@ -80,10 +89,7 @@ mod tests {
 
     #[test]
     fn unordered_or_duplicate_keys_are_detected() {
-        let row = |key: &'static str| {
-            let row = VersionedValue { value: Bytes::new(), version: 1, config: 1, gid: 1 };
-            (Bytes::from(key), row)
-        };
+        let row = |key: &'static str| (Bytes::from(key), OpReply::default());
         assert!(is_strictly_ascending(&["a", "b"].map(row)));
         assert!(!is_strictly_ascending(&["b", "a"].map(row)));
         assert!(!is_strictly_ascending(&["a", "a"].map(row)));

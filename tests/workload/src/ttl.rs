@@ -23,7 +23,7 @@ use flotilla_env::Rng;
 /// The range of short TTLs.
 const SHORT_TTL: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
 /// A TTL that outlasts any run.
-const LONG_TTL: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The suffix that marks exactly the values with a short TTL.
 const SHORT_TTL_SUFFIX: &str = "!";
 

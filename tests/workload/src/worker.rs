@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_checker::history::{HistoryLine, OpOutcome, Operation};
+use flotilla_checker::history::{Action, HistoryLine, OpOutcome, Operation};
 use flotilla_client::Client;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
@@ -11,10 +11,12 @@ use tokio_util::sync::CancellationToken;
 use crate::batch::execute_batch;
 use crate::context::WorkloadContext;
 use crate::execute::execute;
-use crate::generator::{LastValues, random_action, random_batch};
+use crate::gateway::GatewayClient;
+use crate::generator::{LastValues, random_action, random_batch, random_counter_action};
 use crate::keys::KeyPool;
 use crate::options::WorkloadOptions;
 use crate::rate_limit::RateLimiter;
+use crate::repeat::execute_repeatedly;
 use crate::scan::scan;
 use crate::ttl::{execute_ttl_op, expiry_operation};
 use crate::worker_pool::WorkloadStats;
@@ -26,6 +28,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// The parameters and shared handles of one worker.
 pub(crate) struct Worker {
     pub number: u64,
+    /// Set if the worker sends its requests through the gateway.
+    pub gateway: Option<GatewayClient>,
     pub options: Arc<WorkloadOptions>,
     pub rate_limiter: Arc<RateLimiter>,
     pub context: WorkloadContext,
@@ -38,6 +42,8 @@ pub(crate) struct Worker {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OpKind {
     Single,
+    /// A write that succeeded in a later call with its idempotency key.
+    Repeated,
     Batch,
     Scan,
     Ttl,
@@ -92,10 +98,19 @@ impl Worker {
         let timeout =
             short_timeout.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
         let client = &client.with_timeout(timeout);
+        // A separate generator, so that these choices do not shift the others.
+        let extra = &Rng::new(options.seed).fork("counters and repeats", (self.number << 32) ^ op_index);
+        if extra.permille(options.counter_per_mille.into()) {
+            let (key, action) = (self.keys.counter_key(), random_counter_action(extra));
+            return self.run_single(client, client_id, &key.name, action, &token, extra).await;
+        }
         if rng.permille(options.scan_per_mille.into()) {
             let (range, page_size) = (self.keys.random_range(rng), rng.within(1..6));
             let page_size = usize::try_from(page_size).unwrap_or(1);
-            return (OpKind::Scan, scan(client, &self.context, range, page_size).await);
+            return (
+                OpKind::Scan,
+                scan(client, self.gateway.as_ref(), &self.context, range, page_size).await,
+            );
         }
         if rng.permille(options.expire_per_mille.into()) {
             let key = self.keys.ttl_key();
@@ -109,10 +124,48 @@ impl Worker {
             let same_shard_keys = self.keys.same_shard_keys(&key, client.registry().shards, rng);
             let batch =
                 random_batch(options, [vec![key], same_shard_keys].concat(), &token, last_values, rng);
+            if let Some(gateway) = &self.gateway {
+                let actions = batch.into_iter().map(|(key, action)| (key.name, action)).collect();
+                let executed = gateway.execute(stopwatch, client_id, actions, &token, timeout).await;
+                return (OpKind::Batch, executed.operations);
+            }
             return (OpKind::Batch, execute_batch(client, stopwatch, client_id, batch).await);
         }
         let action = random_action(options, &key, &token, last_values, rng);
-        (OpKind::Single, vec![execute(client, stopwatch, client_id, &key.name, action).await])
+        self.run_single(client, client_id, &key.name, action, &token, extra).await
+    }
+
+    /// Executes an action on one key. Some writes are repeated with `token` as their idempotency key.
+    async fn run_single(
+        &self,
+        client: &Client,
+        client_id: u64,
+        key: &str,
+        action: Action,
+        token: &str,
+        rng: &Rng,
+    ) -> (OpKind, Vec<Operation>) {
+        if let Some(gateway) = &self.gateway {
+            let (stopwatch, actions) = (self.context.stopwatch(), vec![(key.to_owned(), action)]);
+            let executed = gateway.execute(stopwatch, client_id, actions, token, client.timeout()).await;
+            return (
+                if executed.was_repeated { OpKind::Repeated } else { OpKind::Single },
+                executed.operations,
+            );
+        }
+        if action == Action::Get || !rng.permille(self.options.repeat_per_mille.into()) {
+            return (
+                OpKind::Single,
+                vec![execute(client, self.context.stopwatch(), client_id, key, action).await],
+            );
+        }
+        // The first two calls often time out while their write is still in flight.
+        let keyed = client.with_idempotency_key(token.to_owned());
+        let impatient = || keyed.with_timeout(rng.duration(self.options.short_timeout.clone()));
+        let clients = [impatient(), impatient(), keyed.clone()];
+        let (operation, was_repeated) =
+            Box::pin(execute_repeatedly(&clients, &self.context, client_id, key, action)).await;
+        (if was_repeated { OpKind::Repeated } else { OpKind::Single }, vec![operation])
     }
 
     /// Connects, retrying on errors. Returns `None` if the worker is stopped first.
@@ -140,8 +193,16 @@ impl Worker {
         }
         stats.ok += 1;
         self.acks.send_modify(|acks| *acks += 1);
+        if self.gateway.is_some() && kind != OpKind::Ttl {
+            stats.increment("gateway_ops");
+        }
         match kind {
+            OpKind::Repeated if self.gateway.is_some() => stats.increment("gateway_repeats"),
             OpKind::Scan => stats.increment("scans"),
+            OpKind::Repeated => stats.increment("repeats"),
+            OpKind::Single if matches!(operations[0].action, Action::Increment { .. }) => {
+                stats.increment("increments");
+            }
             OpKind::Batch if !operations.iter().all(is_ok) => stats.increment("batches_undone"),
             OpKind::Batch if operations.len() > 1 => stats.increment("batches_done"),
             OpKind::Batch | OpKind::Ttl | OpKind::Single => {}

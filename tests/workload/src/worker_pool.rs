@@ -39,8 +39,12 @@ pub struct WorkloadStats {
     pub unknown: u64,
     /// Every key that was used.
     pub keys: Vec<String>,
-    /// Coverage counters: `batches_done`, `batches_undone` (a compare in the batch failed), `scans` and
+    /// Coverage counters: `batches_done`, `batches_undone` (a compare in the batch failed), `scans`,
+    /// `increments`, `repeats` (a write with an idempotency key succeeded in a later call) and
     /// `expired` (a worker saw a value with a short TTL and later found it gone).
+    ///
+    /// `gateway_ops` counts the acknowledged requests through the gateway, and `gateway_repeats` those that
+    /// succeeded after an earlier call had an unknown outcome.
     pub counters: BTreeMap<&'static str, u64>,
 }
 
@@ -73,7 +77,12 @@ impl Workload {
             (0..pool_count).map(|pool_index| Arc::new(KeyPool::new(&options, pool_index))).collect();
         let mut workers = JoinSet::new();
         for number in 0..options.clients {
+            let gateway = (options.uses_gateway && number % 2 == 1).then(|| {
+                let rng = flotilla_env::Rng::new(options.seed).fork("gateway", number as u64);
+                context.gateway(options.first_client + number as u64, options.repeat_per_mille > 0, rng)
+            });
             let worker = Worker {
+                gateway,
                 number: number as u64,
                 options: options.clone(),
                 rate_limiter: rate_limiter.clone(),

@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, CancelMoveRequest, ChangeReplicasRequest, ConfigureRequest, DrainRequest,
-    FinishReplicaChangeRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
-    GetStatusResponse, JoinRequest, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
-    NodeHeartbeatRequest, NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
-    QueryResponse, RegisterRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest,
-    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
-    WatchConfigRequest, WatchConfigResponse,
+    AdminResponse, CancelMoveRequest, ChangeAccessRequest, ChangeAccessResponse, ChangeReplicasRequest,
+    ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
+    GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
+    LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeatRequest, NodeHeartbeatResponse,
+    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, RegisterRequest,
+    ReportLoadsRequest, ReportLoadsResponse, ReportRequest, TransferLeaderRequest,
+    TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest,
+    WatchConfigResponse, WatchTopologyRequest, WatchTopologyResponse,
 };
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
@@ -104,6 +105,26 @@ impl ShardCtrlerService for FakeService {
 
     async fn configure(&self, request: Request<ConfigureRequest>) -> Result<Response<AdminResponse>, Status> {
         self.0.admin(request.into_inner().request_id)
+    }
+
+    async fn change_access(
+        &self,
+        _: Request<ChangeAccessRequest>,
+    ) -> Result<Response<ChangeAccessResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
+    async fn get_access(&self, _: Request<GetAccessRequest>) -> Result<Response<GetAccessResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
+    type WatchTopologyStream = tokio_stream::Empty<Result<WatchTopologyResponse, Status>>;
+
+    async fn watch_topology(
+        &self,
+        _: Request<WatchTopologyRequest>,
+    ) -> Result<Response<Self::WatchTopologyStream>, Status> {
+        Err(Status::internal("not implemented by the fake"))
     }
 
     async fn change_replicas(

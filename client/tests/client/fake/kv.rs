@@ -171,7 +171,7 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     let mut found = rows.range(start..).filter(|(key, _)| in_range(key));
     let row = |(key, value): (&Bytes, &Bytes)| {
         let value = if request.keys_only { Bytes::new() } else { value.clone() };
-        ScanRow { key: key.clone(), value, version: 1, expires_at_ms: 0 }
+        ScanRow { key: key.clone(), value, version: 1, ..ScanRow::default() }
     };
     let taken = found.by_ref().take(request.limit as usize).map(row).collect();
     let cursor = found.next().map(|(key, _)| key.clone()).unwrap_or_default();

@@ -165,8 +165,9 @@ impl MigrationStore {
         if differ == 0 && presented.len() == expected.len() {
             return Ok(());
         }
-        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN on every node (or, for \
-                      `migration verify` and `gc`, where the command runs), or pass --credentials-file";
+        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN in the environment or the \
+                      credentials file of every node (or, for `migration verify` and `gc`, where the command \
+                      runs)";
         Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", detail))
     }
 

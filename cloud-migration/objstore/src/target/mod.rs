@@ -163,7 +163,8 @@ impl Target {
     /// `roots`, every operation fails with [`ObjstoreError::Invalid`].
     ///
     /// # Errors
-    /// Fails as [`Self::open`] does.
+    /// Fails as [`Self::open`] does, and with [`ObjstoreError::Invalid`] for a migration store that the
+    /// credentials do not list in [`STORE_URL_VAR`](crate::STORE_URL_VAR).
     pub fn open_within(
         location: &Location,
         options: RequestOptions,
@@ -181,6 +182,9 @@ impl Target {
             true => Credentials::default(),
             false => Credentials::load(location.credentials_file.as_deref())?,
         };
+        if let (Some(_), TargetAddress::MigrationStore { base, .. }) = (&roots, location.url.parse()?) {
+            credentials.check_store_allowed(&base)?;
+        }
         Self::new(location, &credentials, options, roots)
     }
 

@@ -98,6 +98,7 @@ pub async fn upload_dump(target: &Target) -> Manifest {
         raw_bytes: files.iter().map(|file| file.raw_bytes).sum(),
         sums,
         files,
+        access: None,
     };
     target.put_plan("m1-a1", b"{}").await.unwrap();
     target.put_manifest(&manifest.to_json()).await.unwrap();

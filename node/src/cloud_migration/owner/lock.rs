@@ -8,7 +8,7 @@ use flotilla_shardctrler::api::{Code, Command, Response};
 
 use super::tasks::{JobOwner, TaskOutcome, job_failure};
 
-const LOCK_NAME: &str = "cloud-migration";
+const LOCK_NAME: &str = flotilla_shardctrler::api::access::MIGRATION_LOCK;
 /// The lock's time to live. It is longer than a job owner failover, so the migration keeps the lock across
 /// one.
 const LOCK_TTL: Duration = Duration::from_secs(15);

@@ -10,12 +10,12 @@ use flotilla_cloud_migration::tasks::OwnerTask;
 use flotilla_cloud_migration::{
     Command, Compensation, CompensationKind, Job, JobFailure, JobFreeze, JobGroup, JobState,
 };
-use flotilla_dump::{DumpPlan, Manifest};
+use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
-use flotilla_types::{ConfigNum, GroupId};
+use flotilla_types::{ConfigNum, GroupId, Wire};
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -297,8 +297,13 @@ impl JobOwner {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
+        let rules = self.replicas.controller().and_then(|group| group.machine().dump_access(job.id).cloned());
+        let Some(rules) = rules else {
+            return TaskOutcome::Retry("this node's controller replica does not have the job".to_owned());
+        };
+        let access = (rules.revision > 0).then(|| ManifestAccess::new(&rules.to_bytes()));
         let manifest = match Manifest::from_job(job, &files) {
-            Ok(manifest) => manifest,
+            Ok(manifest) => Manifest { access, ..manifest },
             Err(error) => return TaskOutcome::Fail(job_failure("manifest", job, error.to_string(), false)),
         };
         let put = async {

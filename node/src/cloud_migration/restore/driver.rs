@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::Manifest;
-use flotilla_objstore::{Location, ObjstoreError, RequestOptions};
+use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;
@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
 use super::steps::{RestoreRun, abandon_open_restore};
-use super::{RestoreError, Restorer};
+use super::{RestoreError, Restorer, users};
 use crate::cloud_migration::target;
 
 /// The maximum number of groups that import files concurrently.
@@ -52,10 +52,9 @@ async fn abandon(restorer: &Restorer) -> Result<RestoreProgress, RestoreError> {
 }
 
 /// Returns the location of the dump that `request` names.
-pub(super) fn location(request: &RunRequest) -> Location {
-    let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let credentials_file = non_empty(&request.credentials_file).map(Into::into);
-    Location { url: request.url.clone(), credentials_file, external_id: non_empty(&request.external_id) }
+pub(super) fn location(request: &RunRequest) -> target::RequestedLocation {
+    let RunRequest { url, credentials, external_id, .. } = request.clone();
+    target::RequestedLocation { url, credentials, external_id }
 }
 
 async fn run(
@@ -71,6 +70,22 @@ async fn run(
     })?;
     reporter.set_totals(&manifest);
     target.check_lengths(&manifest).await?;
+    let rules = users::rules_of(&manifest)?;
+    let mut done = Box::pin(load(restorer, request, &target, manifest, reporter)).await?;
+    if let Some(rules) = &rules {
+        done.notes = users::notes(restorer, rules).await;
+    }
+    Ok(done)
+}
+
+/// Opens, imports and publishes the restore of `manifest`, as far as that has not been done.
+async fn load(
+    restorer: &Restorer,
+    request: RunRequest,
+    target: &Target,
+    manifest: Manifest,
+    reporter: &ProgressReporter,
+) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("open").await;
     let restore = RestoreRun::open(restorer, manifest, &request.url).await?;
     if restore.was_published() {
@@ -81,7 +96,7 @@ async fn run(
             ..reporter.current()
         });
     }
-    let readers = ReaderPool::new(restore.importer(), request, &target);
+    let readers = ReaderPool::new(restore.importer(), request, target);
     match import_and_publish(&restore, &readers, reporter).await {
         Err(error) if error.is_permanent() => roll_back(&restore, reporter, error).await,
         // The publish command, which completes the restore, may have been applied, so do not report the
@@ -121,6 +136,9 @@ async fn import_and_publish(
     import_all_files(restore, readers, reporter).await?;
     reporter.enter_phase("count").await;
     let keys = restore.verify().await?;
+    if let Some(rules) = users::rules_of(restore.manifest())? {
+        users::import(&restore.importer().restorer, &rules).await?;
+    }
     reporter.enter_phase("publish").await;
     restore.publish().await?;
     let (cluster, files_read_by_leaders) = (&restore.manifest().cluster, readers.delegated_files());

@@ -17,6 +17,7 @@
 //!
 //! * `service`: the gRPC service. `driver` runs one restore and streams its progress.
 //! * `steps`: opening, verifying, publishing and abandoning.
+//! * `users`: the backup's users and roles, which are added just before the restore is published.
 //! * `readers`: delegates large files to the leaders of the groups that import them.
 //! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
 //! * `refill` reuses those two to load single shards during a recovery from a lost quorum.
@@ -28,6 +29,7 @@ pub mod refill;
 mod repartition;
 mod service;
 mod steps;
+mod users;
 
 use std::time::Duration;
 
@@ -37,6 +39,7 @@ use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
 
 use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
+use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::group_client::GroupClient;
@@ -60,7 +63,8 @@ pub struct Restorer {
     pub peers: GroupClient,
     pub jobs: JobCache,
     pub job_client: JobClient,
-    /// The address that this node advertises.
+    pub controller: ControllerClient,
+    /// This node's peer address.
     pub address: String,
     /// The size from which a batch is replicated as an SST.
     pub bulk_bytes_min: usize,
@@ -81,6 +85,9 @@ pub enum RestoreError {
     /// was opened.
     #[error("{0}")]
     Refused(String),
+    /// The backup's users and roles do not fit beside those of this cluster.
+    #[error("cannot add the backup's users and roles: {0}")]
+    TooManyUsers(String),
     /// A group or the controller did not respond in time.
     #[error(transparent)]
     GroupUnreachable(#[from] ActionError),
@@ -109,7 +116,7 @@ impl RestoreError {
         match self {
             Self::Dump(error) => error.code(),
             Self::NoManifest(_) => "object_missing",
-            Self::Refused(_) => "restore_refused",
+            Self::Refused(_) | Self::TooManyUsers(_) => "restore_refused",
             Self::GroupUnreachable(_) => "group_unreachable",
             Self::ChecksumMismatch { .. } => "restore_differs",
             Self::LeftOpen(error) => error.code(),
@@ -122,6 +129,7 @@ impl RestoreError {
             Self::Dump(error) => error.is_retryable(),
             Self::GroupUnreachable(_) => true,
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
+            Self::TooManyUsers(_) => false,
             Self::LeftOpen(error) => error.is_retryable(),
         }
     }
@@ -132,7 +140,7 @@ impl RestoreError {
             Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
             Self::Dump(error) => error.is_corruption(),
             Self::NoManifest(_) | Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
-            Self::GroupUnreachable(_) | Self::LeftOpen(_) => false,
+            Self::GroupUnreachable(_) | Self::TooManyUsers(_) | Self::LeftOpen(_) => false,
         }
     }
 }

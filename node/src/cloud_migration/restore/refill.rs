@@ -69,8 +69,8 @@ async fn open(
     source: &RefillSource,
     options: RequestOptions,
 ) -> Result<(Target, Manifest), RestoreError> {
-    let RefillSource { url, credentials_file, external_id } = source.clone();
-    let request = RunRequest { url, credentials_file, external_id, ..RunRequest::default() };
+    let RefillSource { url, credentials, external_id } = source.clone();
+    let request = RunRequest { url, credentials, external_id, ..RunRequest::default() };
     let target = target::open_location(&restorer.env, &driver::location(&request), options)?;
     let manifest = target.get_manifest().await.map_err(|error| match error {
         ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url),

@@ -65,6 +65,13 @@ impl RestoreService for RestoreHandler {
 
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
+        match request.abandon {
+            true => flotilla_auth::audit::detail(format_args!("abandon the restore")),
+            false => flotilla_auth::audit::detail(format_args!(
+                "restore {}",
+                crate::server::redact::url(&request.url)
+            )),
+        }
         let permit = self.run_permits.clone().try_acquire_owned().ok();
         // Abandoning needs no permit: it does not use the object store, and must work when the node is at its
         // limit.
@@ -75,6 +82,7 @@ impl RestoreService for RestoreHandler {
             );
             return Err(Status::resource_exhausted(message));
         }
+        flotilla_auth::audit::outcome(format_args!("Started"));
         let progress = driver::start(self.restorer.clone(), request, permit);
         Ok(Response::new(Box::pin(ReceiverStream::new(progress).map(Ok))))
     }

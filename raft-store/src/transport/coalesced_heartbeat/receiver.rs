@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_proto::raft_v1 as pb;
+use flotilla_types::NodeId;
 use flotilla_types::limits::GROUPS_MAX;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
@@ -26,6 +27,8 @@ const RECENT_HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
 /// The receiving side of one peer node's heartbeat stream.
 pub(crate) struct HeartbeatReceiver {
     server: RaftServer,
+    /// The node that the sender's certificate names, if it has one.
+    certified: Option<NodeId>,
     heartbeats: Streaming<pb::Heartbeats>,
     /// The stream is closed unless a heartbeat has been routed to a local replica by this time.
     hello_deadline: Instant,
@@ -39,10 +42,10 @@ pub(crate) struct HeartbeatReceiver {
 }
 
 impl HeartbeatReceiver {
-    pub fn new(server: RaftServer, heartbeats: Streaming<pb::Heartbeats>) -> Self {
+    pub fn new(server: RaftServer, certified: Option<NodeId>, heartbeats: Streaming<pb::Heartbeats>) -> Self {
         let hello_deadline = Instant::now() + HELLO_TIMEOUT;
         let (pending, last_heartbeat) = (FuturesUnordered::new(), BTreeMap::new());
-        Self { server, heartbeats, hello_deadline, pending, is_batched: false, last_heartbeat }
+        Self { server, certified, heartbeats, hello_deadline, pending, is_batched: false, last_heartbeat }
     }
 
     /// Returns the stream of reply batches. It ends when the peer's stream does.
@@ -80,7 +83,8 @@ impl HeartbeatReceiver {
         self.is_batched = message.heartbeats.len() > 1;
         // A node sends at most one heartbeat per group, plus one for the controller.
         for pb::Heartbeat { id, request } in message.heartbeats.into_iter().take(GROUPS_MAX + 1) {
-            let routed = request.and_then(|request| self.server.route_heartbeat(request).ok());
+            let routed =
+                request.and_then(|request| self.server.route_heartbeat(request, self.certified).ok());
             if let Some(routed) = &routed {
                 self.last_heartbeat.insert(routed.replica, Instant::now());
             }

@@ -76,6 +76,7 @@ pub(crate) async fn send(
     }
     let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
     let vote = reply.vote.ok_or_else(|| network_error("a snapshot reply without a vote"))?;
+    crate::transport::validate::check_term(vote.term, &*peer_client.peers.clock).map_err(network_error)?;
     transfer.mark_installed();
     Ok(SnapshotResponse::new(convert::vote_from_pb(&vote)))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{GroupStatus, Query, QueryResult, RowKind};
-use flotilla_shardkv::rows::{RowKey, ShardPrefix};
+use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
 use flotilla_shardkv::state::ShardState;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire};
@@ -29,6 +29,9 @@ struct RowCounts {
     expiry_index: BTreeMap<Bytes, u64>,
     sessions: BTreeMap<(u64, u32), u64>,
     session_index: BTreeMap<(u64, u32), u64>,
+    record_bytes: u64,
+    records: BTreeMap<IdempotencyId, u64>,
+    record_index: BTreeMap<IdempotencyId, u64>,
     changes: BTreeMap<(RowKind, Bytes), u64>,
     change_index: BTreeMap<(RowKind, Bytes), u64>,
 }
@@ -63,6 +66,13 @@ impl RowCounts {
             RowKey::SessionAge { bucket, client, lane, .. } => {
                 let old = self.session_index.insert((client.get(), lane), bucket);
                 assert!(old.is_none(), "a session has two age index entries");
+            }
+            RowKey::Idempotency { id, .. } => {
+                self.record_bytes += (id.len() + value.len()) as u64;
+                self.records.insert(id, SessionRow::decode(value).expect("a record").issued_at_ms);
+            }
+            RowKey::IdempotencyExpiry { at_ms, id, .. } => {
+                assert!(self.record_index.insert(id, at_ms).is_none(), "a record has two index entries");
             }
             RowKey::Change { number, .. } => {
                 let change = ChangeRow::decode(value).expect("a change row");
@@ -99,6 +109,10 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     assert_eq!(counts.sessions, counts.session_index, "the age index does not match the sessions");
     assert_eq!(counts.expiries, counts.expiry_index, "the expiry index does not match the keys");
     assert_eq!(counts.changes, counts.change_index, "the change index does not match the change log");
+    assert_eq!(state.idempotency_bytes, counts.record_bytes, "idempotency records of shard {shard}");
+    assert_eq!(counts.records, counts.record_index, "the index does not match the idempotency records");
+    let is_bound = |at_ms: &u64| state.next_idempotency_expiry_ms <= *at_ms;
+    assert!(counts.records.values().all(is_bound), "next_idempotency_expiry_ms is too late");
     let oldest = counts.session_index.values().min();
     assert!(oldest.is_none_or(|oldest| state.oldest_bucket <= *oldest), "oldest_bucket is too high");
     match counts.expiry_index.values().min() {

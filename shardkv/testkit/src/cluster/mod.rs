@@ -9,7 +9,9 @@ pub mod model;
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
 use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
-use flotilla_shardkv::api::{Chunk, Command, Query, QueryResult, Reply, TransferReply, WriteId};
+use flotilla_shardkv::api::{
+    Chunk, Command, IdempotencyKey, Query, QueryResult, Reply, TransferReply, WriteId,
+};
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
     Engine, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
@@ -208,6 +210,8 @@ pub struct TestCluster {
     pub messages: Vec<ChunkInFlight>,
     pub chunk_bytes: usize,
     pub next_client: u64,
+    /// The idempotency key of the next write only.
+    pub next_idempotency_key: Option<IdempotencyKey>,
 }
 
 impl TestCluster {
@@ -222,6 +226,7 @@ impl TestCluster {
             messages: Vec::new(),
             chunk_bytes: 1024 * 1024,
             next_client: 1000,
+            next_idempotency_key: None,
         }
     }
 
@@ -239,7 +244,8 @@ impl TestCluster {
     /// Commits a write at group `gid`, with `now_ms` as the leader's clock.
     pub fn write_at(&mut self, gid: GroupId, key: &[u8], id: WriteId, op: OpKind, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.shards).get();
-        let write = Write { shard, id: Some(id), op: Some(Op { kind: Some(op) }), now_ms };
+        let idempotency_key = self.next_idempotency_key.take();
+        let write = Write { shard, id: Some(id), op: Some(Op { kind: Some(op) }), now_ms, idempotency_key };
         self.group(gid).expect("the group exists").commit(Kind::Write(write))
     }
 
@@ -373,6 +379,14 @@ pub fn cas(key: &[u8], expected: Option<op::Expected>, new: Option<&[u8]>) -> Op
         new: new.map(to_bytes),
         ttl_ms: 0,
     })
+}
+
+pub fn increment(key: &[u8], delta: i64, ttl_ms: u64) -> OpKind {
+    OpKind::Increment(op::Increment { key: to_bytes(key), delta, ttl_ms })
+}
+
+pub fn expire(key: &[u8], ttl_ms: u64) -> OpKind {
+    OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms })
 }
 
 pub fn batch(ops: Vec<OpKind>) -> OpKind {

@@ -172,7 +172,8 @@ impl StoryRunner {
         let id = id.unwrap_or_else(|| self.cluster.fresh_id());
         let shard = flotilla_types::shard_of_key(key.as_bytes(), self.cluster.shards).get();
         let op = Op { kind: Some(cluster::put(key.as_bytes(), value.as_bytes(), 0)) };
-        let write = Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms };
+        let write =
+            Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms, idempotency_key: None };
         Ok(match self.group(gid)?.leader.query(Query::PrecheckWrite(write)) {
             QueryResult::NoRefusal => "not refused\n".to_owned(),
             QueryResult::Reply(reply) => format!("{}\n", show::reply(&reply)),
@@ -365,13 +366,5 @@ fn parse_op(text: &str) -> Result<OpKind, Box<dyn Error>> {
 }
 
 fn first_key(op: &OpKind) -> String {
-    let key = match op {
-        OpKind::Put(put) => &put.key,
-        OpKind::Append(append) => &append.key,
-        OpKind::Delete(delete) => &delete.key,
-        OpKind::Get(get) => &get.key,
-        OpKind::CompareAndSet(cas) => &cas.key,
-        OpKind::Batch(_) => return String::new(),
-    };
-    String::from_utf8_lossy(key).into_owned()
+    op.key().map(|key| String::from_utf8_lossy(key).into_owned()).unwrap_or_default()
 }

@@ -28,7 +28,7 @@ mod report;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
+use flotilla_env::Credentials;
 use flotilla_proto::ctrl_v1::{GroupRecord, Registry};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::time::{Instant, timeout};
@@ -65,6 +65,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct MovePlan {
     /// The addresses of the cluster's nodes.
     pub endpoints: Vec<String>,
+    /// The credentials of an admin, for a secure cluster.
+    pub credentials: Credentials,
     /// The number of moves.
     pub moves: u32,
     /// The amount of data with which the shard is prefilled.
@@ -262,7 +264,7 @@ async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
     let writers = (prober::writer_count(plan.rate) + prober::writer_count(plan.other_rate)) as usize;
     let options = ClientOptions::new(plan.endpoints.iter().cloned()).timeout(OPERATION_TIMEOUT);
     let options = options.lanes(writers).max_in_flight(writers);
-    let environment = Environment::real();
+    let environment = plan.credentials.environment();
     let connecting =
         timeout(plan.connect_timeout, Box::pin(Client::connect_with(options, &environment))).await;
     let connected = match connecting {

@@ -232,6 +232,7 @@ mod tests {
     fn each_move_is_compared_with_its_own_baseline() {
         let plan = MovePlan {
             endpoints: Vec::new(),
+            credentials: flotilla_env::Credentials::default(),
             moves: 4,
             shard_bytes: 1,
             rate: 1.0,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, ClientOptions, LANES_MAX, ScanOptions, ScanRange};
-use flotilla_env::Environment;
+use flotilla_env::Credentials;
 
 use super::{Store, StoreError};
 
@@ -15,6 +15,7 @@ pub struct FlotillaStore(Client);
 /// Connects with one lane per benchmark client, so that all of them can write concurrently.
 pub(super) async fn open(
     endpoints: &[String],
+    credentials: &Credentials,
     clients: usize,
     timeout: Duration,
 ) -> Result<FlotillaStore, String> {
@@ -24,7 +25,7 @@ pub(super) async fn open(
         .lanes(lanes)
         // Prefilling and the final read-back run 64 operations at a time, regardless of the client count.
         .max_in_flight(lanes.max(64));
-    let environment = Environment::real();
+    let environment = credentials.environment();
     let connecting = Box::pin(Client::connect_with(options, &environment));
     connecting.await.map(FlotillaStore).map_err(|error| error.to_string())
 }

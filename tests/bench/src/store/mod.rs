@@ -2,6 +2,7 @@
 
 mod etcd;
 mod flotilla;
+mod gateway;
 mod redis;
 
 use std::time::Duration;
@@ -46,6 +47,8 @@ pub struct StoreError {
 pub enum AnyStore {
     /// A connection to a Flotilla cluster.
     Flotilla(flotilla::FlotillaStore),
+    /// A connection to the gateway of a Flotilla node.
+    Gateway(gateway::GatewayStore),
     /// A connection to an etcd cluster.
     Etcd(etcd::EtcdStore),
     /// A connection to a Redis server.
@@ -61,6 +64,7 @@ impl AnyStore {
     pub async fn open(
         target: Target,
         endpoints: &[String],
+        credentials: &flotilla_env::Credentials,
         index: usize,
         clients: usize,
         connect_timeout: Duration,
@@ -68,8 +72,12 @@ impl AnyStore {
         let operation_timeout = connect_timeout.min(OPERATION_TIMEOUT);
         let opening = async {
             match target {
-                Target::Flotilla => {
-                    flotilla::open(endpoints, clients, operation_timeout).await.map(Self::Flotilla)
+                Target::Flotilla => flotilla::open(endpoints, credentials, clients, operation_timeout)
+                    .await
+                    .map(Self::Flotilla),
+                Target::Gateway => {
+                    let env = credentials.environment();
+                    gateway::open(endpoints, index, operation_timeout, &env).await.map(Self::Gateway)
                 }
                 Target::Etcd => etcd::open(endpoints, operation_timeout).await.map(Self::Etcd),
                 Target::Redis => redis::open(endpoints, index, operation_timeout).await.map(Self::Redis),
@@ -83,11 +91,12 @@ impl AnyStore {
 }
 
 // The futures are boxed to keep the combined future small. Unboxed, it would be as large as the largest of
-// the three, and every call would copy that many bytes when it moves the future.
+// them, and every call would copy that many bytes when it moves the future.
 macro_rules! dispatch {
     ($store:expr, $inner:ident => $call:expr) => {
         match $store {
             AnyStore::Flotilla($inner) => Box::pin($call).await,
+            AnyStore::Gateway($inner) => Box::pin($call).await,
             AnyStore::Etcd($inner) => Box::pin($call).await,
             AnyStore::Redis($inner) => Box::pin($call).await,
         }

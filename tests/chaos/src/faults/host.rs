@@ -83,6 +83,7 @@ async fn overload(ctx: &RunContext, rng: &Rng, hold: Duration) -> Result<Option<
         value_bytes: 8..4000,
         think_time: Duration::ZERO..Duration::from_micros(1),
         short_timeout_per_mille: 50,
+        uses_gateway: true,
         ..WorkloadOptions::new(seed)
     };
     let load = Workload::start(plan, &ctx.client_factory);

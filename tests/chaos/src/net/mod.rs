@@ -1,12 +1,13 @@
 //! The network between the nodes, and between the nodes and the clients.
 //!
 //! ```text
-//!   node 1 --> proxy of node 2 --> node 2
-//!   client --> proxy of node 2 --> node 2
+//!   node 1 --> proxy --> peer port of node 2
+//!   client --> proxy --> client port of node 2
 //! ```
 //!
-//! Every node advertises the address of its TCP proxy, so all peer and client traffic passes through a proxy.
-//! The proxy identifies the sender and applies the fault of that directed link ([`link_faults`]).
+//! Every node advertises the addresses of its TCP proxies, so all peer and client traffic passes through one.
+//! The proxy applies the fault of the connection's directed link ([`link_faults`]). Only clients call a
+//! client port, and the proxy of a peer port identifies the sending node.
 //!
 //! If the host allows it, each node runs in its own network namespace ([`netns`]). The source address then
 //! identifies the sender, and iptables rules can drop packets ([`filter`]). Otherwise all nodes run on

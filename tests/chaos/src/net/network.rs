@@ -12,9 +12,22 @@ use super::peer_process::node_owning_socket;
 use super::{CLIENTS, netns};
 use crate::host::cleanup::RunTag;
 
-/// The ports used inside each namespace.
-const PROXY_PORT: u16 = 7000;
-const NODE_PORT: u16 = 7001;
+/// One of the two gRPC ports of a node. Each has its own proxy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NodePort {
+    Client,
+    Peer,
+}
+
+impl NodePort {
+    /// Returns the port numbers of the proxy and of the node inside a namespace.
+    fn numbers(self) -> (u16, u16) {
+        match self {
+            Self::Client => (7000, 7001),
+            Self::Peer => (7300, 7301),
+        }
+    }
+}
 
 /// The network layout of a run. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -24,7 +37,7 @@ pub(crate) struct Network {
     pids: Arc<Mutex<BTreeMap<u64, u32>>>,
 }
 
-/// The addresses of a node.
+/// The addresses of one [`NodePort`] of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeAddresses {
     /// The address on which the node listens.
@@ -77,7 +90,7 @@ impl Network {
     }
 
     /// Binds the listener of a node's proxy and chooses the node's own listen address.
-    pub async fn bind_proxy(&self, node: u64) -> Result<(NodeAddresses, TcpListener)> {
+    pub async fn bind_proxy(&self, node: u64, port: NodePort) -> Result<(NodeAddresses, TcpListener)> {
         let Some((subnet, namespaces)) = &self.namespaces else {
             let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("no free port")?;
             let addresses = NodeAddresses { listen: free_port()?, proxy: proxy.local_addr()? };
@@ -85,7 +98,8 @@ impl Network {
         };
         let netns = namespaces.get(&node).with_context(|| format!("node {node} has no namespace"))?;
         let address = |port| SocketAddr::from((subnet.node(node), port));
-        let addresses = NodeAddresses { listen: address(NODE_PORT), proxy: address(PROXY_PORT) };
+        let (proxy_port, node_port) = port.numbers();
+        let addresses = NodeAddresses { listen: address(node_port), proxy: address(proxy_port) };
         let bound = addresses.proxy;
         let listener = netns.run_inside(move || StdListener::bind(bound)).await?;
         let listener = listener.with_context(|| format!("cannot listen on {bound}"))?;

@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
+use super::CLIENTS;
 use super::link_faults::{LinkFault, Links};
-use super::network::{Network, NodeAddresses};
+use super::network::{Network, NodeAddresses, NodePort};
 use super::pump::{LinkPair, relay};
 
-/// The proxy of one node.
+/// The proxy of one port of a node.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub node: u64,
+    pub port: NodePort,
     pub addresses: NodeAddresses,
     pub network: Network,
     pub links: Links,
@@ -40,7 +42,17 @@ impl Proxy {
     async fn serve(self: std::sync::Arc<Self>, downstream: TcpStream, peer: SocketAddr, seed: u64) {
         // This fails only if the connection is already closed.
         let Ok(local_addr) = downstream.local_addr() else { return };
-        let from = self.network.identify_peer(peer, local_addr);
+        let from = match self.port {
+            NodePort::Client => CLIENTS,
+            // The search is slow on loopback. On an async worker it would delay all other connections, whose
+            // owners would then time out and open more.
+            NodePort::Peer => {
+                let network = self.network.clone();
+                let search = tokio::task::spawn_blocking(move || network.identify_peer(peer, local_addr));
+                let Ok(from) = search.await else { return };
+                from
+            }
+        };
         let links =
             LinkPair { forward: self.links.link(from, self.node), reverse: self.links.link(self.node, from) };
         let mut fault = links.forward.fault();
@@ -91,7 +103,6 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::timeout;
 
-    use super::super::CLIENTS;
     use super::*;
 
     const NODE: u64 = 3;
@@ -112,10 +123,11 @@ mod tests {
     /// Starts an echo server behind a proxy. Returns the links, the proxy's address and the tasks.
     async fn start() -> (Links, SocketAddr, JoinSet<()>) {
         let (network, links, mut tasks) = (Network::loopback(), Links::default(), JoinSet::new());
-        let (addresses, listener) = network.bind_proxy(NODE).await.expect("free ports");
+        let (addresses, listener) = network.bind_proxy(NODE, NodePort::Client).await.expect("free ports");
         tasks.spawn(echo(TcpListener::bind(addresses.listen).await.expect("a free port")));
         let address = addresses.proxy;
-        tasks.spawn(Proxy { node: NODE, addresses, network, links: links.clone() }.run(listener));
+        let proxy = Proxy { node: NODE, port: NodePort::Client, addresses, network, links: links.clone() };
+        tasks.spawn(proxy.run(listener));
         (links, address, tasks)
     }
 

@@ -16,7 +16,7 @@ use super::process::{NodeProcess, ProcessSpec};
 use super::resources::ResourceUsage;
 use crate::host::disk::{Disk, path_string};
 use crate::net::link_faults::Links;
-use crate::net::network::{Network, NodeAddresses};
+use crate::net::network::{Network, NodeAddresses, NodePort};
 use crate::net::proxy::Proxy;
 
 /// How long a node may take to start listening.
@@ -43,6 +43,7 @@ pub(crate) struct NodeSetOptions {
 
 #[derive(Debug)]
 pub(crate) struct Node {
+    /// The addresses of the client port.
     pub addresses: NodeAddresses,
     pub process: NodeProcess,
     /// The node's loop disk. `None` if its data is stored directly in the run directory.
@@ -73,21 +74,19 @@ impl NodeSet {
     pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
-        let mut addresses = BTreeMap::new();
+        let (mut addresses, mut peers) = (BTreeMap::new(), BTreeMap::new());
         for node in 1..=options.nodes {
-            let (node_addresses, listener) = network.bind_proxy(node).await?;
-            let proxy = Proxy {
-                node,
-                addresses: node_addresses.clone(),
-                network: network.clone(),
-                links: links.clone(),
-            };
-            proxies.spawn(proxy.run(listener));
-            addresses.insert(node, node_addresses);
+            for (port, all) in [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)] {
+                let (bound, listener) = network.bind_proxy(node, port).await?;
+                all.insert(node, bound.clone());
+                let (network, links) = (network.clone(), links.clone());
+                let proxy = Proxy { node, port, addresses: bound, network, links };
+                proxies.spawn(proxy.run(listener));
+            }
         }
         let mut nodes = BTreeMap::new();
         for node in 1..=options.nodes {
-            nodes.insert(node, create_node(options, node, &addresses, &network).await?);
+            nodes.insert(node, create_node(options, node, &addresses[&node], &peers, &network).await?);
         }
         let nodes = Self {
             nodes,
@@ -229,7 +228,8 @@ impl NodeSet {
 async fn create_node(
     options: &NodeSetOptions,
     node: u64,
-    addresses: &BTreeMap<u64, NodeAddresses>,
+    addresses: &NodeAddresses,
+    peers: &BTreeMap<u64, NodeAddresses>,
     network: &Network,
 ) -> Result<Node> {
     let dir = options.dir.join(format!("node-{node}"));
@@ -240,12 +240,12 @@ async fn create_node(
     let process = NodeProcess::new(ProcessSpec {
         node,
         binary: options.binary.clone(),
-        arguments: arguments(options, node, addresses, &dir, &data),
+        arguments: arguments(options, node, addresses, peers, &dir, &data),
         netns: network.netns(node).map(|netns| netns.file()),
         dir,
         data,
     });
-    Ok(Node { addresses: addresses[&node].clone(), process, disk })
+    Ok(Node { addresses: addresses.clone(), process, disk })
 }
 
 fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {
@@ -257,21 +257,26 @@ fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {
 fn arguments(
     options: &NodeSetOptions,
     node: u64,
-    addresses: &BTreeMap<u64, NodeAddresses>,
+    addresses: &NodeAddresses,
+    peers: &BTreeMap<u64, NodeAddresses>,
     dir: &Path,
     data: &Path,
 ) -> Vec<String> {
-    let controllers = addresses.iter().filter(|(id, _)| **id <= CONTROLLERS);
+    let controllers = peers.iter().filter(|(id, _)| **id <= CONTROLLERS);
     let controllers: Vec<_> =
         controllers.map(|(id, node_addresses)| format!("{id}={}", node_addresses.proxy)).collect();
     let pairs = [
         ("--node", node.to_string()),
         ("--cluster", options.cluster.clone()),
         ("--dir", path_string(data)),
-        ("--listen", addresses[&node].listen.to_string()),
-        ("--advertise", addresses[&node].proxy.to_string()),
+        ("--listen", addresses.listen.to_string()),
+        ("--advertise", addresses.proxy.to_string()),
+        ("--peer-listen", peers[&node].listen.to_string()),
+        ("--peer-advertise", peers[&node].proxy.to_string()),
         ("--controllers", controllers.join(",")),
         ("--settings", path_string(&dir.join("settings.toml"))),
+        // In a network namespace, a node does not listen on loopback.
+        ("--insecure", true.to_string()),
     ];
     pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

@@ -83,6 +83,8 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
         batch_per_mille: 0,
         scan_per_mille: 0,
         expire_per_mille: 0,
+        counter_per_mille: 0,
+        repeat_per_mille: 0,
         short_timeout_per_mille: 0,
         reconnect_per_mille: 0,
         ops_per_client: Some(ops_per_client),

@@ -75,6 +75,9 @@ impl ObjectStoreOptions {
     }
 }
 
+/// The name of the credentials file in the run's directory, which is the nodes' `backup_credentials_dir`.
+const CREDENTIALS_NAME: &str = "store.env";
+
 /// Runs `flotilla migration` commands against the cluster.
 struct MigrationCli {
     binary: PathBuf,
@@ -189,9 +192,9 @@ impl MigrationCli {
     }
 
     async fn start_migration(&self, name: &str, freeze_until: &str, drain: Duration) -> Result<()> {
-        let (url, file) = (format!("{}/{name}", self.url), self.credentials.display().to_string());
+        let url = format!("{}/{name}", self.url);
         let freeze_arg = format!("--freeze-until={freeze_until}");
-        let args = ["start", &url, "--credentials-file", &file, "--skip-preflight", &freeze_arg];
+        let args = ["start", &url, "--credentials", CREDENTIALS_NAME, "--skip-preflight", &freeze_arg];
         let drain = format!("--drain-timeout-ms={}", drain.as_millis());
         let extra_args = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", &drain];
         let requested_ns = self.recorder.stopwatch.now_ns();
@@ -284,7 +287,7 @@ impl MigrationCli {
 /// Writes the credentials file that the nodes read. Its endpoint is the harness's proxy, because a node in a
 /// namespace can reach only the bridge.
 fn write_credentials(dir: &Path, store: &ObjectStoreOptions, local_addr: SocketAddr) -> Result<PathBuf> {
-    let path = dir.join("store.env");
+    let path = dir.join(CREDENTIALS_NAME);
     let (id, secret) = &store.keys;
     let text = format!(
         "AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{local_addr}\n\

@@ -176,6 +176,7 @@ impl WorkloadResults {
         counts.extend(checked);
         counts.extend([
             ("operations".to_owned(), self.load_stats.ok),
+            ("gateway_ops".to_owned(), self.load_stats.counters.get("gateway_ops").copied().unwrap_or(0)),
             ("operations_failed".to_owned(), self.load_stats.failed),
             ("operations_unknown".to_owned(), self.load_stats.unknown),
             ("changes".to_owned(), self.admin_changes.values().sum()),

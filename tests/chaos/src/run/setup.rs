@@ -133,6 +133,7 @@ impl RunParams {
             value_bytes: 8..self.value_bytes,
             think_time: Duration::ZERO..Duration::ZERO,
             rate: Some(options.rate),
+            uses_gateway: true,
             ..WorkloadOptions::new(options.seed)
         }
     }
@@ -220,12 +221,15 @@ pub(crate) async fn start_cluster(
 
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
     let rng = Rng::new(u64::from(std::process::id()) ^ options.seed);
+    let mut settings = params.settings.clone();
+    let credentials_dir = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
+    settings.push(("backup_credentials_dir".to_owned(), format!("{credentials_dir:?}")));
     NodeSetOptions {
         binary: options.binary.clone(),
         dir,
         nodes: options.nodes,
         shards: params.shards,
-        settings: params.settings.clone(),
+        settings,
         disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }

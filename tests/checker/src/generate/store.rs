@@ -84,6 +84,7 @@ impl ModelStore {
                 let new = [&old[..], value.bytes()].concat();
                 self.write(key, action, Some(new.into()), returned_ns)
             }
+            Action::Increment { .. } | Action::Expire { .. } => unreachable!("counters are not generated"),
             Action::Delete if row.is_none() => OpReply { version: None, ..self.make_reply(key, false) },
             Action::Delete => self.write(key, action, None, returned_ns),
             Action::Swap { expected, new } => match (matches_expected(expected, row.as_ref()), new) {

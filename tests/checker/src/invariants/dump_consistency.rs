@@ -132,11 +132,11 @@ enum CountsAsWrite {
 fn version_of(operation: &Operation) -> Option<(u64, CountsAsWrite)> {
     let OpOutcome::Ok(reply) = &operation.outcome else { return None };
     let counted = match &operation.action {
-        Action::Put { .. } | Action::Append { .. } => CountsAsWrite::Yes,
+        Action::Put { .. } | Action::Append { .. } | Action::Increment { .. } => CountsAsWrite::Yes,
         Action::Swap { expected: Expected::Absent, new: None } => CountsAsWrite::No,
         Action::Swap { expected: Expected::Version(_), new: None } if reply.done => CountsAsWrite::Maybe,
-        Action::Delete | Action::Swap { .. } if reply.done => CountsAsWrite::Yes,
-        Action::Get | Action::Delete | Action::Swap { .. } => CountsAsWrite::No,
+        Action::Delete | Action::Swap { .. } | Action::Expire { .. } if reply.done => CountsAsWrite::Yes,
+        Action::Get | Action::Delete | Action::Swap { .. } | Action::Expire { .. } => CountsAsWrite::No,
     };
     Some((reply.version?, counted))
 }
@@ -271,6 +271,10 @@ fn may_have_written(write: &Operation, value: &ByteString) -> bool {
         Action::Put { value: written } => written == value,
         Action::Append { value: suffix } => value.0.ends_with(&suffix.0),
         Action::Swap { new: Some(written), .. } => written == value,
+        Action::Increment { .. } => {
+            crate::model::reply_of(write).is_some_and(|reply| reply.value.as_ref() == Some(value))
+        }
+        Action::Expire { .. } => true,
         Action::Get | Action::Delete | Action::Swap { new: None, .. } => false,
     }
 }

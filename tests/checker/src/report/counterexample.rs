@@ -133,7 +133,10 @@ fn label(operation: &Operation) -> String {
     let version = reply.version.map(|version| format!(" @{version}")).unwrap_or_default();
     match &operation.action {
         Action::Get => format!("get → {}{version}", quoted_or_nothing(reply.value.as_ref())),
-        Action::Delete | Action::Swap { .. } if !reply.done => {
+        action @ Action::Increment { .. } => {
+            format!("{} → {}{version}", describe_action(action), quoted_or_nothing(reply.value.as_ref()))
+        }
+        Action::Delete | Action::Swap { .. } | Action::Expire { .. } if !reply.done => {
             format!("{} → no{version}", describe_action(&operation.action))
         }
         action => format!("{}{version}", describe_action(action)),
@@ -146,6 +149,8 @@ fn describe_action(action: &Action) -> String {
         Action::Put { value } => format!("put {}", quoted(value)),
         Action::Append { value } => format!("append {}", quoted(value)),
         Action::Delete => "delete".to_owned(),
+        Action::Increment { delta } => format!("increment by {delta}"),
+        Action::Expire { ttl_ms } => format!("expire in {ttl_ms} ms"),
         Action::Swap { expected, new } => {
             let expected = match expected {
                 Expected::Absent => "nothing".to_owned(),

@@ -102,6 +102,8 @@ fn fact<'a>(action: &'a Action, reply: &'a OpReply) -> Option<Fact<'a>> {
 fn effect(action: &Action) -> Option<WriteEffect<'_>> {
     match action {
         Action::Get | Action::Swap { expected: Expected::Absent, new: None } => None,
+        // A key on which these may have taken effect is checked by the `counter` module instead.
+        Action::Increment { .. } | Action::Expire { .. } => None,
         Action::Put { value } => Some(WriteEffect::Set(value)),
         Action::Append { value } => Some(WriteEffect::Append(value)),
         Action::Delete => Some(WriteEffect::Remove),

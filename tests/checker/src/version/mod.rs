@@ -29,9 +29,10 @@
 //!   which the key was absent, but skips this if an unknown delete may have removed the key.
 //!
 //! A key is undecided if an acknowledged write has no version, or if there is a mismatch and the values of
-//! the key's unknown writes are ambiguous.
+//! the key's unknown writes are ambiguous. Keys with increments have their own replay, in `counter`.
 
 mod batches;
+mod counter;
 mod facts;
 mod presence;
 mod real_time_order;
@@ -63,11 +64,14 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
             || u32::try_from(number).unwrap_or(u32::MAX),
             |shards| shard_of_key(key.bytes(), shards).get(),
         );
-        let Some(facts) = KeyFacts::new(operations) else {
+        let result = match counter::is_counter(operations) {
+            true => Some(counter::check_key(operations)),
+            false => KeyFacts::new(operations).map(replay::check_key),
+        };
+        let Some(result) = result else {
             verdict.add_undecided(key, "an acknowledged write has no version");
             continue;
         };
-        let result = replay::check_key(facts);
         verdict.keys += 1;
         if let Some(reason) = result.undecided {
             verdict.add_undecided(key, reason);

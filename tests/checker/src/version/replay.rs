@@ -202,6 +202,7 @@ impl<'a> Replay<'a> {
                 self.check_present(op, until)
             }
             Action::Get | Action::Put { .. } | Action::Append { .. } => Ok(()),
+            Action::Increment { .. } | Action::Expire { .. } => Ok(()),
         }
     }
 

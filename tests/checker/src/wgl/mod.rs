@@ -24,7 +24,7 @@ use std::collections::HashSet;
 use crate::describe;
 use crate::history::{OpOutcome, Operation};
 use crate::keys::OpsByKey;
-use crate::model::{is_relevant, reply_of, written_value};
+use crate::model::{is_increment, is_relevant, reply_of, written_value};
 use crate::verdict::{CheckLimits, Verdict};
 
 mod entry;
@@ -80,7 +80,7 @@ pub(crate) fn find_read_of_failed_write<'a>(
     operations: &[&'a Operation],
 ) -> Option<(&'a Operation, &'a Operation)> {
     let is_failed = |op: &&&Operation| matches!(op.outcome, OpOutcome::Fail { .. });
-    if !operations.iter().any(|op| is_failed(&op)) {
+    if !operations.iter().any(|op| is_failed(&op)) || operations.iter().any(|op| is_increment(op)) {
         return None;
     }
     let others: HashSet<_> =

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::SearchEntry;
 use crate::history::{Action, Expected};
-use crate::model::{Value, reply_of, written_value};
+use crate::model::{Value, is_increment, reply_of, written_value};
 
 /// The interchangeable unknown operations on one key.
 #[derive(Debug)]
@@ -27,11 +27,12 @@ pub(super) struct UnobservedOps {
 impl UnobservedOps {
     pub(super) fn new(entries: &[SearchEntry<'_>]) -> Self {
         let texts = observed_values(entries);
+        let has_increments = entries.iter().any(|entry| is_increment(entry.op));
         let (mut writes, mut removals) = (Vec::new(), Vec::new());
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.reply.is_none()) {
             match &entry.op.action {
                 Action::Put { value } | Action::Append { value }
-                    if !texts.iter().any(|text| contains(text, value.bytes())) =>
+                    if !has_increments && !texts.iter().any(|text| contains(text, value.bytes())) =>
                 {
                     writes.push(at);
                 }

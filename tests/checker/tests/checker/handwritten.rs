@@ -140,6 +140,44 @@ fn lost_duplicated_or_reordered_appends_are_flagged() {
     );
 }
 
+fn increment(at: u64, delta: i64, value: &'static str, version: u64) -> Operation {
+    Operation { action: Action::Increment { delta }, ..get(at, Some(value), version) }
+}
+
+#[test]
+fn lost_or_duplicated_increments_are_flagged() {
+    let first = increment(0, 5, "5", 1);
+    let then = |next: &[Operation]| [std::slice::from_ref(&first), next].concat();
+    assert_flagged_by(&[], &then(&[increment(2, -7, "-2", 4), get(4, Some("-2"), 4)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[increment(2, 3, "3", 2)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[increment(2, 3, "13", 3)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[get(2, Some("10"), 2)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[get(2, None, 1)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[increment(2, 3, "8", 2), get(4, Some("5"), 1)]));
+    assert_flagged_by(&["version"], &then(&[get(2, Some("5"), 2)]));
+    assert_flagged_by(&["version"], &then(&[increment(2, 3, "8", 1)]));
+
+    let lost = || op(2, Action::Increment { delta: 100 }, unknown());
+    assert_flagged_by(&[], &then(&[lost(), get(4, Some("5"), 1), increment(6, 1, "106", 3)]));
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[lost(), get(4, Some("105"), 2), get(6, Some("205"), 3)]));
+    assert_flagged_by(ALL_BUT_APPEND, &[get(0, Some("100"), 1), lost()]);
+    let failed =
+        Operation { outcome: OpOutcome::Fail { reason: "refused".to_owned() }, ..increment(2, 1, "", 0) };
+    assert_flagged_by(ALL_BUT_APPEND, &then(&[failed, get(4, Some("6"), 2)]));
+}
+
+#[test]
+fn expire_must_find_the_key_and_keep_its_value() {
+    let expire = |at, outcome| op(at, Action::Expire { ttl_ms: 0 }, outcome);
+    let (first, not_found) = (|| increment(2, 5, "5", 1), || OpOutcome::Ok(OpReply::default()));
+    assert_flagged_by(&[], &[expire(0, not_found()), first(), expire(4, done(2)), get(6, Some("5"), 2)]);
+    assert_flagged_by(&[], &[first(), expire(4, unknown()), get(6, Some("5"), 2)]);
+    assert_flagged_by(ALL_BUT_APPEND, &[expire(0, done(1))]);
+    assert_flagged_by(ALL_BUT_APPEND, &[first(), expire(4, not_found())]);
+    assert_flagged_by(ALL_BUT_APPEND, &[first(), expire(4, done(2)), get(6, Some("6"), 2)]);
+    assert_flagged_by(&["version"], &[first(), expire(4, done(2)), get(6, Some("5"), 1)]);
+}
+
 #[test]
 fn impossible_versions_are_flagged_by_version_checker() {
     assert_flagged_by(&["version"], &[put(0, "a", 5), put(2, "b", 5)]);

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use flotilla_env::Environment;
+use flotilla_env::Credentials;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -34,6 +34,7 @@ pub struct ClusterBuilder {
     env_vars: Vec<(String, String)>,
     link_faults: Option<LinkFaults>,
     http: bool,
+    secure: bool,
     weight: Option<Weight>,
 }
 
@@ -60,6 +61,7 @@ impl Default for ClusterBuilder {
             env_vars,
             link_faults: None,
             http: false,
+            secure: false,
             weight: None,
         }
     }
@@ -130,6 +132,11 @@ impl ClusterBuilder {
         Self { http: true, ..self }
     }
 
+    /// Runs the nodes with TLS and access control. The harness acts as `root`.
+    pub fn secure(self) -> Self {
+        Self { secure: true, ..self }
+    }
+
     /// Sets the test's weight for the [`limiter`]. The default is light, or medium for five or more nodes.
     pub fn weight(self, weight: Weight) -> Self {
         Self { weight: Some(weight), ..self }
@@ -151,17 +158,29 @@ impl ClusterBuilder {
     pub async fn start_uninitialised(self) -> Cluster {
         let weight = self.weight.unwrap_or(if self.nodes < 5 { Weight::Light } else { Weight::Medium });
         let permit = limiter::acquire(weight).await;
-        let env = Environment::real();
         for attempt in 1..=PORT_ATTEMPTS_MAX {
             let dir =
                 tempfile::Builder::new().prefix("flotilla-").disable_cleanup(should_keep_dirs()).tempdir();
             let dir = dir.expect("a temporary directory");
+            let credentials = match self.secure {
+                true => {
+                    Box::pin(super::secure::create_certificates(&dir.path().join("certs"), self.nodes)).await
+                }
+                false => Credentials::default(),
+            };
             let (nodes, proxies) = self.spawn_nodes(dir.path()).await;
             if let Err(reason) = wait_listening(&nodes).await {
                 assert!(attempt < PORT_ATTEMPTS_MAX && reason.contains("cannot listen"), "{reason}");
                 continue;
             }
-            return Cluster { nodes, proxies, dir, env, _permit: permit };
+            return Cluster {
+                nodes,
+                proxies,
+                dir,
+                env: credentials.environment(),
+                credentials,
+                _permit: permit,
+            };
         }
         unreachable!("the last attempt asserts or returns")
     }
@@ -169,18 +188,23 @@ impl ClusterBuilder {
     async fn spawn_nodes(&self, dir: &Path) -> (BTreeMap<u64, NodeProcess>, BTreeMap<u64, Proxy>) {
         let cluster = format!("{:032x}", rand::rng().random::<u128>());
         let ids = 1..=self.nodes;
-        let listen: BTreeMap<u64, String> =
-            ids.clone().map(|node| (node, format!("{}:{}", self.host, ports::allocate()))).collect();
+        let allocate = || -> BTreeMap<u64, String> {
+            ids.clone().map(|node| (node, format!("{}:{}", self.host, ports::allocate()))).collect()
+        };
+        let (listen, peer_listen) = (allocate(), allocate());
         let mut proxies = BTreeMap::new();
         if let Some(link_faults) = self.link_faults {
             for (node, address) in &listen {
-                proxies.insert(*node, Proxy::start(address.clone(), link_faults).await);
+                let proxy = Proxy::start_for_node(address.clone(), peer_listen[node].clone(), link_faults);
+                proxies.insert(*node, proxy.await);
             }
         }
         let advertise = |node: u64| match proxies.get(&node) {
             Some(proxy) => proxy.address(),
             None => listen[&node].clone(),
         };
+        let peer_advertise =
+            |node: u64| proxies.get(&node).map_or_else(|| peer_listen[&node].clone(), Proxy::peer_address);
         let settings: String =
             self.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         // Every node may use the backup directory of every test cluster, to restore another cluster's backup.
@@ -188,15 +212,19 @@ impl ClusterBuilder {
             true => String::new(),
             false => format!("backup_dirs = [{:?}]\n", std::env::temp_dir()),
         };
-        let settings = format!("[settings]\n{backup_dirs}{settings}");
+        let certs_dir =
+            if self.secure { format!("certs_dir = {:?}\n", dir.join("certs")) } else { String::new() };
+        let settings = format!("{certs_dir}[settings]\n{backup_dirs}{settings}");
         let zones: BTreeMap<u64, String> = ids.clone().zip(self.zones.iter().cloned()).collect();
         let spec = |node| NodeSpec {
             node,
             cluster: cluster.clone(),
             listen: listen[&node].clone(),
             advertise: advertise(node),
+            peer_listen: peer_listen[&node].clone(),
+            peer_advertise: peer_advertise(node),
             http: self.http.then(|| format!("127.0.0.1:{}", ports::allocate())),
-            controllers: (1..=self.controllers).map(|node| (node, advertise(node))).collect(),
+            controllers: (1..=self.controllers).map(|node| (node, peer_advertise(node))).collect(),
             shards: self.shards,
             zone: zones.get(&node).cloned().unwrap_or_default(),
             settings: settings.clone(),
@@ -217,7 +245,8 @@ fn should_keep_dirs() -> bool {
 async fn wait_listening(nodes: &BTreeMap<u64, NodeProcess>) -> Result<(), String> {
     let deadline = Instant::now() + LISTEN_TIMEOUT;
     for process in nodes.values() {
-        let address = &process.spec().listen;
+        // A node binds its peer port after its client port.
+        let address = &process.spec().peer_listen;
         while tokio::net::TcpStream::connect(address).await.is_err() {
             if let Some(status) = process.exit_status() {
                 return Err(format!(

@@ -40,6 +40,23 @@ impl Cluster {
             .max_encoding_message_size(4 * MESSAGE_BYTES_MAX)
     }
 
+    /// Returns a client of the gateway of `node`.
+    pub fn gateway(&self, node: u64) -> flotilla_proto::v1::kv_client::KvClient<GrpcService> {
+        flotilla_proto::v1::kv_client::KvClient::new(self.service(node))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns a `ShardKvService` client connected to the peer port of `node`, for node-to-node calls.
+    pub fn peer_kv_client(&self, node: u64) -> ShardKvServiceClient<GrpcService> {
+        ShardKvServiceClient::new(self.peer_service(node)).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns a connection to the peer port of `node`.
+    pub fn peer_service(&self, node: u64) -> GrpcService {
+        let service = self.env().network.connect(&self.peer_address(node), ConnectionClass::Client);
+        service.expect("the node's peer address is valid")
+    }
+
     /// Returns a `ShardCtrlerService` client connected directly to `node`.
     pub fn ctrl_client(&self, node: u64) -> ShardCtrlerServiceClient<GrpcService> {
         ShardCtrlerServiceClient::new(self.service(node)).max_decoding_message_size(MESSAGE_BYTES_MAX)

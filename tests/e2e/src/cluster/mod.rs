@@ -27,6 +27,7 @@ mod grpc;
 mod http;
 pub mod limiter;
 mod process;
+pub mod secure;
 pub mod verify;
 mod view;
 pub mod wait;
@@ -36,7 +37,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions};
-use flotilla_env::Environment;
+use flotilla_env::{Credentials, Environment};
 use tempfile::TempDir;
 
 pub use admin::{GroupSpecs, key_in_shard, new_groups, shards_of};
@@ -59,6 +60,7 @@ pub struct Cluster {
     proxies: BTreeMap<u64, Proxy>,
     // Declared after `nodes`, so that the processes are killed before their directory is removed.
     dir: TempDir,
+    credentials: Credentials,
     env: Environment,
     _permit: limiter::Permit,
 }
@@ -95,6 +97,11 @@ impl Cluster {
         &self.env
     }
 
+    /// Returns the address of the peer listener of `node`, which bypasses any proxy.
+    pub fn peer_address(&self, node: u64) -> String {
+        self.node(node).spec().peer_listen.clone()
+    }
+
     /// Returns the proxy in front of `node`. Requires [`ClusterBuilder::link_faults`].
     pub fn proxy(&self, node: u64) -> &Proxy {
         self.proxies.get(&node).unwrap_or_else(|| panic!("there is no proxy in front of node {node}"))
@@ -114,7 +121,7 @@ impl Cluster {
     pub async fn client_with_timeout(&self, timeout: Duration) -> Client {
         let options = ClientOptions::new(self.endpoints()).timeout(timeout);
         // A separate environment, so that the client shares no connection with other clients.
-        let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
+        let connected = Box::pin(Client::connect_with(options, &self.credentials.environment())).await;
         connected.unwrap_or_else(|error| panic!("the client cannot connect: {error}"))
     }
 
@@ -128,13 +135,14 @@ impl Cluster {
         let endpoints = self.endpoints().join(",");
         let mut all = vec!["--endpoints", &endpoints, "--timeout", timeout];
         all.extend(arguments);
-        binary::run(&all).await
+        binary::run(&self.as_root(&all)).await
     }
 
     /// Runs `flotilla-lab` with this cluster's endpoints and a generous timeout.
     pub async fn lab(&self, arguments: &[&str]) -> CommandOutput {
         let endpoints = self.endpoints().join(",");
-        binary::run_lab(&[&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat()).await
+        let all = [&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat();
+        binary::run_lab(&self.as_root(&all)).await
     }
 
     /// Collects the current status of every running node, bypassing any proxies.

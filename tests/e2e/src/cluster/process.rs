@@ -25,13 +25,17 @@ pub struct NodeSpec {
     pub node: u64,
     /// The cluster id, as 32 hex digits.
     pub cluster: String,
-    /// The gRPC listen address.
+    /// The gRPC listen address for clients.
     pub listen: String,
-    /// The address that clients and other nodes use: the listen address, or a proxy in front of it.
+    /// The address that clients use: the listen address, or a proxy in front of it.
     pub advertise: String,
+    /// The gRPC listen address for other nodes.
+    pub peer_listen: String,
+    /// The address that other nodes use: the peer listen address, or a proxy in front of it.
+    pub peer_advertise: String,
     /// The HTTP listen address, if HTTP is enabled.
     pub http: Option<String>,
-    /// The node ids and addresses of the controller's initial replicas.
+    /// The node ids and peer addresses of the controller's initial replicas.
     pub controllers: Vec<(u64, String)>,
     /// The number of shards, for `flotilla init`.
     pub shards: u32,
@@ -109,6 +113,8 @@ impl NodeProcess {
             ("--dir", self.data_dir().display().to_string()),
             ("--listen", spec.listen.clone()),
             ("--advertise", spec.advertise.clone()),
+            ("--peer-listen", spec.peer_listen.clone()),
+            ("--peer-advertise", spec.peer_advertise.clone()),
             ("--controllers", controllers.join(",")),
             ("--settings", self.dir.join("settings.toml").display().to_string()),
         ];

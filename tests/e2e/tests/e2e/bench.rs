@@ -46,6 +46,9 @@ async fn bench_measures_and_verifies_every_operation() {
         assert!(number(&report, "server_cpu_us_per_op") > 0.0, "the nodes run on this host: {report}");
         assert!(number(&report["disk"], "fsync_p50_us") > 0.0 && number(&report["host"], "cores") > 0.0);
     }
+    let report = bench(&cluster, &["--target", "gateway", "--op", "mixed", "--duration", "1s"]).await;
+    assert_eq!((report["target"].as_str(), number(&report, "errors")), (Some("gateway"), 0.0), "{report}");
+    assert!(number(&report, "checks") > 0.0 && number(&report, "violations") == 0.0, "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +114,7 @@ async fn bench_restart_reports_write_gaps() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let dir = temp_dir.path().join("cluster");
-    let base = ports::allocate_with_offsets(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]);
+    let base = ports::allocate_base(3);
     let _down = DownGuard(&dir);
     run_local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"])
         .await

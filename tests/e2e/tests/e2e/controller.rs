@@ -403,6 +403,7 @@ async fn node_serves_grpc_health_and_reflection() {
     {
         assert!(response.contains(name), "{name} is not among {response}");
     }
+    assert!(!response.contains("RaftService"), "the client port offers calls between nodes: {response}");
 
     // With two of three nodes down there is no quorum, so the remaining node must report itself unhealthy.
     cluster.kill9(&[2, 3]);

@@ -5,7 +5,7 @@
 //! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
 //!
 //! All commands of a page run in one shell, in an empty directory. `make` runs the real Makefile, but with
-//! the binary under test instead of a release build, and on free ports.
+//! the binary under test instead of a release build, and on free ports, to which `curl` is redirected.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,11 @@ make() {
     local flags=
     [ "$1" != up ] || flags="--base-port $BASE_PORT"
     command make --no-print-directory -f "$MAKEFILE" --old-file build FLOTILLA="$BINARY" FLAGS="$flags" "$@"
+}
+curl() {
+    local node options=(--disable --silent --show-error --noproxy '*')
+    for node in 1 2 3; do options+=(--connect-to ":720$node:127.0.0.1:$((BASE_PORT + 100 + node))"); done
+    command curl "${options[@]}" "$@"
 }
 "#;
 
@@ -85,7 +90,7 @@ async fn run_page(path: &str) {
     let dir = tempfile::tempdir().expect("a temporary directory can be created");
     let cluster_dir = dir.path().join(".flotilla");
     let _guard = DownGuard(&cluster_dir);
-    let base_port = ports::allocate_with_offsets(104, &[1, 2, 3, 101, 102, 103]);
+    let base_port = ports::allocate_base(3);
     let mut shell = Command::new("bash");
     for name in env_vars_to_remove() {
         shell.env_remove(name);
@@ -117,6 +122,11 @@ async fn readme_session_runs_as_written() {
 #[tokio::test]
 async fn getting_started_runs_as_written() {
     run_page("wiki/Getting-started.md").await;
+}
+
+#[tokio::test]
+async fn http_api_session_runs_as_written() {
+    run_page("wiki/HTTP-API.md").await;
 }
 
 #[tokio::test]

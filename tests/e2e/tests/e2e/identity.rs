@@ -14,17 +14,18 @@ use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClie
 use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, Plan};
 use flotilla_types::Wire;
 
-/// Returns a process like `node` of the cluster, with a port and a directory of its own. It is not started.
-fn twin(cluster: &Cluster, node: u64, name: &str, change: impl FnOnce(&mut NodeSpec)) -> NodeProcess {
-    let listen = format!("127.0.0.1:{}", ports::allocate());
-    let mut spec =
-        NodeSpec { advertise: listen.clone(), listen, http: None, ..cluster.node(node).spec().clone() };
+/// Returns a process like `node` of the cluster, with ports and a directory of its own. It is not started.
+pub fn twin(cluster: &Cluster, node: u64, name: &str, change: impl FnOnce(&mut NodeSpec)) -> NodeProcess {
+    let [listen, peer_listen] = [(); 2].map(|()| format!("127.0.0.1:{}", ports::allocate()));
+    let (advertise, peer_advertise) = (listen.clone(), peer_listen.clone());
+    let original = cluster.node(node).spec().clone();
+    let mut spec = NodeSpec { listen, advertise, peer_listen, peer_advertise, http: None, ..original };
     change(&mut spec);
     NodeProcess::new(spec, &cluster.dir().join(name))
 }
 
 /// Waits until the process has exited with code 1, and checks that it gave `cause` as the reason.
-async fn expect_exit(process: &NodeProcess, cause: &[&str]) {
+pub async fn expect_exit(process: &NodeProcess, cause: &[&str]) {
     let exited = async || process.exit_status().ok_or_else(|| process.log_tail());
     let status = eventually("the node exits", WAIT_TIMEOUT, exited).await;
     let log = process.log_text();
@@ -110,7 +111,7 @@ async fn interrupted_init_is_finished_by_running_it_again() {
     let other_disk = twin(&cluster, 3, "other disk", |_| {});
     other_disk.start();
     eventually("another disk refuses the plan", WAIT_TIMEOUT, async || {
-        let service = cluster.env().network.connect(&other_disk.spec().listen, ConnectionClass::Client);
+        let service = cluster.env().network.connect(&other_disk.spec().peer_listen, ConnectionClass::Client);
         let mut node = BootstrapServiceClient::new(service.expect("a valid address"));
         let status = node.accept_plan(AcceptPlanRequest { plan: Some(plan.clone()) }).await.unwrap_err();
         status.message().contains("not for this node").then_some(()).ok_or(status.to_string())

@@ -98,7 +98,7 @@ async fn seal(cluster: &Cluster, shard: u32, config: u64) {
         let cursor = Some(TransferCursor { phase: TransferPhase::Delta.into(), ..Default::default() });
         let request =
             GetShardsDataRequest { gid: 1, shard, config, cursor, seal: true, ..Default::default() };
-        let mut leader = cluster.kv_client(cluster.wait_leader(1).await);
+        let mut leader = cluster.peer_kv_client(cluster.wait_leader(1).await);
         let mut chunks = leader.get_shards_data(request).await.map_err(|status| status.to_string())?;
         let response = chunks.get_mut().message().await.map(|chunk| chunk.map(|chunk| chunk.message));
         let phase = phase_on_node_1(cluster, 1, shard).await;

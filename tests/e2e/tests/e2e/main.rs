@@ -5,6 +5,7 @@
 //! the working directory, must take its ports from `cluster::ports`, and must hold a permit of
 //! `cluster::limiter` while it runs a cluster.
 
+mod authorization;
 mod bad_input;
 mod bench;
 mod chaos;
@@ -12,18 +13,24 @@ mod clock_excursion;
 mod controller;
 mod disk;
 mod documentation;
+mod gateway;
 mod hostile;
+mod http_api;
 mod identity;
 mod import_export;
 mod interrupted_moves;
 mod locks;
 mod migration;
 mod moves;
+mod peer_port;
 mod peer_reports;
 mod recovery;
+mod relay;
 mod replicas;
 mod restart;
 mod settings;
 mod shards;
 mod surroundings;
+mod tls;
+mod users;
 mod word_list;

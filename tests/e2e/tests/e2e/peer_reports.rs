@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 /// Starts a local cluster of one node in `dir`, and returns the node's address.
 async fn up_one_node(dir: &std::path::Path) -> String {
-    let base = ports::allocate_with_offsets(102, &[1, 101]);
+    let base = ports::allocate_base(1);
     let flags = ["--nodes", "1", "--groups", "1", "--shards", "1", "--detach", "--base-port"];
     run_local("up", dir, &[&flags[..], &[&base.to_string()]].concat()).await.expect(0, &[]);
     format!("127.0.0.1:{}", base + 1)

@@ -121,10 +121,16 @@ async fn low_open_file_limit_is_refused_at_start_and_explained_in_status() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
     let cluster = Cluster::builder().shards(4).link_faults(LinkFaults::default()).start().await;
-    let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+    // A relay would hide whether the client resolves the names again.
+    let options = flotilla_client::ClientOptions::new(cluster.endpoints()).timeout(WAIT_TIMEOUT);
+    let (options, env) = (options.relay(flotilla_client::Relay::Never), cluster.credentials().environment());
+    let client = Box::pin(flotilla_client::Client::connect_with(options, &env)).await.unwrap();
     cluster.join(&client, &[(1, &[2, 3])]).await;
     client.put("key", "before").await.unwrap();
-    let point = |name: u64, node: u64| cluster.proxy(name).set_target(&cluster.node(node).spec().listen);
+    let point = |name: u64, node: u64| {
+        cluster.proxy(name).set_target(&cluster.node(node).spec().listen);
+        cluster.proxy(name).set_peer_target(&cluster.peer_address(node));
+    };
     for (name, node) in [(2, 3), (3, 2)] {
         point(name, node);
         cluster.proxy(name).cut_all();
@@ -146,7 +152,7 @@ async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_that_reaches_only_its_endpoint_is_told_about_advertised_addresses() {
+async fn client_without_relay_that_reaches_only_its_endpoint_is_told_about_advertised_addresses() {
     let cluster = single_node().link_faults(LinkFaults::default()).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1])]).await;
@@ -154,7 +160,8 @@ async fn client_that_reaches_only_its_endpoint_is_told_about_advertised_addresse
     cluster.proxy(1).close().await;
     let (endpoint, advertised) = (&cluster.node(1).spec().listen, &cluster.node(1).spec().advertise);
     let run = async |command: &[&str]| {
-        binary::run(&[&["--endpoints", endpoint, "--timeout", "2s"], command].concat()).await
+        binary::run(&[&["--endpoints", endpoint, "--timeout", "2s", "--relay", "never"], command].concat())
+            .await
     };
     for (command, code) in [(&["put", "key", "x"][..], 3), (&["status"], 1)] {
         // On a slow host the endpoint itself may miss the short timeout.

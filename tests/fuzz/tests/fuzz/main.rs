@@ -16,7 +16,8 @@ use rand::{Rng, SeedableRng};
 const CORPUS_BYTES_MAX: u64 = 200 * 1024;
 
 fn corpus_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
+    let package = std::env::var_os("CARGO_MANIFEST_DIR");
+    package.map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from).join("corpus")
 }
 
 fn list_dir(dir: &Path) -> Vec<PathBuf> {

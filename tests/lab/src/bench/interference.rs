@@ -43,7 +43,9 @@ pub async fn run(global: &GlobalArgs, args: InterferenceArgs) -> Result<()> {
         Case::Gets => (Disturbance::Gets, "values read"),
         Case::Expiry => (Disturbance::Expiry { keys: args.keys, after: args.expire_after }, "keys removed"),
     };
-    let report = Box::pin(measure_interference(&global.endpoints.0, disturbance, args.duration)).await;
+    let measuring =
+        measure_interference(&global.endpoints.0, &global.credentials, disturbance, args.duration);
+    let report = Box::pin(measuring).await;
     let report = report.map_err(to_exit_error)?;
     if global.json {
         return output::json(&json!(report));

@@ -44,7 +44,8 @@ pub struct LoadArgs {
 /// The flags that select the systems under test.
 #[derive(Args, Debug)]
 pub struct TargetArgs {
-    /// Systems to measure, separated by commas: flotilla, etcd, redis. Flotilla is reached at --endpoints
+    /// Systems to measure, separated by commas: flotilla, gateway, etcd, redis. Flotilla and its gateway are
+    /// reached at --endpoints
     #[arg(long = "target", value_delimiter = ',', default_value = "flotilla")]
     targets: Vec<Target>,
     /// Client addresses of the etcd members, separated by commas
@@ -153,13 +154,14 @@ impl TargetArgs {
             }
             plan.validate(target).map_err(to_exit_error)?;
             let endpoints = match target {
-                Target::Flotilla => &global.endpoints,
+                Target::Flotilla | Target::Gateway => &global.endpoints,
                 Target::Etcd => &self.etcd,
                 Target::Redis => &self.redis,
             };
             let pids = Processes::new(self.server_pids.iter().copied());
             bench_targets.push(
                 BenchTarget::new(target, endpoints.0.clone(), pids, rand::random(), plan)
+                    .with_credentials(global.credentials.clone())
                     .with_timeout(global.timeout),
             );
         }

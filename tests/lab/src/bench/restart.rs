@@ -103,7 +103,8 @@ pub async fn run(global: &GlobalArgs, args: RestartArgs) -> Result<()> {
     };
     let dir = ClusterDir::open(&args.dir)?.ok_or_else(missing)?;
     let binary = args.binary.path()?;
-    let gaps = GapMonitor::start(&global.endpoints.0, args.writers, rand::random(), global.timeout).await;
+    let GlobalArgs { endpoints, credentials, timeout, .. } = global;
+    let gaps = GapMonitor::start(&endpoints.0, credentials, args.writers, rand::random(), *timeout).await;
     let bench = RestartBench {
         global,
         dir,
@@ -161,7 +162,7 @@ impl RestartBench<'_> {
 
     /// Transfers the leadership of one group to a follower. `number` selects both, round-robin.
     async fn transfer(&self, number: u32) -> Result<WriteGapStats> {
-        let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await?;
+        let view = probe::cluster_view(self.global).await?;
         let live =
             view.registry.groups.iter().filter(|group| group.gid != 0 && group.state() == GroupState::Live);
         let groups: Vec<_> = live.collect();
@@ -203,7 +204,7 @@ impl RestartBench<'_> {
     }
 
     async fn kill_leader(&self) -> Result<WriteGapStats> {
-        let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await?;
+        let view = probe::cluster_view(self.global).await?;
         let groups = view.registry.groups.iter().filter(|group| group.gid != 0);
         let leader = groups.filter_map(|group| view.leader(group.gid)).map(|(node, _)| node).next();
         let node = u32::try_from(leader.context("no group has a leader")?)
@@ -215,7 +216,7 @@ impl RestartBench<'_> {
     async fn wait_until_healthy(&self) -> Result<()> {
         let started = Instant::now();
         loop {
-            let view = probe::cluster_view(&self.global.endpoints.0, self.global.timeout).await;
+            let view = probe::cluster_view(self.global).await;
             let healthy = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
             if healthy {
                 return Ok(());

@@ -53,6 +53,7 @@ pub struct MoveArgs {
 pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
     let plan = MovePlan {
         endpoints: global.endpoints.0.clone(),
+        credentials: global.credentials.clone(),
         moves: args.moves,
         shard_bytes: args.shard_bytes,
         rate: args.rate,

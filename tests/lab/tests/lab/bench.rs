@@ -23,7 +23,7 @@ fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
 fn usage_errors_name_flag_and_valid_range() {
     let invalid: [(&[&str], &[&str]); 13] = [
         (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed or scan"]),
-        (&["--target", "flotila"], &["\"flotila\"", "flotilla, etcd or redis"]),
+        (&["--target", "flotila"], &["\"flotila\"", "flotilla, gateway, etcd or redis"]),
         (&["--target", "etcd", "--op", "append"], &["etcd does not support append", "--op put"]),
         (&["--target", "etcd,etcd"], &["twice", "--rounds"]),
         (&["--clients", "0"], &["--clients 0", "from 1 to 10000"]),

@@ -56,9 +56,12 @@ fn options() -> NodeOptions {
         dir: "/node".into(),
         listen,
         advertise: None,
+        peer_listen: None,
+        peer_advertise: None,
         http: None,
-        controllers: vec![(NodeId(1), listen.to_string())],
+        controllers: vec![(NodeId(1), "10.0.0.1:301".to_owned())],
         zone: String::new(),
+        enforce_access: false,
         settings: NodeSettings { snapshot_log_entries: 5, ..NodeSettings::default() },
     }
 }

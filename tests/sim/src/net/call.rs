@@ -21,13 +21,14 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 7] = [
+const STREAMING_METHODS: [&str; 8] = [
     "StreamAppend",
     "StreamHeartbeats",
     "InstallSnapshot",
     "CommandStream",
     "GetShardsData",
     "WatchConfig",
+    "WatchTopology",
     "ReadFile",
 ];
 
@@ -144,6 +145,9 @@ impl Caller {
         let id = self.net.open_call(self.host, server.host, broken.clone());
         let method: Arc<str> = request.uri().path().rsplit('/').next().unwrap_or_default().into();
         let is_streaming = STREAMING_METHODS.contains(&&*method);
+        if is_streaming && request.headers().contains_key(flotilla_proto::relay::RELAY_TO_METADATA) {
+            self.net.count("relayed_stream");
+        }
         let net = self.net.clone();
         let conn = Arc::new(Connection { net, id, client: self.host, server: server.host, broken, method });
         match is_streaming {
@@ -226,7 +230,8 @@ async fn unary(
     if conn.net.should_drop(conn.client, conn.server, false) {
         return drop_message(&conn, true, sent_ns).await;
     }
-    if conn.net.should_duplicate() {
+    // A duplicate stands for a retry by Flotilla's own code. Nothing repeats an application's gateway call.
+    if !parts.uri.path().starts_with("/flotilla.v1.") && conn.net.should_duplicate() {
         send_duplicate(conn.clone(), server.clone(), parts.clone(), data.clone());
     }
     conn.record_arrival(true, sent_ns, &data);

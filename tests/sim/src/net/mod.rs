@@ -41,7 +41,16 @@ pub type HostId = u64;
 /// The host id of client 0.
 pub const FIRST_CLIENT_HOST: HostId = 1000;
 
-/// Returns the network address of a node.
+/// Returns the client address of a node.
 pub fn address(node: HostId) -> String {
-    format!("10.0.{}.{}:7100", node / 250, node % 250 + 1)
+    format!("{}:7100", ip(node))
+}
+
+/// Returns the peer address of a node, which is the default for its client address.
+pub fn peer_address(node: HostId) -> String {
+    format!("{}:7400", ip(node))
+}
+
+fn ip(node: HostId) -> String {
+    format!("10.0.{}.{}", node / 250, node % 250 + 1)
 }

@@ -226,9 +226,9 @@ impl SimNet {
 
     /// Returns the address that a new connection to `name` reaches.
     pub(super) fn resolve(&self, name: &str) -> String {
-        match self.state.lock().swapped_names {
-            Some((a, b)) if name == super::address(a) => super::address(b),
-            Some((a, b)) if name == super::address(b) => super::address(a),
+        match (self.state.lock().swapped_names, name.rsplit_once(':')) {
+            (Some((a, b)), Some((host, port))) if host == super::ip(a) => format!("{}:{port}", super::ip(b)),
+            (Some((a, b)), Some((host, port))) if host == super::ip(b) => format!("{}:{port}", super::ip(a)),
             _ => name.to_owned(),
         }
     }

@@ -51,6 +51,7 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
     let options = WorkloadOptions {
         clients: 6,
         workers_per_key: 3,
+        uses_gateway: true,
         seed: rng.range(0, u64::MAX - 1),
         ..WorkloadOptions::default()
     };

@@ -160,12 +160,18 @@ fn address(node: u64) -> String {
     format!("n{node}:{PORT}")
 }
 
+fn peer_address(node: u64) -> String {
+    format!("n{node}:{}", PORT + flotilla_node::PEER_PORT_OFFSET)
+}
+
 fn environment(rng: Rng, faults: &Failpoints) -> Environment {
     Environment {
         clock: Arc::new(TurmoilClock),
         random: Arc::new(rng),
         network: Arc::new(TurmoilNetwork::default()),
         backup_dirs: Arc::default(),
+        tls: None,
+        backup_credentials_dir: None,
         spawner: Spawner::default(),
         failpoints: faults.clone(),
     }
@@ -184,9 +190,12 @@ fn options(node: u64, rng: &Rng) -> NodeOptions {
         dir: format!("/sim/n{node}").into(),
         listen: ([0, 0, 0, 0], PORT).into(),
         advertise: Some(address(node)),
+        peer_listen: None,
+        peer_advertise: None,
         http: None,
-        controllers: (1..=NODES).map(|node| (NodeId(node), address(node))).collect(),
+        controllers: (1..=NODES).map(|node| (NodeId(node), peer_address(node))).collect(),
         zone: String::new(),
+        enforce_access: false,
         settings,
     }
 }

@@ -12,7 +12,7 @@ use crate::repo::{members, read, root};
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
 /// tests.
-const PRODUCT: [(&str, &str); 15] = [
+const PRODUCT: [(&str, &str); 17] = [
     ("types", ""),
     ("env", ""),
     ("shardkv-api", "types"),
@@ -27,7 +27,12 @@ const PRODUCT: [(&str, &str); 15] = [
     ("proto", "types shardkv-api shardctrler-api cloud-migration-api"),
     ("raft-store", "types env proto"),
     ("client", "types env proto"),
-    ("node", "types env proto raft-store shardkv shardctrler cloud-migration dump objstore"),
+    ("auth", "types env proto"),
+    ("gateway", "types env proto auth client"),
+    (
+        "node",
+        "types env proto auth client gateway raft-store shardkv shardctrler cloud-migration dump objstore",
+    ),
     ("cli", "types env proto client node cloud-migration dump objstore"),
 ];
 
@@ -136,7 +141,8 @@ fn dependencies_follow_the_architecture() {
 
 #[test]
 fn every_crate_is_a_known_product_crate_or_a_harness() {
-    let outside_tests = crates().into_iter().filter(|(dir, ..)| !dir.starts_with("tests/"));
+    let is_harness = |dir: &str| dir.starts_with("tests/") || dir == "examples";
+    let outside_tests = crates().into_iter().filter(|(dir, ..)| !is_harness(dir));
     let found: BTreeSet<_> =
         outside_tests.map(|(_, name, _)| name).filter(|name| !name.ends_with("-testkit")).collect();
     let known = PRODUCT.iter().map(|(name, _)| (*name).to_owned()).collect();
@@ -185,7 +191,7 @@ fn violations_are_reported() {
         ("types", "[dependencies]\nflotilla-shardkv.workspace = true"),
         ("proto", "[dependencies]\nflotilla-shardkv.workspace = true"),
         ("cli", "[dependencies]\nflotilla-checker.workspace = true"),
-        ("node", "[dev-dependencies]\nflotilla-client.workspace = true"),
+        ("gateway", "[dev-dependencies]\nflotilla-node.workspace = true"),
         ("raft-store", "[dependencies]\nx = { package = \"flotilla-shardkv\", path = \"x\" }"),
         ("shardkv", "[dependencies]\ntokio = \"1\""),
         ("shardkv", "[dependencies]\nproptest = \"1\""),

@@ -1,6 +1,7 @@
 //! Sample requests for the controller service.
 
 use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, InitRequest, Plan, plan};
+use flotilla_proto::ctrl_v1::access::{Change, NewUser};
 use flotilla_proto::ctrl_v1::{
     CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Configure, ConfigureRequest, Drain,
     DrainRequest, FinishReplicaChange, FinishReplicaChangeRequest, GetSchedulerStatusRequest,
@@ -10,6 +11,7 @@ use flotilla_proto::ctrl_v1::{
     ReportRequest, ShardLoad, TransferLeaderRequest, TransferLocalLeaderRequest, Unlock, UnlockRequest,
     WatchConfigRequest, node_heartbeat,
 };
+use flotilla_proto::ctrl_v1::{ChangeAccessRequest, GetAccessRequest, WatchTopologyRequest};
 use flotilla_types::Wire;
 
 use super::{SampleRequest, UNUSED_ID, sample};
@@ -41,7 +43,8 @@ fn shard_requests() -> Vec<SampleRequest> {
 
 fn node_requests() -> Vec<SampleRequest> {
     let (cluster, address, zone) = ("f".repeat(32), "h:1".to_owned(), "z".to_owned());
-    let register = Register { cluster, node: UNUSED_ID, disk: 3, address, zone };
+    let register =
+        Register { cluster, node: UNUSED_ID, disk: 3, address, peer_address: "h:2".to_owned(), zone };
     let group = node_heartbeat::Group {
         gid: 1,
         is_leader: true,
@@ -56,6 +59,7 @@ fn node_requests() -> Vec<SampleRequest> {
         stopping: true,
         stopped_gids: vec![1],
         disk_low: true,
+        access_revision: Some(u64::MAX),
     };
     let remove = Some(RemoveNode { node: UNUSED_ID });
     let controllers = vec![plan::Controller { node: UNUSED_ID, disk: 3, address: "h:1".to_owned() }];
@@ -95,7 +99,12 @@ fn other_requests() -> Vec<SampleRequest> {
     let name = || "wild".to_owned();
     let configure = Configure { name: name(), value: "1".to_owned() };
     let lock = Lock { name: name(), holder: "h".to_owned(), ttl_ms: 50, maybe_duplicate: false };
+    let user = NewUser { name: name(), roles: vec![name()], token_hash: vec![7; 32] };
+    let change = Some(Change::AddUser(user).into());
     vec![
+        ctrl("ChangeAccess", &ChangeAccessRequest { request_id: 26, change, wait_ms: 1 }),
+        ctrl("GetAccess", &GetAccessRequest {}),
+        ctrl("WatchTopology", &WatchTopologyRequest { config: 1, revision: 1, access_revision: 1 }),
         ctrl("Configure", &ConfigureRequest { request_id: 8, configure: Some(configure) }),
         ctrl("Lock", &LockRequest { request_id: 9, lock: Some(lock) }),
         ctrl("Unlock", &UnlockRequest { request_id: 10, unlock: Some(Unlock { name: name(), token: 1 }) }),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_cloud_migration::Command;
 use flotilla_cloud_migration::command::{Empty, Kind};
 use flotilla_dump::{Digest, ManifestFile, Position, Sums};
-use flotilla_proto::freeze_v1::{FreezeRequest, freeze_request};
+use flotilla_proto::freeze_v1::{FreezeRequest, ThawRequest, freeze_request};
 use flotilla_proto::migration_v1::{
     BackupSchedule, CancelRequest, CheckDirectoryRequest, FilesRequest, ForgetRequest, GetBackupsRequest,
     GetRequest, GetWorkerStatusRequest, JobOptions, JobTarget, ListRequest, PartsRequest, PreflightRequest,
@@ -22,7 +22,7 @@ use flotilla_types::Wire;
 use super::{SampleRequest, UNUSED_ID, sample};
 
 const URL: &str = "http://127.0.0.1:1";
-const CREDENTIALS: &str = "/nowhere/credentials";
+const CREDENTIALS: &str = "missing";
 
 /// Returns a request for every method, and for every harmless step of a freeze or a restore.
 pub fn requests() -> Vec<SampleRequest> {
@@ -34,7 +34,7 @@ fn migration(method: &str, request: &impl Wire) -> SampleRequest {
 }
 
 fn write_requests() -> Vec<SampleRequest> {
-    let target = Some(JobTarget { url: URL.to_owned(), credentials_file: CREDENTIALS.to_owned() });
+    let target = Some(JobTarget { url: URL.to_owned(), credentials: CREDENTIALS.to_owned() });
     let options = Some(JobOptions { part_bytes: u64::MAX, parallel_parts: u32::MAX, ..Default::default() });
     let renew = Command { id: UNUSED_ID, epoch: 1, kind: Some(Kind::Renew(Empty {})) };
     let start = StartRequest {
@@ -85,7 +85,9 @@ fn freeze_requests() -> Vec<SampleRequest> {
         (1, Step::Verify(UNUSED_ID)),
     ];
     let request = |(gid, step)| FreezeRequest { gid, step: Some(step) };
-    steps.map(|step| sample("freeze.v1.FreezeService", "Step", &request(step))).into()
+    let service = "freeze.v1.FreezeService";
+    let thaw = sample(service, "Thaw", &ThawRequest { gid: UNUSED_ID, freeze: UNUSED_ID });
+    steps.map(|step| sample(service, "Step", &request(step))).into_iter().chain([thaw]).collect()
 }
 
 fn restore_requests() -> Vec<SampleRequest> {
@@ -93,7 +95,7 @@ fn restore_requests() -> Vec<SampleRequest> {
     let service = "restore.v1.RestoreService";
     let run = RunRequest {
         url: URL.to_owned(),
-        credentials_file: CREDENTIALS.to_owned(),
+        credentials: CREDENTIALS.to_owned(),
         external_id: "x".to_owned(),
         abandon: false,
     };

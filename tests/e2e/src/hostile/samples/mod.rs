@@ -3,6 +3,7 @@
 //! The test `hostile::calls::every_method_has_a_sample_request` checks that no method is missing.
 
 mod ctrl;
+mod gateway;
 mod migration;
 
 use bytes::Bytes;
@@ -34,10 +35,17 @@ fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
 /// None of them harms a cluster in which group 1 is `Live`. Requests that would change the cluster refer to
 /// groups, nodes, jobs and files that do not exist, and Raft messages carry the id of another cluster.
 pub fn requests() -> Vec<SampleRequest> {
-    [kv_requests(), recovery_requests(), ctrl::requests(), migration::requests(), raft_requests()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        kv_requests(),
+        recovery_requests(),
+        ctrl::requests(),
+        gateway::requests(),
+        migration::requests(),
+        raft_requests(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn kv_requests() -> Vec<SampleRequest> {

@@ -35,10 +35,15 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let arguments = cluster.node(1).arguments();
     let dir = cluster.node(1).data_dir().display().to_string();
     let other_address = format!("127.0.0.1:{}", ports::allocate());
-    let other_address_flags: &[(&str, &str)] =
-        &[("--listen", &other_address), ("--advertise", &other_address)];
+    let other_peer = format!("127.0.0.1:{}", ports::allocate());
+    let other_address_flags: &[(&str, &str)] = &[
+        ("--listen", &other_address),
+        ("--advertise", &other_address),
+        ("--peer-listen", &other_peer),
+        ("--peer-advertise", &other_peer),
+    ];
 
-    // While node 1 is running, start a second process on its directory, and then one on its port.
+    // While node 1 is running, start a second process on its directory, and then one on each of its ports.
     assert_node_refuses_to_start(&with_flags(arguments.clone(), other_address_flags), &["in use", &dir])
         .await;
     let empty = cluster.dir().join("empty").display().to_string();
@@ -46,6 +51,11 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     assert_node_refuses_to_start(
         &with_flags(arguments.clone(), &[("--dir", &empty)]),
         &["cannot listen", &port],
+    )
+    .await;
+    assert_node_refuses_to_start(
+        &with_flags(arguments.clone(), &[("--dir", &empty), ("--listen", &other_address)]),
+        &["cannot listen", &cluster.peer_address(1), "--peer-listen"],
     )
     .await;
 
@@ -64,7 +74,7 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let identity = Path::new(&dir).join("identity");
     let original = std::fs::read(&identity).expect("every data directory has an identity file");
     std::fs::write(&identity, with_newer_format(&original)).expect("the file is writable");
-    assert_node_refuses_to_start(&arguments, &["format 6", "supports only format 5", &dir]).await;
+    assert_node_refuses_to_start(&arguments, &["format 7", "supports only format 6", &dir]).await;
     std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
     std::fs::write(&identity, original).expect("the file is writable");
@@ -75,12 +85,12 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     cluster.finish().await;
 }
 
-/// Rewrites an identity file to claim format 6. The file is a CRC32C of the file name and the protobuf
+/// Rewrites an identity file to claim format 7. The file is a CRC32C of the file name and the protobuf
 /// message, followed by that message, whose first field is the format.
 fn with_newer_format(original: &[u8]) -> Vec<u8> {
     let mut message = original[4..].to_vec();
-    assert_eq!(message[..2], [0x08, 5], "the message begins with format 5");
-    message[1] = 6;
+    assert_eq!(message[..2], [0x08, 6], "the message begins with format 6");
+    message[1] = 7;
     let mut checksummed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
     checksummed.extend(message);
     checksummed
@@ -94,7 +104,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 #[tokio::test(flavor = "multi_thread")]
 async fn controller_refuses_node_of_another_cluster() {
     let cluster = Cluster::builder().shards(4).start().await;
-    let address = format!("127.0.0.1:{}", ports::allocate());
+    let [address, peer_address] = [(); 2].map(|()| format!("127.0.0.1:{}", ports::allocate()));
     let fresh = cluster.dir().join("fresh").display().to_string();
     let other = "0123456789abcdef0123456789abcdef";
     let changes: &[(&str, &str)] = &[
@@ -103,6 +113,8 @@ async fn controller_refuses_node_of_another_cluster() {
         ("--dir", &fresh),
         ("--listen", &address),
         ("--advertise", &address),
+        ("--peer-listen", &peer_address),
+        ("--peer-advertise", &peer_address),
     ];
     assert_node_refuses_to_start(&with_flags(cluster.node(1).arguments(), changes), &["cluster", other])
         .await;
@@ -162,7 +174,7 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     let _permit = limiter::acquire(Weight::Light).await;
     let temp_dir = TempDir::new().expect("a temporary directory");
     let (first, second) = (temp_dir.path().join("first"), temp_dir.path().join("second"));
-    let base = ports::allocate_with_offsets(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]).to_string();
+    let base = ports::allocate_base(3).to_string();
     let port: u16 = base.parse().expect("a port");
     let endpoints = format!("127.0.0.1:{},127.0.0.1:{}", port + 1, port + 2);
     let up: &[&str] = &["--base-port", &base, "--shards", "8", "--detach"];

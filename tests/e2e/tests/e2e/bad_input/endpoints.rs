@@ -87,7 +87,7 @@ async fn request_with_newer_protocol_is_rejected() {
     }
     let cluster = Cluster::builder().shards(4).start().await;
     let query = cluster.ctrl_client(1).query(newer()).await.map(drop);
-    let pull = cluster.kv_client(1).get_shards_data(newer()).await.map(drop);
+    let pull = cluster.peer_kv_client(1).get_shards_data(newer()).await.map(drop);
     for response in [query, pull] {
         let status = response.expect_err("the protocol version is unsupported");
         assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");

@@ -38,16 +38,26 @@ async fn node_survives_malformed_grpc_calls() {
     let address = &fixture.target;
     fixture.attack("wrong content types", wrong_content_types(address)).await;
     fixture.attack("unknown methods", unknown_methods(address)).await;
-    fixture.attack("wrong message lengths", wrong_message_lengths(address)).await;
-    fixture.attack("compression bombs", compression_bombs(address)).await;
+    // Raft's methods exist only on the peer port.
+    for address in [address, &fixture.cluster.peer_address(fixture.node)] {
+        fixture.attack("wrong message lengths", wrong_message_lengths(address)).await;
+        fixture.attack("compression bombs", compression_bombs(address)).await;
+    }
     for sample in samples::requests() {
         // Send each request to the relevant leader. Any other node would just redirect it.
         let is_controller_method =
             ["/flotilla.ctrl.", "/flotilla.migration."].iter().any(|prefix| sample.path.starts_with(prefix));
-        let address = if is_controller_method { &fixture.controller } else { address };
-        fixture.attack(&sample.path, fuzz_method(address, &sample)).await;
+        let node = if is_controller_method { fixture.controller } else { fixture.node };
+        let spec = fixture.cluster.node(node).spec();
+        // The peer port serves every method except the gateway's.
+        let (address, other_port) = match sample.path.starts_with("/flotilla.v1.") {
+            true => (&spec.listen, &spec.peer_listen),
+            false => (&spec.peer_listen, &spec.listen),
+        };
+        fixture.attack(&sample.path, fuzz_method(address, other_port, &sample)).await;
     }
-    fixture.attack("bogus load reports", bogus_load_reports(&fixture.controller)).await;
+    let controller = fixture.cluster.peer_address(fixture.controller);
+    fixture.attack("bogus load reports", bogus_load_reports(&controller)).await;
     fixture.finish().await;
 }
 
@@ -184,9 +194,13 @@ async fn bogus_load_reports(address: &str) {
     }
 }
 
-async fn fuzz_method(address: &str, sample: &SampleRequest) {
-    let connections = (0..MUTATIONS_PER_METHOD / STREAMS_PER_CONNECTION)
-        .map(|nth| send_mutations(address, sample, nth as u64));
+/// Sends the mutations to `address`, and a few more to `other_port`, which may not serve the method.
+async fn fuzz_method(address: &str, other_port: &str, sample: &SampleRequest) {
+    let addresses = std::iter::repeat_n(address, MUTATIONS_PER_METHOD / STREAMS_PER_CONNECTION);
+    let connections = addresses
+        .chain([other_port; 2])
+        .zip(0..)
+        .map(|(address, seed)| send_mutations(address, sample, seed));
     let received_bytes: usize = join_all(connections).await.into_iter().sum();
     assert!(received_bytes > 0, "{}: no request got a response", sample.path);
 }

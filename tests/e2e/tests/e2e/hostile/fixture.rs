@@ -29,10 +29,10 @@ pub struct AttackFixture {
     pub cluster: Cluster,
     /// The node that leads group 1 and receives the attacks.
     pub node: u64,
-    /// That node's gRPC address.
+    /// That node's client address.
     pub target: String,
-    /// The gRPC address of the controller leader.
-    pub controller: String,
+    /// The node that leads the controller.
+    pub controller: u64,
     well_behaved: WellBehavedClient,
     initial_memory_bytes: u64,
 }
@@ -45,7 +45,7 @@ impl AttackFixture {
         cluster.join(&client, &[(1, &[1, 2, 3])]).await;
         cluster.wait_settled(&client).await;
         let (node, controller) = (cluster.wait_leader(1).await, cluster.wait_leader(0).await);
-        let [target, controller] = [node, controller].map(|node| cluster.node(node).spec().listen.clone());
+        let target = cluster.node(node).spec().listen.clone();
         let initial_memory_bytes = max_memory_bytes(&cluster).await;
         Self {
             cluster,

@@ -8,5 +8,6 @@ mod amplification;
 mod calls;
 mod fixture;
 mod framing;
+mod gateway;
 mod http;
 mod slow_clients;

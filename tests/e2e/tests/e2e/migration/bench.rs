@@ -15,7 +15,7 @@ fn number(report: &Value, field: &str) -> f64 {
 async fn bench_migration_reports_consistent_results_and_cleans_up() {
     let Some(store) = TestStore::start() else { return };
     let fixture = MigrationFixture::empty(store, 8, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
-    let restore_cluster = Cluster::builder().shards(4).tiny_ssts().start().await;
+    let restore_cluster = fixture.store.share_with(Cluster::builder()).shards(4).tiny_ssts().start().await;
     restore_cluster.join(&restore_cluster.client().await, &[(1, &[1, 2, 3])]).await;
     let (url, credentials, endpoints) =
         (fixture.store.url("bench"), fixture.store.credentials_file(), restore_cluster.endpoints().join(","));

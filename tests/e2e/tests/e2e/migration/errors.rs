@@ -9,7 +9,7 @@ use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use serde_json::{Value, json};
 
-use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
+use super::fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// An address on which no server listens.
@@ -21,7 +21,7 @@ struct ErrorFixture {
     /// A URL that holds a dump, and one that does not.
     existing_url: String,
     unused_url: String,
-    /// Paths of credentials files: valid, with a wrong secret, with an unreachable endpoint, and nonexistent.
+    /// Names of credentials files: valid, with a wrong secret, with an unreachable endpoint, and nonexistent.
     valid_credentials: String,
     wrong_credentials: String,
     unreachable_credentials: String,
@@ -38,10 +38,10 @@ async fn invalid_targets_and_credentials_report_error_codes() {
     let cases = ErrorFixture {
         existing_url: store.url("taken"),
         unused_url: store.url("free"),
-        valid_credentials: store.credentials_file(),
+        valid_credentials: CREDENTIALS.to_owned(),
         wrong_credentials: store.write_credentials("wrong", "another-secret", &store.address()),
         unreachable_credentials: store.write_credentials("nowhere", SECRET_KEY, UNREACHABLE_ADDRESS),
-        missing_credentials: format!("{}-missing", store.credentials_file()),
+        missing_credentials: "missing".to_owned(),
         client,
         fixture,
     };
@@ -97,13 +97,13 @@ async fn retry_uploads_kept_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_move_fails_preflight_and_times_out_the_job() {
     let Some(store) = TestStore::start() else { return };
-    let fixture = MigrationFixture { store, cluster: Cluster::builder().nodes(4).shards(2).start().await };
+    let cluster = store.share_with(Cluster::builder()).nodes(4).shards(2).start().await;
+    let fixture = MigrationFixture { store, cluster };
     let (cluster, client) = (&fixture.cluster, fixture.cluster.client().await);
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
-    let (url, credentials) = (fixture.store.url("stuck"), fixture.store.credentials_file());
-    let preflight = async || {
-        cluster.flotilla(&["migration", "preflight", &url, "--credentials-file", &credentials]).await
-    };
+    let url = fixture.store.url("stuck");
+    let preflight =
+        async || cluster.flotilla(&["migration", "preflight", &url, "--credentials", CREDENTIALS]).await;
     preflight().await.expect(0, &["moves    ok"]);
     cluster.kill9(&[4]);
     cluster.leave_no_wait(&client, &[2]).await;
@@ -129,7 +129,7 @@ async fn migrate_over_flaky_network(fixture: &MigrationFixture) {
     let credentials = fixture.store.write_credentials("flaky", SECRET_KEY, &proxy.address());
     let url = fixture.store.url("taken");
     let args =
-        ["migration", "start", &url, "--credentials-file", &credentials, "--skip-preflight", "--codec=none"];
+        ["migration", "start", &url, "--credentials", &credentials, "--skip-preflight", "--codec=none"];
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
     fixture.wait_status("three connections cut", |_| proxy.cuts() >= 3).await;
     proxy.heal();
@@ -140,7 +140,7 @@ async fn migrate_over_flaky_network(fixture: &MigrationFixture) {
 
 impl ErrorFixture {
     async fn start(&self, url: &str, credentials: &str, extra_args: &[&str]) -> CommandOutput {
-        let args = [&["migration", "start", url, "--credentials-file", credentials][..], extra_args].concat();
+        let args = [&["migration", "start", url, "--credentials", credentials][..], extra_args].concat();
         self.fixture.cluster.flotilla(&args).await
     }
 
@@ -213,7 +213,7 @@ impl ErrorFixture {
             (&self.unused_url, &self.valid_credentials, "object_missing"),
         ];
         let requests = cases.map(|(url, credentials, code)| async move {
-            let args = ["migration", "restore", url, "--credentials-file", credentials];
+            let args = ["migration", "restore", url, "--credentials", credentials];
             let retry_hint = if code == "target_unreachable" { "; a retry may succeed" } else { "" };
             self.fixture
                 .cluster

@@ -19,6 +19,8 @@ use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 /// The pause between polls. Each poll starts a process, so polling without one would take a whole CPU.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const BUCKET: &str = "dumps";
+/// The name of the default credentials file.
+pub const CREDENTIALS: &str = "keys";
 /// Group layouts in which every group runs on the same three nodes.
 pub const THREE_GROUPS: GroupSpecs<'static> = &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])];
 pub const FIVE_GROUPS: GroupSpecs<'static> =
@@ -76,13 +78,18 @@ impl TestStore {
         Self { migration_store: Some(MigrationStore::start(&self)), ..self }
     }
 
+    /// Lets the nodes of `cluster` use this store's credentials files.
+    pub fn share_with(&self, cluster: ClusterBuilder) -> ClusterBuilder {
+        cluster.setting("backup_credentials_dir", format!("{:?}", self.dir.path()))
+    }
+
     /// Returns the S3 server's `host:port`.
     pub fn address(&self) -> String {
         self.server.endpoint().replace("http://", "")
     }
 
-    /// Atomically writes the credentials file `name`, with this secret and endpoint address. Returns its
-    /// path.
+    /// Atomically writes the credentials file `name`, with this secret and endpoint address. Returns
+    /// `name`.
     pub fn write_credentials(&self, name: &str, secret: &str, address: &str) -> String {
         let text = format!(
             "AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={secret}\n\
@@ -94,7 +101,7 @@ impl TestStore {
         std::io::Write::write_all(&mut opened.expect("a new file"), text.as_bytes())
             .expect("the credentials can be written");
         std::fs::rename(new, &path).expect("the file can be renamed");
-        path.display().to_string()
+        name.to_owned()
     }
 
     /// Returns the `s3://` URL of the dump with this prefix.
@@ -135,7 +142,7 @@ impl TestStore {
 
     /// Returns the path of the default credentials file.
     pub fn credentials_file(&self) -> String {
-        self.dir.path().join("keys").display().to_string()
+        self.dir.path().join(CREDENTIALS).display().to_string()
     }
 
     /// Reads an object of a dump directly from the server.
@@ -191,7 +198,7 @@ impl MigrationFixture {
 
     /// Like [`Self::empty`], with a custom cluster.
     pub async fn with_cluster(store: TestStore, cluster: ClusterBuilder, groups: GroupSpecs<'_>) -> Self {
-        let cluster = cluster.weight(Weight::Medium).start().await;
+        let cluster = store.share_with(cluster).weight(Weight::Medium).start().await;
         let client = cluster.client().await;
         cluster.join(&client, groups).await;
         Self { store, cluster }
@@ -220,15 +227,14 @@ impl MigrationFixture {
     }
 
     pub async fn try_start(&self, prefix: &str, extra_args: &[&str]) -> CommandOutput {
-        let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
-        let mut args = vec!["backup", &url, "--credentials-file", &credentials];
+        let url = self.store.target(prefix);
+        let mut args = vec!["backup", &url, "--credentials", CREDENTIALS];
         args.extend(extra_args);
         self.cluster.flotilla(&args).await
     }
 
     pub async fn restore(&self, prefix: &str) -> CommandOutput {
-        let (url, credentials) = (self.store.target(prefix), self.store.credentials_file());
-        self.cluster.flotilla(&["restore", &url, "--credentials-file", &credentials]).await
+        self.cluster.flotilla(&["restore", &self.store.target(prefix), "--credentials", CREDENTIALS]).await
     }
 
     pub async fn status(&self) -> Value {

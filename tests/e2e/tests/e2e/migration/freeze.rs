@@ -76,7 +76,7 @@ async fn freeze_refuses_writes_and_serves_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_timeout_without_quorum_thaws_all_groups() {
     let Some(store) = TestStore::start() else { return };
-    let cluster = Cluster::builder().nodes(5).shards(4).start().await;
+    let cluster = store.share_with(Cluster::builder()).nodes(5).shards(4).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
     let config = cluster.config(&client).await;
@@ -162,9 +162,7 @@ async fn manual_thaw_fails_the_migration() {
     let status = fixture.wait_status("dump", |status| status["state"] == "dump").await;
     let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
     let leader = fixture.cluster.wait_leader(1).await;
-    let address = fixture.cluster.node(leader).spec().listen.clone();
-    let service =
-        fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
+    let service = fixture.cluster.peer_service(leader);
     let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze })) };
     let response = FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{response:?}");
@@ -201,8 +199,13 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
         let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
         let issued_at_ms = u64::try_from(now_ms.as_millis()).expect("fits");
         let id = Some(WriteId { client: 77, lane: 0, seq, issued_at_ms });
-        let request =
-            CommandRequest { gid: 1, id, op: Some(Op { kind: Some(kind) }), consistency: 0, timeout_ms: 200 };
+        let request = CommandRequest {
+            gid: 1,
+            id,
+            op: Some(Op { kind: Some(kind) }),
+            timeout_ms: 200,
+            ..CommandRequest::default()
+        };
         let response = fixture.cluster.kv_client(old).command(request).await;
         codes
             .extend(response.ok().and_then(|response| response.into_inner().reply).map(|reply| reply.code()));
@@ -316,7 +319,7 @@ async fn secrets_never_appear_in_responses_or_logs() {
 
     let Some(fixture) = MigrationFixture::new().await else { return };
     let store = super::object_store::MigrationStore::start(&fixture.store);
-    let args = ["migration", "start", &store.url, "--credentials-file", &fixture.store.credentials_file()];
+    let args = ["migration", "start", &store.url, "--credentials", super::fixture::CREDENTIALS];
     let args: Vec<&str> = args.into_iter().chain(SLOW_ARGS.iter().copied()).collect();
     fixture.cluster.flotilla(&args).await.expect(0, &["started"]);
     let mut output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await.stdout;

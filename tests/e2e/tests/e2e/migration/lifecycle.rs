@@ -44,8 +44,8 @@ async fn watch_reports_states_and_progress_in_order() {
             "migration",
             "start",
             &fixture.store.url("whole"),
-            "--credentials-file",
-            &fixture.store.credentials_file(),
+            "--credentials",
+            super::fixture::CREDENTIALS,
         ])
         .await
         .expect(1, &["MANIFEST"]);

@@ -17,5 +17,6 @@ mod outages;
 mod progress;
 mod rest_api;
 mod restore;
+mod restrictions;
 mod resume;
 mod routine;

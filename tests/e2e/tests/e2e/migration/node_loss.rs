@@ -15,7 +15,7 @@ use super::fixture::{MigrationFixture, TIMEOUT, TestStore};
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_fails_when_all_nodes_of_a_group_die() {
     let Some(store) = TestStore::start() else { return };
-    let cluster = Cluster::builder().nodes(5).shards(4).start().await;
+    let cluster = store.share_with(Cluster::builder()).nodes(5).shards(4).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4, 5])]).await;
     let config = cluster.config(&client).await;

@@ -22,15 +22,14 @@ pub struct MigrationStore {
 }
 
 impl MigrationStore {
-    /// Starts a migration store in front of the bucket, and adds its token to the default credentials file.
+    /// Starts a migration store in front of the bucket, and adds its token and URL to the default credentials
+    /// file.
     pub fn start(store: &TestStore) -> Self {
-        let mut credentials = std::fs::read_to_string(store.credentials_file()).expect("reads");
-        if !credentials.contains(TOKEN) {
-            credentials += &format!("FLOTILLA_STORE_TOKEN={TOKEN}\n");
-            std::fs::write(store.credentials_file(), credentials).expect("writes");
-        }
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (log, address) = (dir.path().join("log"), format!("127.0.0.1:{}", ports::allocate()));
+        let mut credentials = std::fs::read_to_string(store.credentials_file()).expect("reads");
+        credentials += &format!("FLOTILLA_STORE_TOKEN={TOKEN}\nFLOTILLA_STORE_URL=http://{address}\n");
+        std::fs::write(store.credentials_file(), credentials).expect("writes");
         let file = std::fs::File::create(&log).expect("a new file");
         let mut command = command_with_pdeathsig(&flotilla_path());
         command.args(["migration-store", &store.url("stores"), "--listen", &address]);

@@ -60,7 +60,7 @@ async fn any_node_starts_and_cancels_via_rest() {
 impl RestFixture {
     async fn start() -> Option<Self> {
         let store = TestStore::start()?;
-        let cluster = Cluster::builder().shards(8).http().start().await;
+        let cluster = store.share_with(Cluster::builder()).shards(8).http().start().await;
         let leader = cluster.wait_leader(0).await;
         let others: Vec<u64> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
         let (group2_node, other_node) = (others[0], others[1]);
@@ -80,9 +80,8 @@ impl RestFixture {
         let (admin, ttl) = (self.client.admin(), Duration::from_secs(60));
         let held = admin.lock("cloud-migration", "an operator", ttl, Duration::ZERO).await;
         let held = held.expect("the lock is free");
-        let (url, credentials) = (store.url("many"), store.credentials_file());
-        let body =
-            json!({ "target": url, "credentials_file": credentials, "skip_preflight": true }).to_string();
+        let (url, credentials) = (store.url("many"), super::fixture::CREDENTIALS);
+        let body = json!({ "target": url, "credentials": credentials, "skip_preflight": true }).to_string();
         let requests = (0..100).map(|i| cluster.http(i % 3 + 1, START, &body));
         let responses = futures::future::join_all(requests).await;
         let (accepted, conflicts): (Vec<_>, Vec<_>) =

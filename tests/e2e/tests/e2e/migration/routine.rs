@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
@@ -192,8 +191,7 @@ async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
 }
 
 async fn freeze(cluster: &Cluster, freeze: u64, lease_ms: u64) -> FreezeResponse {
-    let address = cluster.node(1).spec().listen.clone();
-    let service = cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
+    let service = cluster.peer_service(1);
     let step = Freeze { freeze, migration: 5, config: 1, lease_ms, ..Freeze::default() };
     let request = FreezeRequest { gid: 1, step: Some(Step::Freeze(step)) };
     FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner()

@@ -177,7 +177,7 @@ async fn heartbeating_but_unreachable_node_gets_no_replica() {
     })
     .await;
     let manual_add = cluster.flotilla(&["ctl", "add-replica", "1", "5"]).await;
-    manual_add.expect(1, &["node 5 sends heartbeats but has been unreachable at its address"]);
+    manual_add.expect(1, &["node 5 sends heartbeats but has been unreachable at its peer address"]);
 }
 
 /// While a replica is being added, another replica loses its disk and then its node. Unless the lost node is

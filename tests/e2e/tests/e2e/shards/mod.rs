@@ -8,6 +8,7 @@ const CONTROLLER_NODES: &[u64] = &[1, 2, 3];
 /// The nodes without a controller replica.
 const OTHER_NODES: &[u64] = &[4, 5, 6];
 
+mod counters;
 mod edge_case_values;
 mod exactly_once;
 mod groups;

@@ -142,7 +142,7 @@ async fn shard_returning_during_range_gc_keeps_its_data() {
 async fn request_delete(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> DeleteShardsDataResponse {
     let leader = cluster.wait_leader(gid).await;
     let request = DeleteShardsDataRequest { gid, shard, config };
-    cluster.kv_client(leader).delete_shards_data(request).await.expect("a response").into_inner()
+    cluster.peer_kv_client(leader).delete_shards_data(request).await.expect("a response").into_inner()
 }
 
 /// Sends `GetShardsData` with `seal` set to a group, as the target of the move at `config` would.
@@ -150,7 +150,7 @@ async fn request_seal(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> G
     let leader = cluster.wait_leader(gid).await;
     let request = GetShardsDataRequest { gid, shard, config, seal: true, ..GetShardsDataRequest::default() };
     let mut responses =
-        cluster.kv_client(leader).get_shards_data(request).await.expect("a response").into_inner();
+        cluster.peer_kv_client(leader).get_shards_data(request).await.expect("a response").into_inner();
     responses.message().await.expect("a chunk").expect("at least one")
 }
 

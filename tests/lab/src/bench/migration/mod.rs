@@ -49,7 +49,8 @@ pub struct MigrationBenchArgs {
     /// Destination of the dumps, as `s3://bucket/prefix`
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Credentials file, which must exist on this host and on every node [default: use the environment]
+    /// Credentials file on this host. Every node needs one of the same name in its --backup-credentials-dir
+    /// [default: use the environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
     /// Total size of the values to prefill

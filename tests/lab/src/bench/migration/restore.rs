@@ -44,13 +44,13 @@ pub struct RestoreResult {
 pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) -> Result<RestoreResult> {
     testbed.wait_until_idle().await;
     let location = testbed.location(&upload::dump_name(round));
-    let view = probe::cluster_view(endpoints, testbed.timeout()).await?;
+    let global = testbed.global.with(endpoints, testbed.timeout());
+    let view = probe::cluster_view(&global).await?;
     let nodes: Vec<String> = view.nodes.iter().map(|probed| probed.address.clone()).collect();
     let sampler = ResourceSampler::start(&nodes);
     let base = sampler.as_ref().map(ResourceSampler::reset);
-    let file = location.credentials_file.as_ref().map(|file| file.display().to_string());
     let request =
-        RunRequest { url: location.url, credentials_file: file.unwrap_or_default(), ..RunRequest::default() };
+        RunRequest { url: location.url, credentials: testbed.credentials_name(), ..RunRequest::default() };
     let started = Instant::now();
     let restoring = flotilla_cli::drive_restore(testbed.client(), endpoints, &request, testbed.progress());
     let step = restoring.await?;
@@ -58,7 +58,7 @@ pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) ->
         return Err(exit::failure(format!("{} ({})", step.failure, step.failure_code)));
     }
     let served = started.elapsed();
-    let groups = wait_for_catch_up(endpoints, testbed.timeout()).await?;
+    let groups = wait_for_catch_up(&global).await?;
     let replicated = started.elapsed();
     let usage = sampler.as_ref().zip(base.as_ref()).map(|(sampler, base)| sampler.usage_since(base));
     let seconds = replicated.as_secs_f64();
@@ -83,8 +83,8 @@ pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) ->
 /// Waits until every replica has applied its leader's current commit index, and returns the number of groups.
 /// A replica fsyncs log entries before acknowledging them, so this includes the cost of making the data
 /// durable.
-async fn wait_for_catch_up(endpoints: &[String], timeout: Duration) -> Result<usize> {
-    let first = probe::cluster_view(endpoints, timeout).await?;
+async fn wait_for_catch_up(global: &flotilla_cli::GlobalArgs) -> Result<usize> {
+    let first = probe::cluster_view(global).await?;
     let live: Vec<_> = first
         .registry
         .groups
@@ -98,7 +98,7 @@ async fn wait_for_catch_up(endpoints: &[String], timeout: Duration) -> Result<us
     let goals: Vec<_> = goals.collect();
     let started = Instant::now();
     loop {
-        let view = probe::cluster_view(endpoints, timeout).await?;
+        let view = probe::cluster_view(global).await?;
         let is_caught_up = |(gid, replicas, goal): &(u64, usize, u64)| {
             view.replicas(*gid).filter(|(_, replica)| replica.applied >= *goal).count() >= *replicas
         };

@@ -31,7 +31,8 @@ pub struct Testbed<'a> {
     pub nodes: Vec<String>,
     /// The sampler of the nodes' CPU and memory, or `None` if they are not all on this host.
     pub sampler: Option<ResourceSampler>,
-    global: &'a GlobalArgs,
+    /// The global flags.
+    pub global: &'a GlobalArgs,
     client: MigrationClient,
     progress: Progress,
     run_id: u32,
@@ -54,7 +55,7 @@ impl<'a> Testbed<'a> {
         if !args.to.starts_with("s3://") {
             return Err(exit::usage_error("--to must have the form s3://bucket/prefix"));
         }
-        let view = probe::cluster_view(&global.endpoints.0, global.timeout).await?;
+        let view = probe::cluster_view(global).await?;
         let nodes: Vec<String> = view.nodes.iter().map(|probed| probed.address.clone()).collect();
         let sampler = ResourceSampler::start(&nodes);
         let (client, progress) = (MigrationClient::new(global), Progress::spinner());
@@ -114,8 +115,14 @@ impl<'a> Testbed<'a> {
     /// Starts `--writers` closed-loop writers per group.
     pub async fn start_writers(&self) -> Result<GapMonitor> {
         let per_group = self.args.writers;
-        let started =
-            GapMonitor::start(&self.global.endpoints.0, per_group, rand::random(), self.global.timeout).await;
+        let started = GapMonitor::start(
+            &self.global.endpoints.0,
+            &self.global.credentials,
+            per_group,
+            rand::random(),
+            self.global.timeout,
+        )
+        .await;
         started.map_err(to_exit_error)
     }
 
@@ -135,6 +142,12 @@ impl<'a> Testbed<'a> {
         let failed = |error| store_error(&error);
         let manifest = target.map_err(failed)?.get_manifest().await.map_err(failed)?;
         Ok(manifest.raw_bytes as f64 / f64::from(1 << 20))
+    }
+
+    /// Returns the name by which the nodes know the credentials file, or nothing for their environment.
+    pub fn credentials_name(&self) -> String {
+        let name = self.args.credentials_file.as_ref().and_then(|file| file.file_name());
+        name.unwrap_or_default().to_string_lossy().into_owned()
     }
 
     fn run_prefix(&self) -> String {
@@ -173,10 +186,9 @@ impl<'a> Testbed<'a> {
 
     /// Starts a migration to the dump `name` and returns its job id.
     pub async fn start(&self, name: &str, options: JobOptions) -> Result<u64> {
-        let file = self.args.credentials_file.as_ref().map(|file| file.display().to_string());
         let target = flotilla_proto::migration_v1::JobTarget {
             url: self.location(name).url,
-            credentials_file: file.unwrap_or_default(),
+            credentials: self.credentials_name(),
         };
         let request = StartRequest {
             request_id: self.client.request_id(),

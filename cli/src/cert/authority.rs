@@ -1,0 +1,211 @@
+//! The certificate authority in a directory of PEM files.
+//!
+//! `ca.crt` is a bundle. The *current* CA is the one in it that the CA key belongs to; the others are still
+//! trusted but sign nothing more.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use flotilla_env::tls::{CA_FILE, Subject};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SerialNumber,
+};
+use time::OffsetDateTime;
+use x509_parser::pem::parse_x509_pem;
+
+use crate::exit;
+
+/// How far in the past the validity of a certificate starts, for hosts whose clocks are behind.
+const BACKDATING: Duration = Duration::from_secs(24 * 3600);
+const KEY_MODE: u32 = 0o600;
+const CERT_MODE: u32 = 0o644;
+const PEM_END: &str = "-----END CERTIFICATE-----";
+
+/// A directory of certificates, and the place of its CA key. The methods that write return the files written.
+pub struct CertsDir {
+    dir: PathBuf,
+    ca_key: PathBuf,
+}
+
+/// The CA that signs new certificates.
+struct CurrentCa {
+    pem: String,
+    name: String,
+    serial: String,
+    not_after: OffsetDateTime,
+    key: KeyPair,
+}
+
+impl CertsDir {
+    /// Uses the CA key in `dir` unless `ca_key` is given.
+    pub fn new(dir: PathBuf, ca_key: Option<PathBuf>) -> Self {
+        Self { ca_key: ca_key.unwrap_or_else(|| dir.join("ca.key")), dir }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn ca_cert(&self) -> PathBuf {
+        self.dir.join(CA_FILE)
+    }
+
+    /// Returns the paths of the certificate and the key of `subject`.
+    pub fn files_of(&self, subject: &Subject) -> (PathBuf, PathBuf) {
+        let stem = match subject {
+            Subject::Node(node) => format!("node-{node}"),
+            Subject::User(name) => format!("client-{name}"),
+        };
+        (self.dir.join(format!("{stem}.crt")), self.dir.join(format!("{stem}.key")))
+    }
+
+    /// Creates the CA, unless one of its files exists.
+    pub fn create_ca(&self, lifetime: Duration) -> Result<Vec<PathBuf>> {
+        let files = vec![self.ca_cert(), self.ca_key.clone()];
+        ensure_absent(&files, "use another --certs-dir, or replace the CA with `flotilla cert rotate-ca`")?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created.with_context(|| format!("cannot create {}", self.dir.display()))?;
+        let (cert, key) = new_ca(lifetime)?;
+        write(&self.ca_key, &key, KEY_MODE, false)?;
+        write(&self.ca_cert(), &cert, CERT_MODE, false)?;
+        Ok(files)
+    }
+
+    /// Adds a new current CA to the bundle. The previous key is kept under another name.
+    pub fn rotate_ca(&self, lifetime: Duration) -> Result<Vec<PathBuf>> {
+        let (previous, bundle) = (self.current_ca()?, read(&self.ca_cert())?);
+        let (cert, key) = new_ca(lifetime)?;
+        let kept = self.ca_key.with_added_extension(&previous.serial);
+        // After an interruption at any point, the key belongs to a CA in the bundle.
+        if fs::read_to_string(&kept).ok() != Some(previous.key.serialize_pem()) {
+            write(&kept, &previous.key.serialize_pem(), KEY_MODE, false)?;
+        }
+        write(&self.ca_cert(), &format!("{cert}{bundle}"), CERT_MODE, true)?;
+        write(&self.ca_key, &key, KEY_MODE, true)?;
+        Ok(vec![self.ca_cert(), self.ca_key.clone(), kept])
+    }
+
+    /// Removes all but the current CA from the bundle.
+    pub fn retire_ca(&self) -> Result<Vec<PathBuf>> {
+        write(&self.ca_cert(), &self.current_ca()?.pem, CERT_MODE, true)?;
+        Ok(vec![self.ca_cert()])
+    }
+
+    /// Returns the distinguished name of the current CA.
+    pub fn current_ca_name(&self) -> Result<String> {
+        Ok(self.current_ca()?.name)
+    }
+
+    /// Creates a key for `subject`, and a certificate that the current CA signs.
+    pub fn issue(
+        &self,
+        subject: &Subject,
+        hosts: &[String],
+        lifetime: Duration,
+        overwrite: bool,
+    ) -> Result<Vec<PathBuf>> {
+        let (cert_path, key_path) = self.files_of(subject);
+        let files = vec![cert_path.clone(), key_path.clone()];
+        if !overwrite {
+            ensure_absent(&files, "pass --overwrite to replace it")?;
+        }
+        let ca = self.current_ca()?;
+        if ca.not_after <= OffsetDateTime::now_utc() {
+            let bundle = self.ca_cert();
+            let message =
+                format!("the CA in {} has expired; run `flotilla cert rotate-ca`", bundle.display());
+            return Err(exit::failure(message));
+        }
+        let mut params = params(&subject.common_name(), hosts, lifetime)?;
+        params.not_after = params.not_after.min(ca.not_after);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if matches!(subject, Subject::Node(_)) {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let key = KeyPair::generate()?;
+        let cert = params.signed_by(&key, &Issuer::from_ca_cert_pem(&ca.pem, ca.key)?)?;
+        write(&key_path, &key.serialize_pem(), KEY_MODE, overwrite)?;
+        write(&cert_path, &cert.pem(), CERT_MODE, overwrite)?;
+        Ok(files)
+    }
+
+    fn current_ca(&self) -> Result<CurrentCa> {
+        let (bundle_path, key_path) = (self.ca_cert(), self.ca_key.display());
+        let bundle = read(&bundle_path).context("there is no usable CA; see `flotilla cert create-ca`")?;
+        let key = read(&self.ca_key).context("signing needs the CA's key; pass it as --ca-key")?;
+        let key = KeyPair::from_pem(&key).map_err(|_| {
+            exit::failure(format!("{key_path} is not an unencrypted PKCS #8 key in PEM format"))
+        })?;
+        for block in bundle.split_inclusive(PEM_END) {
+            let pem = format!("{}\n", block.trim());
+            let Ok((_, parsed)) = parse_x509_pem(pem.as_bytes()) else { continue };
+            let Ok(ca) = parsed.parse_x509() else { continue };
+            if *ca.public_key().subject_public_key.data == *key.public_key_raw() {
+                let (name, serial) = (ca.subject().to_string(), ca.tbs_certificate.serial.to_str_radix(16));
+                return Ok(CurrentCa {
+                    pem,
+                    name,
+                    serial,
+                    not_after: ca.validity().not_after.to_datetime(),
+                    key,
+                });
+            }
+        }
+        Err(exit::failure(format!("{key_path} is not the key of any CA in {}", bundle_path.display())))
+    }
+}
+
+/// Returns the certificate and the key of a new CA.
+fn new_ca(lifetime: Duration) -> Result<(String, String)> {
+    // The name is unique, because TLS libraries find the issuer of a certificate in a bundle by its name.
+    let mut params = params(&format!("Flotilla CA {:016x}", rand::random::<u64>()), &[], lifetime)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = KeyPair::generate()?;
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+fn params(common_name: &str, hosts: &[String], lifetime: Duration) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // The top bits make the number positive and give it a fixed length, so that all tools print it alike.
+    let serial = (rand::random::<u128>() >> 2) | (1 << 126);
+    params.serial_number = Some(SerialNumber::from_slice(&serial.to_be_bytes()));
+    let now = OffsetDateTime::now_utc();
+    (params.not_before, params.not_after) = (now - BACKDATING, now + lifetime);
+    Ok(params)
+}
+
+fn ensure_absent(files: &[PathBuf], advice: &str) -> Result<()> {
+    match files.iter().find(|file| file.symlink_metadata().is_ok()) {
+        Some(file) => Err(exit::failure(format!("{} already exists; {advice}", file.display()))),
+        None => Ok(()),
+    }
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Writes a file atomically and durably. It never has more permissions than `mode`, whatever the umask is.
+fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let write = || -> std::io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        if overwrite { file.persist(path) } else { file.persist_noclobber(path) }?;
+        File::open(dir)?.sync_all()
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,400 @@
+//! `flotilla user` and `flotilla role`: manage who may use the cluster.
+//!
+//! A new token is the only thing that a change prints to stdout, so that a script can capture it.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Result;
+use clap::Subcommand;
+use flotilla_client::access::{
+    Change, Grant, NewUser, Permission, ROOT, Role, TokenRecord, User, UserRole, UserState, UserToken,
+    hash_token, token_id,
+};
+use flotilla_client::{AccessReport, AccessUpdate, Admin};
+use serde_json::{Map, Value, json};
+
+use crate::table::{self, table};
+use crate::{GlobalArgs, cert, connect, exit, output};
+
+const NOT_ENFORCED: &str = "warning: this cluster is open, so users and roles are NOT ENFORCED: anyone who \
+    reaches a node can do everything. They take effect once the nodes run with --certs-dir.";
+/// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Arguments of `flotilla user`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "A user authenticates with a token, or with a client certificate for its name. The \
+    built-in user root is always an admin, has no tokens and cannot be deleted. A change returns when all \
+    nodes that are up apply it, and names the others. An open cluster stores users, but does not enforce them.")]
+pub struct UserArgs {
+    #[command(subcommand)]
+    command: UserCommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum UserCommand {
+    /// Create a user, and print its token. The token cannot be shown again
+    Add {
+        /// The user's name
+        name: String,
+        /// Give the user this role. Repeat the flag for several [default: none]
+        #[arg(long = "role", value_name = "ROLE")]
+        roles: Vec<String>,
+        /// Create no token, for a user that has a client certificate
+        #[arg(long)]
+        no_token: bool,
+    },
+    /// List the users, the ids of their tokens, and the revoked certificates
+    List,
+    /// Delete a user and its tokens
+    Delete(UserName),
+    /// Refuse a user's tokens and certificates until it is enabled again
+    Disable(UserName),
+    /// Admit a user that was disabled, or restored from a backup
+    Enable {
+        /// The user's name
+        #[arg(required_unless_present = "restored")]
+        name: Option<String>,
+        /// Enable all users that a restore has added, except those that were disabled in the backup
+        #[arg(long, conflicts_with = "name")]
+        restored: bool,
+    },
+    /// Give a role to a user
+    Grant(UserAndRole),
+    /// Take a role from a user
+    Revoke(UserAndRole),
+    /// Create another token for a user, and print it. The user's other tokens stay valid
+    AddToken(UserName),
+    /// Revoke one of a user's tokens
+    RevokeToken {
+        /// The user's name
+        name: String,
+        /// The token's id, as `flotilla user list` shows it
+        id: String,
+    },
+    /// Refuse a certificate, whether it is a user's, root's or a node's
+    RevokeCert(Serial),
+    /// Take a certificate off the list of revoked ones. Unless it has expired, it is accepted again
+    UnrevokeCert(Serial),
+}
+
+#[derive(clap::Args, Debug)]
+struct UserName {
+    /// The user's name
+    name: String,
+}
+
+#[derive(clap::Args, Debug)]
+struct UserAndRole {
+    /// The user's name
+    user: String,
+    /// The role's name
+    role: String,
+}
+
+#[derive(clap::Args, Debug)]
+struct Serial {
+    /// The certificate's serial number in hex, as `flotilla cert list` shows it
+    serial: String,
+}
+
+/// Arguments of `flotilla role`.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "A role grants permissions on the keys that start with a prefix. The empty prefix '' \
+    means all keys. Whatever no role of a user grants is denied. An open cluster stores roles, but does not \
+    enforce them."
+)]
+pub struct RoleArgs {
+    #[command(subcommand)]
+    command: RoleCommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum RoleCommand {
+    /// Create a role
+    Add(RoleGrants),
+    /// List the roles, their grants and their users
+    List,
+    /// Delete a role, and take it from all users
+    Delete {
+        /// The role's name
+        name: String,
+    },
+    /// Add grants to a role
+    Grant(RoleGrants),
+    /// Remove grants from a role. Each must match one of its grants exactly
+    Revoke(RoleGrants),
+}
+
+#[derive(clap::Args, Debug)]
+struct RoleGrants {
+    /// The role's name
+    name: String,
+    /// Reading the keys with this prefix. Each of these flags can be repeated [default: none]
+    #[arg(long, value_name = "PREFIX")]
+    read: Vec<OsString>,
+    /// Writing the keys, and taking the locks, with this prefix [default: none]
+    #[arg(long, value_name = "PREFIX")]
+    write: Vec<OsString>,
+    /// Both --read and --write [default: none]
+    #[arg(long, value_name = "PREFIX")]
+    read_write: Vec<OsString>,
+    /// Everything: all keys, cluster administration, backups and users
+    #[arg(long)]
+    admin: bool,
+}
+
+impl RoleGrants {
+    fn into_role(self) -> Role {
+        let on = |permission, prefixes: Vec<OsString>| {
+            prefixes.into_iter().map(move |prefix| Grant::new(permission, prefix.into_vec()))
+        };
+        let grants = on(Permission::Read, [self.read, self.read_write.clone()].concat())
+            .chain(on(Permission::Write, [self.write, self.read_write].concat()))
+            .chain(self.admin.then(|| Grant::new(Permission::Admin, "")));
+        Role { name: self.name, grants: grants.collect() }
+    }
+
+    fn into_nonempty_role(self) -> Result<Role> {
+        let missing =
+            || exit::usage_error("no grant is given; pass --read, --write, --read-write or --admin");
+        Some(self.into_role()).filter(|role| !role.grants.is_empty()).ok_or_else(missing)
+    }
+}
+
+async fn admin(global: &GlobalArgs) -> Result<Admin> {
+    Ok(connect::for_one_operation(global).await?.admin())
+}
+
+/// Runs `flotilla user`.
+pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
+    let (change, done) = match args.command {
+        UserCommand::List => return list_users(global, &admin(global).await?.access_rules().await?),
+        UserCommand::Add { name, roles, no_token: false } => {
+            let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
+            let (token, update) = admin(global).await?.add_user(&name, &roles).await?;
+            return report_token(global, &token, &update, &added_user(&name));
+        }
+        UserCommand::AddToken(UserName { name }) => {
+            let (token, update) = admin(global).await?.add_token(&name).await?;
+            return report_token(global, &token, &update, &format!("added a token to user {name}"));
+        }
+        UserCommand::Add { name, roles, no_token: true } => {
+            let done = added_user(&name);
+            (Change::AddUser(NewUser { name, roles, token_hash: Vec::new() }), done)
+        }
+        UserCommand::Delete(UserName { name }) => {
+            let done = format!(
+                "deleted user {name}; before you use the name again, revoke its certificates with flotilla \
+                 user revoke-cert"
+            );
+            (Change::DeleteUser(name), done)
+        }
+        UserCommand::Disable(UserName { name }) => {
+            (Change::DisableUser(name.clone()), format!("user {name} is disabled"))
+        }
+        UserCommand::Enable { name: Some(name), .. } => {
+            (Change::EnableUser(name.clone()), format!("user {name} is enabled"))
+        }
+        UserCommand::Enable { name: None, .. } => {
+            (Change::EnableRestored(true), "all restored users are enabled".to_owned())
+        }
+        UserCommand::Grant(UserAndRole { user, role }) => {
+            let done = format!("user {user} has role {role}");
+            (Change::GrantRole(UserRole { user, role }), done)
+        }
+        UserCommand::Revoke(UserAndRole { user, role }) => {
+            let done = format!("user {user} no longer has role {role}");
+            (Change::RevokeRole(UserRole { user, role }), done)
+        }
+        UserCommand::RevokeToken { name, id } => {
+            // Clap would repeat the value in its error, and it may be the token itself.
+            let invalid = || exit::usage_error("a token's id is 8 hex digits; see flotilla user list");
+            let id = u32::from_str_radix(&id, 16).ok().filter(|_| id.len() == 8).ok_or_else(invalid)?;
+            let done = format!("revoked token {id:08x} of user {name}");
+            (Change::RevokeToken(UserToken { user: name, id }), done)
+        }
+        UserCommand::RevokeCert(Serial { serial }) => {
+            cert::check_revocation(global, &serial)?;
+            (Change::RevokeCertificate(serial.clone()), format!("certificate {serial} is revoked"))
+        }
+        UserCommand::UnrevokeCert(Serial { serial }) => (
+            Change::UnrevokeCertificate(serial.clone()),
+            format!("certificate {serial} is no longer revoked"),
+        ),
+    };
+    apply(global, change, &done).await
+}
+
+fn added_user(name: &str) -> String {
+    format!("added user {name}; any certificate that the CA has issued for that name is accepted")
+}
+
+/// Runs `flotilla role`.
+pub async fn run_role(global: &GlobalArgs, args: RoleArgs) -> Result<()> {
+    let (change, done) = match args.command {
+        RoleCommand::List => return list_roles(global, &admin(global).await?.access_rules().await?),
+        RoleCommand::Add(grants) => {
+            let role = grants.into_role();
+            warn_of_wildcards(&role);
+            let done = format!("added role {}: {}", role.name, grants_text(&role));
+            (Change::AddRole(role), done)
+        }
+        RoleCommand::Delete { name } => (Change::DeleteRole(name.clone()), format!("deleted role {name}")),
+        RoleCommand::Grant(grants) => {
+            let role = grants.into_nonempty_role()?;
+            warn_of_wildcards(&role);
+            let done = format!("granted to role {}: {}", role.name, grants_text(&role));
+            (Change::Grant(role), done)
+        }
+        RoleCommand::Revoke(grants) => {
+            let role = grants.into_nonempty_role()?;
+            let done = format!("revoked from role {}: {}", role.name, grants_text(&role));
+            (Change::Revoke(role), done)
+        }
+    };
+    apply(global, change, &done).await
+}
+
+fn warn_of_wildcards(role: &Role) {
+    for grant in role.grants.iter().filter(|grant| grant.prefix.contains(&b'*')) {
+        output::stderr_line(format_args!(
+            "warning: * is not a wildcard, so {grant} covers only keys with a literal *. A prefix such as \
+             shop/ covers all keys that start with it, and '' covers all keys."
+        ));
+    }
+}
+
+async fn apply(global: &GlobalArgs, change: Change, done: &str) -> Result<()> {
+    let update = admin(global).await?.change_access(change).await?;
+    if global.json {
+        print_json(&update, [])?;
+    } else {
+        output::stderr_line(done);
+    }
+    warn(&update);
+    Ok(())
+}
+
+fn report_token(global: &GlobalArgs, token: &str, update: &AccessUpdate, done: &str) -> Result<()> {
+    let id = format!("{:08x}", token_id(&hash_token(token)));
+    if global.json {
+        print_json(update, [("token", token.into()), ("token_id", id.into())])?;
+    } else {
+        output::stderr_line(format_args!(
+            "{done}\nthe token has id {id}; save it now, it cannot be shown again"
+        ));
+        output::line(token)?;
+    }
+    warn(update);
+    Ok(())
+}
+
+fn print_json<const N: usize>(update: &AccessUpdate, fields: [(&str, Value); N]) -> Result<()> {
+    let status = [
+        ("revision", json!(update.revision)),
+        ("enforced", json!(update.enforced)),
+        ("unconfirmed_nodes", json!(update.unconfirmed_nodes)),
+    ];
+    output::json(&status.into_iter().chain(fields).collect())
+}
+
+/// Says on stderr where the rules are not in force.
+fn warn(update: &AccessUpdate) {
+    if !update.enforced {
+        return output::stderr_line(NOT_ENFORCED);
+    }
+    if !update.unconfirmed_nodes.is_empty() {
+        output::stderr_line(format_args!(
+            "warning: these nodes have not confirmed the latest rules: {}. Until they reach the controller, \
+             they may apply older ones. Check again with flotilla user list.",
+            join(update.unconfirmed_nodes.iter().map(u64::to_string))
+        ));
+    }
+}
+
+fn join(items: impl Iterator<Item = String>) -> String {
+    let text = items.collect::<Vec<_>>().join(", ");
+    if text.is_empty() { "none".to_owned() } else { text }
+}
+
+fn grants_text(role: &Role) -> String {
+    join(role.grants.iter().map(Grant::to_string))
+}
+
+fn state_name(user: &User) -> &'static str {
+    match user.state() {
+        UserState::Enabled => "enabled",
+        UserState::Disabled => "disabled",
+        UserState::Restored => "restored",
+    }
+}
+
+fn token_text(token: &TokenRecord) -> String {
+    let created = UNIX_EPOCH + Duration::from_millis(token.created_ms.min(TIME_MS_MAX));
+    match token.created_ms {
+        0 => format!("{:08x}", token.id()),
+        _ => format!("{:08x} ({})", token.id(), humantime::format_rfc3339_seconds(created)),
+    }
+}
+
+fn list_users(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport) -> Result<()> {
+    if global.json {
+        let token =
+            |it: &TokenRecord| json!({ "id": format!("{:08x}", it.id()), "created_ms": it.created_ms });
+        let user = |user: &User| {
+            let tokens: Value = user.tokens.iter().map(token).collect();
+            json!({ "name": user.name, "state": state_name(user), "roles": user.roles, "tokens": tokens })
+        };
+        let users = rules.users.iter().map(user).collect();
+        print_json(status, [("users", users), ("revoked_certificates", json!(rules.revoked_serials))])?;
+    } else {
+        let mut users = table(["user", "state", "roles", "tokens"]);
+        users.add_row([ROOT, "enabled", "(built-in admin)", "none"]);
+        for user in &rules.users {
+            let (roles, tokens) =
+                (join(user.roles.iter().cloned()), join(user.tokens.iter().map(token_text)));
+            users.add_row([user.name.as_str(), state_name(user), &roles, &tokens]);
+        }
+        let mut text = table::render(&users);
+        if !rules.revoked_serials.is_empty() {
+            text += &format!("\nrevoked certificates:\n  {}\n", rules.revoked_serials.join("\n  "));
+        }
+        if rules.users.iter().any(|user| user.state() == UserState::Restored) {
+            text +=
+                "\nRestored users came from a backup, and are refused until you run flotilla user enable.\n";
+        }
+        output::raw(&[text.as_bytes()])?;
+    }
+    warn(status);
+    Ok(())
+}
+
+fn list_roles(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport) -> Result<()> {
+    let users_of = |role: &Role| -> Vec<String> {
+        rules.users.iter().filter(|user| user.roles.contains(&role.name)).map(|it| it.name.clone()).collect()
+    };
+    if global.json {
+        let grant = |grant: &Grant| {
+            let mut object = Map::from_iter([("permission".to_owned(), grant.permission().name().into())]);
+            output::put_bytes(&mut object, "prefix", &grant.prefix);
+            Value::Object(object)
+        };
+        let role = |role: &Role| {
+            let grants: Value = role.grants.iter().map(grant).collect();
+            json!({ "name": role.name, "grants": grants, "users": users_of(role) })
+        };
+        print_json(status, [("roles", rules.roles.iter().map(role).collect())])?;
+    } else {
+        let mut roles = table(["role", "grants", "users"]);
+        for role in &rules.roles {
+            roles.add_row([role.name.clone(), grants_text(role), join(users_of(role).into_iter())]);
+        }
+        output::raw(&[table::render(&roles).as_bytes()])?;
+    }
+    warn(status);
+    Ok(())
+}

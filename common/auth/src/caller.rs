@@ -1,0 +1,319 @@
+//! The sender of a request, and the checks that handlers make for it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use flotilla_env::tls::Subject;
+use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
+use flotilla_proto::kv_v1::Op;
+use flotilla_proto::kv_v1::op::{Expected, Kind};
+use http::header::{AUTHORIZATION, CONNECTION};
+use http::{Extensions, HeaderMap};
+use tonic::Status;
+
+use crate::Access;
+use crate::credential::{Credential, ON_BEHALF_OF};
+use crate::policy::{Policy, Rights, forbidden};
+use crate::table::Level;
+
+/// The number of bytes of a key that a denial quotes.
+const QUOTED_BYTES_MAX: usize = 64;
+
+/// The sender of a request. Cheap to clone.
+///
+/// Every check uses the node's current rules, so a handler may keep a `Caller` for as long as it likes. Each
+/// fails with `UNAUTHENTICATED` if the caller's credential is no longer good.
+#[derive(Clone)]
+pub struct Caller {
+    /// `None` if the caller may do everything.
+    session: Option<Arc<Session>>,
+    is_node: bool,
+}
+
+/// A caller on a node that enforces access control.
+pub(crate) struct Session {
+    access: Access,
+    name: String,
+    credential: Credential,
+    /// The credential of the node that relayed the call.
+    relay: Option<Credential>,
+    /// The level of the call.
+    level: Level,
+}
+
+impl Session {
+    fn admit<'p>(&self, policy: &'p Policy) -> Result<&'p Rights, Status> {
+        if let Some(Err(status)) = self.relay.as_ref().map(|relay| policy.admit(relay, Level::Node)) {
+            // The caller is not at fault, and may succeed through another node.
+            return Err(Status::unavailable(format!("the relaying node was refused: {}", status.message())));
+        }
+        policy.admit(&self.credential, self.level)
+    }
+
+    /// Checks that the caller could still make this call.
+    pub fn check(&self) -> Result<(), Status> {
+        self.admit(&self.access.0.policy.borrow()).map(drop)
+    }
+
+    /// Waits until [`Self::check`] fails, and returns its error.
+    pub async fn revoked(self: Arc<Self>) -> Status {
+        let mut changes = self.access.0.policy.subscribe();
+        loop {
+            if let Err(status) = self.check() {
+                return status;
+            }
+            // This cannot fail, because the session keeps the sender alive.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Caller {
+    /// Returns the caller for work that the node does on its own account. It may do everything.
+    pub fn unrestricted() -> Self {
+        Self::open(true)
+    }
+
+    /// Returns a caller on a node that does not enforce access control.
+    pub(crate) fn open(is_node: bool) -> Self {
+        Self { session: None, is_node }
+    }
+
+    /// Returns the caller of a public route, who passes no check.
+    pub(crate) fn anonymous(access: &Access) -> Self {
+        let (access, name) = (access.clone(), "anonymous".to_owned());
+        let session =
+            Session { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
+        Self { session: Some(Arc::new(session)), is_node: false }
+    }
+
+    /// Returns the holder of `credential`, if it may make a call of `level`. Logs a denial under `action`.
+    pub(crate) fn admit(
+        access: &Access,
+        credential: Credential,
+        relay: Option<Credential>,
+        level: Level,
+        action: &str,
+    ) -> Result<Self, Status> {
+        let mut session = Session { access: access.clone(), name: String::new(), credential, relay, level };
+        let admitted = session.admit(&access.0.policy.borrow()).map(|rights| rights.name.clone());
+        let user =
+            admitted.inspect_err(|status| access.0.denials.log(&session.credential, action, status))?;
+        let node = match &session.credential {
+            Credential::PeerPort => Some("node".to_owned()),
+            Credential::Certificate { subject: Subject::Node(node), .. } => Some(format!("node-{node}")),
+            _ => None,
+        };
+        let is_node = node.is_some();
+        session.name = node.unwrap_or(user);
+        Ok(Self { session: Some(Arc::new(session)), is_node })
+    }
+
+    pub(crate) fn session(&self) -> Option<&Arc<Session>> {
+        self.session.as_ref()
+    }
+
+    pub(crate) fn credential(&self) -> &Credential {
+        self.session.as_ref().map_or(&Credential::Anonymous, |session| &session.credential)
+    }
+
+    /// Returns the caller of a gRPC request.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if the request has not passed through [`Access::guard`].
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
+        Self::from_extensions(request.extensions())
+    }
+
+    /// Returns the caller of an HTTP request.
+    ///
+    /// # Errors
+    /// Fails like [`Self::of`].
+    pub fn from_extensions(extensions: &Extensions) -> Result<Self, Status> {
+        let caller = extensions.get().cloned();
+        caller.ok_or_else(|| forbidden("the request was not authenticated; this is a bug, please report it"))
+    }
+
+    /// Returns the user's name, `node-N` for a node, or an empty string if access control is not enforced.
+    pub fn name(&self) -> &str {
+        self.session.as_ref().map_or("", |session| &session.name)
+    }
+
+    /// Returns whether the caller is a node that acts on its own account.
+    pub fn is_node(&self) -> bool {
+        self.is_node
+    }
+
+    /// Returns whether the caller is an admin or a node, or access control is not enforced.
+    pub fn is_admin(&self) -> bool {
+        self.session.as_ref().is_none_or(|session| {
+            session.admit(&session.access.0.policy.borrow()).is_ok_and(|rights| rights.is_admin)
+        })
+    }
+
+    /// Runs `check` on the rights of a caller who is not an admin. Its error says what the caller may not do.
+    fn check(&self, action: &str, check: impl FnOnce(&Rights) -> Result<(), String>) -> Result<(), Status> {
+        let Some(session) = &self.session else { return Ok(()) };
+        let (name, shared) = (&session.name, &session.access.0);
+        let policy = shared.policy.borrow();
+        let checked =
+            session.admit(&policy).map(|rights| if rights.is_admin { Ok(()) } else { check(rights) });
+        drop(policy);
+        checked?.map_err(|what| {
+            // Keys are data, so only the caller gets to see them.
+            shared.denials.log(
+                &session.credential,
+                action,
+                &forbidden(format!("no role of user {name} allows it")),
+            );
+            forbidden(format!("user {name} may not {what}; ask an admin for a role that allows it"))
+        })
+    }
+
+    /// Checks that the caller is an admin.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_admin(&self) -> Result<(), Status> {
+        self.check("administer", |_| Err("administer the cluster".to_owned()))
+    }
+
+    /// Checks that the caller has `permission` on `key`.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_key(&self, permission: Permission, key: &[u8]) -> Result<(), Status> {
+        self.check("access a key", |rights| check_key(rights, permission, key))
+    }
+
+    /// Checks that the caller has `permission` on every possible key from `start` up to but excluding `end`.
+    /// An empty `end` means unbounded.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_range(&self, permission: Permission, start: &[u8], end: &[u8]) -> Result<(), Status> {
+        self.check("access a range", |rights| {
+            if rights.allows_range(permission, start, end) {
+                return Ok(());
+            }
+            let range = match (start, end) {
+                ([], []) => String::new(),
+                (_, []) => format!(" from {} on", quote(start)),
+                _ => format!(" from {} to {}", quote(start), quote(end)),
+            };
+            Err(format!("{} all keys{range}", permission.name()))
+        })
+    }
+
+    /// Checks that the caller may execute `op`, including every operation of a batch. A write whose reply
+    /// depends on the stored value also takes read permission.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_op(&self, op: &Op) -> Result<(), Status> {
+        self.check("access a key", |rights| check_op(rights, op))
+    }
+
+    /// Checks that the caller may acquire and release the lock `name`. That takes write permission on a key
+    /// of the same name. The lock of cloud migrations is for admins only.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_lock(&self, name: &str) -> Result<(), Status> {
+        self.check("use a lock", |rights| {
+            let is_allowed = name != MIGRATION_LOCK && rights.allows_key(Permission::Write, name.as_bytes());
+            if is_allowed { Ok(()) } else { Err(format!("use the lock {}", quote(name.as_bytes()))) }
+        })
+    }
+
+    /// Checks that the caller may speak for `node`, because its certificate names that node.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_node(&self, node: u64) -> Result<(), Status> {
+        let Some(session) = &self.session else { return Ok(()) };
+        match &session.credential {
+            Credential::PeerPort => Ok(()),
+            Credential::Certificate { subject: Subject::Node(own), .. } if *own == node => Ok(()),
+            credential => {
+                let status = forbidden(format!(
+                    "the request is from node {node}, but the certificate is that of {}; give each node its \
+                     own certificate",
+                    session.name
+                ));
+                session.access.0.denials.log(credential, "speak for a node", &status);
+                Err(status)
+            }
+        }
+    }
+
+    /// Maps a client id or a request id that the caller chose to one that only this user can produce.
+    ///
+    /// Stored replies are found by such ids. Without this mapping, a user who learnt another's id could
+    /// fetch that user's reply, or use the id first and make that user's writes fail. The mapping is a
+    /// cryptographic hash, because a user could undo anything simpler. It depends on nothing but the user's
+    /// name, so a retry gets the same id on every node, with any credential and after any change of roles.
+    /// Id 0 means "none" and is kept.
+    pub fn scope_id(&self, id: u64) -> u64 {
+        let name = self.name();
+        if id == 0 || self.is_node || name.is_empty() || name == ROOT {
+            return id;
+        }
+        let hash = blake3::Hasher::new().update(&id.to_le_bytes()).update(name.as_bytes()).finalize();
+        hash.as_bytes().first_chunk().copied().map_or(1, u64::from_le_bytes).max(1)
+    }
+
+    /// Marks a request to another node's peer port as made on behalf of this caller. That node then treats
+    /// it as if the caller had sent it to its client port.
+    pub fn delegate(&self, headers: &mut HeaderMap) {
+        headers.remove(AUTHORIZATION);
+        // hyper drops the headers that `Connection` names, and without the mark the call is the node's own.
+        headers.remove(CONNECTION);
+        headers.insert(ON_BEHALF_OF, self.credential().to_header());
+    }
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Caller").field(&self.name()).finish()
+    }
+}
+
+fn check_key(rights: &Rights, permission: Permission, key: &[u8]) -> Result<(), String> {
+    match rights.allows_key(permission, key) {
+        true => Ok(()),
+        false => Err(format!("{} the key {}", permission.name(), quote(key))),
+    }
+}
+
+// The decoder's recursion limit bounds the nesting of batches.
+fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
+    let (permission, key) = match &op.kind {
+        // An operation without a kind does nothing, and is refused as invalid.
+        None => return Ok(()),
+        Some(Kind::Batch(batch)) => return batch.ops.iter().try_for_each(|op| check_op(rights, op)),
+        Some(Kind::Get(get)) => (Permission::Read, &get.key),
+        Some(Kind::Put(put)) => (Permission::Write, &put.key),
+        Some(Kind::Append(append)) => (Permission::Write, &append.key),
+        Some(Kind::Delete(delete)) => (Permission::Write, &delete.key),
+        Some(Kind::Expire(expire)) => (Permission::Write, &expire.key),
+        Some(Kind::Increment(increment)) => {
+            check_key(rights, Permission::Read, &increment.key)?;
+            (Permission::Write, &increment.key)
+        }
+        Some(Kind::CompareAndSet(cas)) => {
+            match cas.expected {
+                // The reply tells whether a guess of the value was right.
+                Some(Expected::Value(_)) => check_key(rights, Permission::Read, &cas.key)?,
+                None | Some(Expected::Version(_) | Expected::Exists(_)) => {}
+            }
+            (Permission::Write, &cas.key)
+        }
+    };
+    check_key(rights, permission, key)
+}
+
+fn quote(key: &[u8]) -> String {
+    let shown = &key[..key.len().min(QUOTED_BYTES_MAX)];
+    format!("\"{}{}\"", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" })
+}

@@ -1,0 +1,141 @@
+//! The checks of keys, ranges, operations, locks and ids.
+
+use flotilla_env::Rng;
+use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::{Append, Batch, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
+
+use super::*;
+
+/// Returns all strings of up to `len` bytes from an alphabet with neighbours and both extremes.
+fn strings(len: usize) -> Vec<Vec<u8>> {
+    let shorter = len.checked_sub(1).map(strings).unwrap_or_default();
+    let longer = [0, 1, 2, 0xfe, 0xff]
+        .into_iter()
+        .flat_map(|first| shorter.iter().map(move |rest| [&[first], &rest[..]].concat()));
+    [Vec::new()].into_iter().chain(longer).collect()
+}
+
+#[test]
+fn key_and_range_checks_agree_with_testing_every_key() {
+    // The prefixes and bounds avoid 2, so that every gap between them holds one of the keys.
+    let (keys, mut bounds, rng) = (strings(3), strings(2), Rng::new(1));
+    bounds.retain(|bound| !bound.contains(&2));
+    let mut verdicts = [0; 2];
+    for _ in 0..100 {
+        let pick = || (Permission::Read, &bounds[rng.index(bounds.len())][..]);
+        let (first, second) = ([pick(), pick(), pick()], [pick(), pick(), (Permission::Write, &b""[..])]);
+        let mut rules = rules(&[("first", &first), ("second", &second)]);
+        rules.users[0].roles.push("second".to_owned());
+        let access = Access::new(true);
+        access.set_rules(&rules);
+        let caller = caller(&access, "first");
+        let is_readable = |key: &Vec<u8>| first.iter().chain(&second[..2]).any(|(_, it)| key.starts_with(it));
+        for key in &keys {
+            assert_eq!(
+                caller.check_key(Permission::Read, key).is_ok(),
+                is_readable(key),
+                "{key:?} {rules:?}"
+            );
+        }
+        for (start, end) in bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start, end))) {
+            let expected =
+                keys.iter().filter(|key| *key >= start && (end.is_empty() || *key < end)).all(is_readable);
+            let allowed = caller.check_range(Permission::Read, start, end).is_ok();
+            assert_eq!(allowed, expected, "{start:?}..{end:?} with {first:?} {second:?}");
+            verdicts[usize::from(allowed)] += usize::from(start < end);
+        }
+    }
+    assert!(verdicts.iter().all(|count| *count > 1000), "{verdicts:?}");
+}
+
+/// Returns each kind of operation on `key`, and whether it needs read and write permission.
+fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
+    let key = || bytes::Bytes::from(key);
+    let cas = |expected| Kind::CompareAndSet(CompareAndSet { key: key(), expected, ..Default::default() });
+    let kinds = [
+        (Kind::Get(Get { key: key() }), true, false),
+        (Kind::Put(Put { key: key(), ..Default::default() }), false, true),
+        (Kind::Append(Append { key: key(), ..Default::default() }), false, true),
+        (Kind::Delete(Delete { key: key() }), false, true),
+        (Kind::Expire(Expire { key: key(), ttl_ms: 1 }), false, true),
+        (Kind::Increment(Increment { key: key(), ..Default::default() }), true, true),
+        (cas(None), false, true),
+        (cas(Some(Expected::Version(1))), false, true),
+        (cas(Some(Expected::Exists(true))), false, true),
+        (cas(Some(Expected::Value("guess".into()))), true, true),
+    ];
+    kinds.map(|(kind, reads, writes)| (Op { kind: Some(kind) }, reads, writes)).into()
+}
+
+#[test]
+fn operation_that_reveals_a_value_needs_read_permission_also_inside_a_batch() {
+    let access = secure();
+    let batch = |ops| Op { kind: Some(Kind::Batch(Batch { ops })) };
+    for (name, may_read, may_write) in
+        [("reader", true, false), ("writer", false, true), ("both", true, true)]
+    {
+        let caller = caller(&access, name);
+        let harmless = operations("a/1").swap_remove(usize::from(may_write)).0;
+        for (key, is_covered) in [("a/2", true), ("a", name == "both"), ("b/a/", name == "both")] {
+            for (op, reads, writes) in operations(key) {
+                let expected = is_covered && (may_read || !reads) && (may_write || !writes);
+                let last = batch(vec![harmless.clone(), op.clone()]);
+                for op in [op, last.clone(), batch(vec![harmless.clone(), last])] {
+                    assert_eq!(caller.check_op(&op).is_ok(), expected, "{name}: {op:?}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn lock_needs_write_permission_and_the_migration_lock_needs_an_admin() {
+    let access = secure();
+    let allowed =
+        |user| ["a/x", "b", "cloud-migration"].map(|name| caller(&access, user).check_lock(name).is_ok());
+    assert_eq!(allowed("reader"), [false, false, false]);
+    assert_eq!(allowed("writer"), [true, false, false]);
+    assert_eq!(allowed("both"), [true, true, false]);
+    assert_eq!(allowed("admin"), [true, true, true]);
+}
+
+#[test]
+fn caller_follows_changes_of_the_rules() {
+    let access = secure();
+    let reader = caller(&access, "reader");
+    let read = || reader.check_key(Permission::Read, b"a/1").map_err(|status| status.code());
+    assert_eq!((read(), reader.is_admin()), (Ok(()), false));
+    access.set_rules(&rules(&[("reader", &[(Permission::Read, b"b/")])]));
+    assert_eq!(read(), Err(Code::PermissionDenied));
+    access.set_rules(&rules(&[("reader", &[(Permission::Admin, b"")])]));
+    assert_eq!((read(), reader.is_admin()), (Ok(()), true));
+    access.set_rules(&rules(&[]));
+    assert_eq!((read(), reader.is_admin()), (Err(Code::Unauthenticated), false));
+}
+
+#[tokio::test]
+async fn scoped_id_depends_on_the_user_and_on_nothing_else() {
+    let access = secure();
+    let scoped = caller(&access, "reader").scope_id(7);
+    assert!(
+        ![7, caller(&access, "writer").scope_id(7), caller(&access, "reader").scope_id(8)].contains(&scoped)
+    );
+    assert_eq!(caller(&access, "reader").scope_id(0), 0);
+    access.set_rules(&rules(&[("reader", &[(Permission::Admin, b"")])]));
+    let by_certificate = call(&access, Port::Client, As::User("reader").request("/flotilla.v1.Kv/Get")).await;
+    assert_eq!(by_certificate.expect("a user").scope_id(7), scoped);
+}
+
+#[tokio::test]
+async fn node_can_speak_only_for_itself() {
+    let request = As::Node(1).request("/flotilla.ctrl.v1.ShardCtrlerService/Register");
+    let node = call(&secure(), Port::Peer, request).await.expect("a node");
+    assert_eq!([1, 2].map(|id| node.check_node(id).is_ok()), [true, false]);
+}
+
+#[tokio::test]
+async fn request_without_a_caller_and_the_caller_of_a_public_route_pass_no_check() {
+    assert!(Caller::of(&tonic::Request::new(())).is_err_and(|status| crate::is_denial(&status)));
+    let public = call(&secure(), Port::Http, As::User("root").request("/healthz")).await.expect("public");
+    assert!(public.check_admin().is_err() && public.check_key(Permission::Read, b"a/1").is_err());
+}

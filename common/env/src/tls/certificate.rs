@@ -1,0 +1,86 @@
+//! Whom a certificate identifies.
+
+use std::fmt;
+
+/// The start of the common name of a node's certificate. A user's name cannot contain a colon.
+const NODE_PREFIX: &str = "node:";
+
+/// The holder of a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The node with this id. The common name is `node:` followed by the id.
+    Node(u64),
+    /// The user whose name is the common name.
+    User(String),
+}
+
+impl Subject {
+    /// Returns the common name of this subject's certificates.
+    pub fn common_name(&self) -> String {
+        match self {
+            Self::Node(node) => format!("{NODE_PREFIX}{node}"),
+            Self::User(name) => name.clone(),
+        }
+    }
+
+    fn from_common_name(name: &str) -> Self {
+        let node = name.strip_prefix(NODE_PREFIX).and_then(|id| id.parse().ok()).map(Self::Node);
+        node.filter(|node| node.common_name() == name).unwrap_or_else(|| Self::User(name.to_owned()))
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "node {node}"),
+            Self::User(name) => write!(f, "user {name:?}"),
+        }
+    }
+}
+
+/// The parts of a certificate that access control uses. As the extension of a request, it has been verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// The holder.
+    pub subject: Subject,
+    /// The serial number, in lowercase hexadecimal without leading zeros.
+    pub serial: String,
+    /// The Unix time in milliseconds at which the certificate expires.
+    pub not_after_ms: u64,
+}
+
+impl Certificate {
+    /// Parses an X.509 certificate, without verifying it.
+    ///
+    /// # Errors
+    /// Returns a message if `der` is malformed or does not have exactly one common name.
+    pub fn from_der(der: &[u8]) -> Result<Self, String> {
+        let (_, x509) = x509_parser::parse_x509_certificate(der)
+            .map_err(|error| format!("the certificate is malformed ({error})"))?;
+        let names: Vec<_> = x509.subject().iter_common_name().map(|name| name.as_str()).collect();
+        let [Ok(name)] = names[..] else {
+            return Err("the certificate must have exactly one common name (CN): node:N for node N, or the \
+                        name of a user"
+                .to_owned());
+        };
+        let not_after = u64::try_from(x509.validity().not_after.timestamp()).unwrap_or(0);
+        Ok(Self {
+            subject: Subject::from_common_name(name),
+            serial: x509.tbs_certificate.serial.to_str_radix(16),
+            not_after_ms: not_after.saturating_mul(1000),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_common_name_is_a_node() {
+        assert_eq!(Subject::from_common_name("node:3"), Subject::Node(3));
+        for name in ["node-3", "node3", "node:", "node:+3", "node:03", "node:3 ", "Node:3", "root"] {
+            assert_eq!(Subject::from_common_name(name), Subject::User(name.to_owned()));
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Uses Flotilla through the Rust client, which sends each request straight to the right leader.
+//!
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin quickstart`.
+
+use std::env::var;
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+
+use flotilla_client::{CasResult, Client, ClientOptions, Environment, Expected, ScanOptions, ScanRange, Tls};
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let endpoints = var("FLOTILLA_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7101".to_owned());
+    let mut options = ClientOptions::new(endpoints.split(','));
+    if let Ok(ca_cert) = var("FLOTILLA_CA_CERT") {
+        let ca_cert = Path::new(&ca_cert);
+        options = match (var("FLOTILLA_TOKEN"), var("FLOTILLA_CERT"), var("FLOTILLA_KEY")) {
+            (Ok(token), ..) => options.tls(Tls::client(ca_cert, None)?).token(token.parse()?),
+            (_, Ok(cert), Ok(key)) => options.tls(Tls::client(ca_cert, Some((cert.as_ref(), key.as_ref())))?),
+            _ => return Err("set FLOTILLA_CERT and FLOTILLA_KEY, or set FLOTILLA_TOKEN".into()),
+        };
+    }
+    let client = Client::connect_with(options, &Environment::real()).await?;
+
+    client.put("rust/greeting", "hello").await?;
+    let found = client.get("rust/greeting").await?.ok_or("the key is missing")?;
+    println!("greeting: {}", String::from_utf8_lossy(&found.value));
+
+    // Two writers have read the same version. Only the first may replace it.
+    for value in ["hello, world", "hello, moon"] {
+        let expected = Expected::Version(found.version);
+        match client.compare_and_set("rust/greeting", expected, Some(value.into())).await? {
+            CasResult::Done(_) => println!("{value}: written"),
+            CasResult::Failed { .. } => println!("{value}: conflict"),
+        }
+    }
+
+    // The client retries through leader changes by itself, and applies each call at most once.
+    client.put("rust/visits", "0").await?;
+    println!("visits: {}", client.increment("rust/visits", 1).await?.value);
+
+    client.put_with_ttl("rust/session", "ada", Duration::from_secs(1800)).await?;
+
+    let mut scan = client.scan(ScanRange::Prefix("rust/".into()), ScanOptions::default());
+    while let Some(page) = scan.next_page().await? {
+        for (key, found) in page {
+            println!("{} = {}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&found.value));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! The context of one call: who makes it, on which connection, and until when.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use flotilla_auth::Caller;
+use flotilla_env::quota::{ClientQuota, Reservation, Turn, Work};
+use futures::FutureExt;
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::{Error, Reason};
+
+/// The time limit of a call that has no deadline.
+pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The context of one call. Cheap to clone.
+#[derive(Clone)]
+pub struct Call {
+    /// The user, whose permissions the operation checks.
+    pub caller: Caller,
+    /// The limits of the connection on which the call arrived.
+    pub quota: ClientQuota,
+    /// When the operation must have ended. `None` allows it 10 seconds.
+    pub deadline: Option<Instant>,
+}
+
+impl Call {
+    /// Returns the context of the request that has `extensions`, without a deadline.
+    ///
+    /// # Errors
+    /// Fails if the request has not passed the authorisation layer.
+    pub fn from_extensions(extensions: &http::Extensions) -> Result<Self, Error> {
+        let quota = extensions.get::<ClientQuota>().cloned().unwrap_or_else(ClientQuota::standalone);
+        Ok(Self { caller: Caller::from_extensions(extensions)?, quota, deadline: None })
+    }
+
+    /// Counts a request of `bytes` against the connection's memory until the result is dropped. A protocol
+    /// calls this before it reads the request's body.
+    ///
+    /// # Errors
+    /// [`Reason::Overloaded`] if the connection or the node has no memory for it within a second.
+    pub async fn reserve_request(&self, bytes: usize) -> Result<Option<Reservation>, Error> {
+        self.wait_for_memory(bytes, self.deadline()).await?;
+        Ok(self.quota.reserve(bytes))
+    }
+
+    /// Returns the deadline of an operation that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline.unwrap_or_else(|| Instant::now() + TIMEOUT_DEFAULT)
+    }
+
+    pub(crate) async fn wait_for_memory(&self, bytes: usize, deadline: Instant) -> Result<(), Error> {
+        if self.quota.has_memory(bytes)
+            || timeout_at(deadline, self.quota.wait_for_memory(bytes)).await == Ok(true)
+        {
+            return Ok(());
+        }
+        let message = "this connection has reached its limit of 32 MiB of requests in progress and unread \
+                       responses, or the node its limit for all connections: send fewer large requests at a \
+                       time, read the responses, and retry";
+        Err(Error::new(Reason::Overloaded, message))
+    }
+
+    /// Waits until the connection may run another request of the class `work`.
+    pub(crate) async fn turn(&self, work: Work, deadline: Instant) -> Result<Turn<'_>, Error> {
+        let mut turn = pin!(self.quota.turn(work));
+        // Most calls need not wait, and so need no timer.
+        if let Some(turn) = turn.as_mut().now_or_never() {
+            return Ok(turn);
+        }
+        timeout_at(deadline, turn).await.map_err(|_| {
+            let message = format!(
+                "the request waited for earlier ones until its deadline, because a connection runs at most {} \
+                 of its kind at a time: send fewer at a time, and retry",
+                work.connection_turns_max()
+            );
+            Error::new(Reason::Overloaded, message)
+        })
+    }
+}

@@ -1,0 +1,179 @@
+//! The error of a gateway operation, and its form as a gRPC status.
+
+use flotilla_client::{AdminCode, ClientError, Code};
+pub use flotilla_proto::v1::ErrorReason as Reason;
+use tonic::Status;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic_types::{ErrorDetails, StatusExt};
+
+/// The trailing metadata that says whether a failed call had an effect: `not-applied` or `unknown`.
+pub const OUTCOME_METADATA: &str = "flotilla-outcome";
+/// The trailing metadata that holds the name of the [`Reason`].
+pub const REASON_METADATA: &str = "flotilla-reason";
+/// The encoded descriptors of the error details. Tools such as grpcurl fetch them by reflection.
+pub const ERROR_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
+/// The `domain` of the `google.rpc.ErrorInfo` detail.
+const ERROR_DOMAIN: &str = "flotilla";
+
+/// A failed operation. It had no effect unless [`Error::is_outcome_unknown`] is true.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// The machine-readable reason.
+    pub reason: Reason,
+    /// The human-readable reason.
+    pub message: String,
+}
+
+impl Error {
+    /// Creates an error.
+    pub fn new(reason: Reason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(Reason::InvalidArgument, message)
+    }
+
+    pub(crate) fn shutting_down() -> Self {
+        Self::new(Reason::ShuttingDown, "this node is shutting down: send the request to another node")
+    }
+
+    /// Returns whether the write may have been applied, or may still be applied, although the call failed.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.reason == Reason::OutcomeUnknown
+    }
+
+    /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
+    /// useful.
+    pub fn is_retryable(&self) -> bool {
+        use tonic::Code::{Aborted, ResourceExhausted, Unavailable};
+        matches!(self.code(), Aborted | ResourceExhausted | Unavailable)
+    }
+
+    /// Returns the gRPC status code. An unknown outcome is never `UNAVAILABLE`, which libraries and proxies
+    /// retry by themselves.
+    pub fn code(&self) -> tonic::Code {
+        match self.reason {
+            Reason::OutcomeUnknown => tonic::Code::DeadlineExceeded,
+            Reason::InvalidArgument => tonic::Code::InvalidArgument,
+            Reason::TooLarge => tonic::Code::OutOfRange,
+            Reason::NotAnInteger | Reason::IdempotencyKeyReused | Reason::LockNotHeld => {
+                tonic::Code::FailedPrecondition
+            }
+            Reason::Unauthenticated => tonic::Code::Unauthenticated,
+            Reason::PermissionDenied => tonic::Code::PermissionDenied,
+            Reason::LockHeld => tonic::Code::Aborted,
+            Reason::DiskFull | Reason::Overloaded => tonic::Code::ResourceExhausted,
+            Reason::ReadOnly | Reason::NotInitialized | Reason::ShuttingDown | Reason::Unavailable => {
+                tonic::Code::Unavailable
+            }
+            Reason::Internal => tonic::Code::Internal,
+        }
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Self {
+        let reason = match &error {
+            ClientError::Unknown { .. } => Reason::OutcomeUnknown,
+            ClientError::Invalid(_) => Reason::InvalidArgument,
+            ClientError::Timeout { .. } => Reason::Unavailable,
+            ClientError::Stopped => return Self::shutting_down(),
+            // The client's own message is about endpoints, which a user of the gateway does not choose.
+            ClientError::Unreachable { tried, .. } => {
+                let tried: String = tried.iter().map(|failure| format!(" ({failure})")).collect();
+                let message = format!(
+                    "this node reached no replica before the deadline{tried}, and the request had no effect: \
+                     retry on another node, or check flotilla status"
+                );
+                return Self::new(Reason::Unavailable, message);
+            }
+            ClientError::Refused { code, .. } => match code {
+                Code::Invalid => Reason::InvalidArgument,
+                Code::TooLarge => Reason::TooLarge,
+                Code::NotAnInteger | Code::Overflow => Reason::NotAnInteger,
+                Code::IdempotencyKeyReused => Reason::IdempotencyKeyReused,
+                Code::IdempotencyKeysFull => Reason::Overloaded,
+                Code::ReadOnly => Reason::ReadOnly,
+                Code::DiskFull => Reason::DiskFull,
+                Code::SessionExpired => Reason::Unavailable,
+                _ => Reason::Internal,
+            },
+            ClientError::Admin { code, .. } => match code {
+                AdminCode::Invalid => Reason::InvalidArgument,
+                AdminCode::Refused => Reason::LockHeld,
+                AdminCode::NotFound => Reason::LockNotHeld,
+                AdminCode::TooMany => Reason::Overloaded,
+                _ => Reason::Internal,
+            },
+            // The other errors mean that another node does not accept this one.
+            _ => {
+                let message = format!(
+                    "another node does not accept this node, and the request had no effect: retry on another \
+                     node. The cause, which is not about your credentials: {error}"
+                );
+                return Self::new(Reason::Unavailable, message);
+            }
+        };
+        Self::new(reason, error.to_string())
+    }
+}
+
+/// Converts the result of a [`Caller`](flotilla_auth::Caller)'s check, which precedes any effect.
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        let reason = match status.code() {
+            tonic::Code::Unauthenticated => Reason::Unauthenticated,
+            tonic::Code::Unavailable => Reason::Unavailable,
+            _ => Reason::PermissionDenied,
+        };
+        Self::new(reason, status.message())
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let reason = error.reason.as_str_name();
+        let outcome = if error.is_outcome_unknown() { "unknown" } else { "not-applied" };
+        let mut metadata = MetadataMap::new();
+        metadata.insert(REASON_METADATA, MetadataValue::from_static(reason));
+        metadata.insert(OUTCOME_METADATA, MetadataValue::from_static(outcome));
+        let details =
+            ErrorDetails::with_error_info(reason, ERROR_DOMAIN, [("outcome".to_owned(), outcome.to_owned())]);
+        Self::with_error_details_and_metadata(error.code(), error.message, details, metadata)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_an_indeterminate_client_error_has_an_unknown_outcome() {
+        let (operation, after, last_error) = (String::new, Duration::ZERO, String::new);
+        let errors = [
+            ClientError::Unknown { operation: operation(), after, last_error: last_error() },
+            ClientError::Timeout { operation: operation(), after, last_error: last_error() },
+            ClientError::Unreachable { after, tried: Vec::new(), answering_endpoint: None },
+            ClientError::Refused {
+                operation: operation(),
+                code: Code::DiskFull,
+                gid: 1,
+                message: last_error(),
+            },
+            ClientError::Stopped,
+        ];
+        for error in errors {
+            let expected = if error.is_indeterminate() { "unknown" } else { "not-applied" };
+            assert_eq!(Error::from(error.clone()).is_retryable(), !error.is_indeterminate(), "{error:?}");
+            let status = Status::from(Error::from(error));
+            let info = status.get_details_error_info().expect("an ErrorInfo detail");
+            assert_eq!(status.metadata().get(OUTCOME_METADATA).expect("the outcome"), expected);
+            assert_eq!(info.metadata["outcome"], expected);
+            assert_eq!(status.metadata().get(REASON_METADATA).expect("the reason"), &info.reason);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `scan` and `lock`.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use flotilla_client::{Client, ClientOptions, TopologyView};
+use flotilla_env::net::ConnectionClass;
+use flotilla_env::quota::ClientQuota;
+use flotilla_env::{Environment, Spawner};
+use flotilla_types::limits::VALUE_BYTES_MAX;
+use flotilla_types::{ClusterId, NodeId};
+use futures::stream::{BoxStream, StreamExt};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tonic::service::Routes;
+
+use crate::error::{Error, Reason};
+use crate::network::GatewayNetwork;
+
+/// The size above which a request or a value goes through the large client.
+pub(crate) const SMALL_BYTES_MAX: usize = 128 * 1024;
+/// The concurrent writes of each client to one group. One connection may use a quarter of them.
+const LANES: usize = 1024;
+/// The concurrent calls of each client to one group. Writes cannot take all of them.
+const IN_FLIGHT_MAX: usize = 2 * LANES;
+/// How long a call waits for the node's first topology, which arrives a moment after `flotilla init` returns.
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long calls in flight may take to finish when the node shuts down.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a gateway needs to know about its node.
+pub struct GatewayOptions {
+    /// The id of the cluster.
+    pub cluster: ClusterId,
+    /// The id of the node.
+    pub node: NodeId,
+    /// The node's cached topology, and every later one. It is empty until the node has joined a cluster.
+    pub topology: BoxStream<'static, TopologyView>,
+}
+
+/// The operations of `flotilla.v1.Kv`, independent of a protocol. Cheap to clone.
+///
+/// `flotilla.proto` documents each operation. An operation runs in its caller's task and ends by the
+/// [`Call`](crate::Call)'s deadline. Dropping a write's future leaves its outcome unknown.
+#[derive(Clone)]
+pub struct Gateway(Arc<Inner>);
+
+struct Inner {
+    small: Client,
+    large: Client,
+    /// Its spawner runs the clients' tasks.
+    env: Environment,
+    /// Stops with the node, after the clients' tasks.
+    node_spawner: Spawner,
+    local: Arc<OnceLock<Routes>>,
+    /// The topology, which is updated after the clients' copies.
+    topology: watch::Receiver<TopologyView>,
+    /// The calls in flight. It is closed when a shutdown begins.
+    calls: TaskTracker,
+}
+
+/// Selects one of the two clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Size {
+    Small,
+    Large,
+}
+
+impl Gateway {
+    /// Creates the gateway of a node. It sends nothing until its first call, and takes its routes from the
+    /// node's topology, so it needs neither a cluster nor the controller to start.
+    pub fn new(options: GatewayOptions, env: &Environment) -> Self {
+        let GatewayOptions { cluster, node, topology: mut updates } = options;
+        let (node_spawner, env) = (env.spawner.clone(), env.child());
+        let (local, (sender, topology)) = (Arc::default(), watch::channel(TopologyView::default()));
+        let options = ClientOptions::default().cluster(cluster).lanes(LANES).max_in_flight(IN_FLIGHT_MAX);
+        let client = |class, value_bytes_max| {
+            let network = Arc::new(GatewayNetwork {
+                node,
+                local: Arc::clone(&local),
+                quota: ClientQuota::standalone(),
+                peers: env.network.clone(),
+                class,
+                topology: topology.clone(),
+                value_bytes_max,
+            });
+            Client::embedded(&options, &Environment { network, ..env.clone() })
+        };
+        let small = client(ConnectionClass::Client, SMALL_BYTES_MAX);
+        let large = client(ConnectionClass::Bulk, VALUE_BYTES_MAX);
+        let clients = [small.clone(), large.clone()];
+        env.spawner.spawn(async move {
+            while let Some(view) = updates.next().await {
+                clients.iter().for_each(|client| client.set_topology(&view));
+                sender.send_replace(view);
+            }
+        });
+        Self(Arc::new(Inner { small, large, env, node_spawner, local, topology, calls: TaskTracker::new() }))
+    }
+
+    /// Sets the node's own services, which the gateway calls in process and as the node. They must not hold
+    /// the gateway, or neither would ever be dropped.
+    pub fn set_local_routes(&self, routes: Routes) {
+        self.0.local.get_or_init(|| routes.prepare());
+    }
+
+    /// Refuses new calls and gives those in flight two seconds to finish. Any that remain then fail. A node
+    /// does this before it closes its replicas.
+    pub async fn drain(&self) {
+        self.0.calls.close();
+        let _ = timeout(DRAIN_TIMEOUT, self.0.calls.wait()).await;
+        self.0.env.spawner.stop().await;
+    }
+
+    pub(crate) fn env(&self) -> &Environment {
+        &self.0.env
+    }
+
+    pub(crate) fn node_spawner(&self) -> &Spawner {
+        &self.0.node_spawner
+    }
+
+    /// Admits a call. A shutdown waits until the result is dropped.
+    pub(crate) async fn begin(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
+        let is_known = |view: &TopologyView| view.registry.shards > 0;
+        if !is_known(&self.0.topology.borrow()) {
+            let (mut topology, deadline) =
+                (self.0.topology.clone(), deadline.min(Instant::now() + TOPOLOGY_TIMEOUT));
+            if !matches!(Box::pin(timeout_at(deadline, topology.wait_for(is_known))).await, Ok(Ok(_))) {
+                let message = "this node is not part of a cluster yet: run flotilla init if the cluster is \
+                               new, or send the request to another node";
+                return Err(Error::new(Reason::NotInitialized, message));
+            }
+        }
+        let token = self.0.calls.token();
+        if self.0.calls.is_closed() { Err(Error::shutting_down()) } else { Ok(token) }
+    }
+
+    /// Admits a call that needs a shard group, unless no group has ever joined.
+    pub(crate) async fn begin_on_keys(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
+        let token = self.begin(deadline).await?;
+        if self.0.topology.borrow().config.num == 0 {
+            // Only the controller can tell, because the node hears of the first join a moment after it.
+            let admin = self.client(Size::Small, deadline.min(Instant::now() + TOPOLOGY_TIMEOUT))?.admin();
+            if Box::pin(admin.query(None)).await.is_ok_and(|configs| configs.latest == 0) {
+                let message = "no group has joined this cluster yet: add one with flotilla ctl join";
+                return Err(Error::new(Reason::NotInitialized, message));
+            }
+        }
+        Ok(token)
+    }
+
+    /// Returns a client whose next call ends by `deadline`.
+    pub(crate) fn client(&self, size: Size, deadline: Instant) -> Result<Client, Error> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            let message = "the deadline passed before the request was served: retry with a longer deadline";
+            return Err(Error::new(Reason::Unavailable, message));
+        }
+        let client = if size == Size::Small { &self.0.small } else { &self.0.large };
+        Ok(client.with_timeout(remaining))
+    }
+}

@@ -1,0 +1,253 @@
+//! The gRPC service `flotilla.v1.Kv`.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::quota::Reservation;
+use flotilla_proto::v1;
+use flotilla_proto::v1::kv_server::{Kv, KvServer, SERVICE_NAME};
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream, StreamExt};
+use http_body_util::{BodyExt, BodyStream, Limited, StreamBody};
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::server::NamedService;
+use tonic::{Request, Response, Status};
+
+use crate::call::Call;
+use crate::error::{Error, Reason};
+use crate::gateway::Gateway;
+
+/// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
+const PREFIX_BYTES: usize = 5;
+/// The bounds of the time by which an operation ends before the caller's deadline, so that the caller learns
+/// why it failed and whether it had an effect. Within them, it is a tenth of the timeout.
+const DEADLINE_MARGIN_MIN: Duration = Duration::from_millis(2);
+const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
+/// The longest timeout that is not shortened. It keeps the deadline from overflowing.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The service `flotilla.v1.Kv`. Cheap to clone.
+///
+/// Before the generated server reads a request, this service creates its [`Call`] and counts its size against
+/// the connection's memory.
+#[derive(Clone)]
+pub struct KvService(KvServer<Handler>);
+
+impl KvService {
+    /// Creates the service. It must be served behind the authorisation layer.
+    pub fn new(gateway: Gateway) -> Self {
+        Self(KvServer::new(Handler(gateway)).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+}
+
+impl NamedService for KvService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl tower::Service<http::Request<Body>> for KvService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let mut server = self.0.clone();
+        Box::pin(async move {
+            match admit(request).await {
+                Ok((request, _reservation)) => server.call(request).await,
+                Err(error) => Ok(Status::from(error).into_http()),
+            }
+        })
+    }
+}
+
+/// Reserves memory for the message whose length starts the request's body. Returns the request with its
+/// [`Call`], and with a body that fails if it goes on after that message.
+async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Option<Reservation>), Error> {
+    let (mut parts, mut body) = request.into_parts();
+    let timeout = parts.headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
+    let deadline = timeout.map(|timeout| Instant::now() + without_margin(timeout));
+    let call = Call { deadline, ..Call::from_extensions(&parts.extensions)? };
+    let mut head = Bytes::new();
+    let length = loop {
+        if let Some([_, length @ ..]) = head.first_chunk::<PREFIX_BYTES>() {
+            break u32::from_be_bytes(*length) as usize;
+        }
+        let data = match body.frame().await {
+            Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+            Some(Err(status)) => {
+                let message = format!("the request could not be received ({}): retry", status.message());
+                return Err(Error::new(Reason::Unavailable, message));
+            }
+            None => return Err(Error::invalid("the request has no message: send exactly one")),
+        };
+        head = if head.is_empty() { data } else { [head, data].concat().into() };
+    };
+    if length > MESSAGE_BYTES_MAX {
+        return Err(Error::invalid(format!(
+            "the request of {length} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes: values may be up \
+             to 8 MiB"
+        )));
+    }
+    let rest = (PREFIX_BYTES + length).checked_sub(head.len());
+    let rest = rest.ok_or_else(|| Error::invalid("the request has several messages: send exactly one"))?;
+    let reservation = call.reserve_request(length).await?;
+    parts.extensions.insert(call);
+    let head = stream::once(ready(Ok(http_body::Frame::data(head))));
+    let body = StreamBody::new(head.chain(BodyStream::new(Limited::new(body, rest))));
+    Ok((http::Request::from_parts(parts, Body::new(body)), reservation))
+}
+
+/// Parses the value of `grpc-timeout`: up to eight digits and a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some(unit.saturating_mul(digits.parse().ok()?).min(TIMEOUT_MAX))
+}
+
+fn without_margin(timeout: Duration) -> Duration {
+    timeout - (timeout / 10).clamp(DEADLINE_MARGIN_MIN, DEADLINE_MARGIN_MAX).min(timeout / 2)
+}
+
+struct Handler(Gateway);
+
+/// Separates a request into the [`Call`] that `admit` has added and its message.
+fn split<T>(request: Request<T>) -> (Call, T) {
+    let (_, mut extensions, message) = request.into_parts();
+    (extensions.remove().expect("`KvService` adds a call to every request"), message)
+}
+
+/// Passes a request to the gateway's operation of the same name.
+macro_rules! unary {
+    ($handler:ident.$operation:ident($request:ident)) => {{
+        let (call, message) = split($request);
+        Ok(Response::new($handler.0.$operation(&call, message).await?))
+    }};
+}
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Kv for Handler {
+    async fn get(&self, request: Request<v1::GetRequest>) -> Reply<v1::GetResponse> {
+        unary!(self.get(request))
+    }
+
+    async fn put(&self, request: Request<v1::PutRequest>) -> Reply<v1::PutResponse> {
+        unary!(self.put(request))
+    }
+
+    async fn append(&self, request: Request<v1::AppendRequest>) -> Reply<v1::AppendResponse> {
+        unary!(self.append(request))
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Reply<v1::DeleteResponse> {
+        unary!(self.delete(request))
+    }
+
+    async fn compare_and_set(
+        &self,
+        request: Request<v1::CompareAndSetRequest>,
+    ) -> Reply<v1::CompareAndSetResponse> {
+        unary!(self.compare_and_set(request))
+    }
+
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Reply<v1::IncrementResponse> {
+        unary!(self.increment(request))
+    }
+
+    async fn expire(&self, request: Request<v1::ExpireRequest>) -> Reply<v1::ExpireResponse> {
+        unary!(self.expire(request))
+    }
+
+    async fn batch(&self, request: Request<v1::BatchRequest>) -> Reply<v1::BatchResponse> {
+        unary!(self.batch(request))
+    }
+
+    async fn lock(&self, request: Request<v1::LockRequest>) -> Reply<v1::LockResponse> {
+        unary!(self.lock(request))
+    }
+
+    async fn unlock(&self, request: Request<v1::UnlockRequest>) -> Reply<v1::UnlockResponse> {
+        unary!(self.unlock(request))
+    }
+
+    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Reply<Self::ScanStream> {
+        let (call, message) = split(request);
+        let (scan, spawner) = (self.0.scan(&call, message)?, self.0.node_spawner().clone());
+        // HTTP/2 stops polling a stream whose client does not read, so each page is read in a task.
+        let pages = stream::try_unfold(Box::new(scan), move |mut scan| {
+            let page = spawner.run(async move { (Box::pin(scan.next_page()).await, scan) });
+            async move {
+                let (page, scan) = page.await.ok_or_else(Error::shutting_down)?;
+                Ok::<_, Status>(page?.map(|page| (page, scan)))
+            }
+        });
+        Ok(Response::new(pages.boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_auth::Caller;
+    use flotilla_env::quota::ClientQuota;
+
+    use super::*;
+
+    #[test]
+    fn operation_ends_shortly_before_the_grpc_deadline() {
+        let allowed = |text| parse_timeout(text).map(|timeout| without_margin(timeout).as_micros());
+        assert_eq!(allowed("1S"), Some(900_000));
+        assert_eq!(allowed("1M"), Some(59_750_000));
+        assert_eq!(allowed("10m"), Some(8_000));
+        assert_eq!(allowed("1000u"), Some(500));
+        assert_eq!(allowed("0n"), Some(0));
+        assert_eq!(parse_timeout("99999999H"), Some(TIMEOUT_MAX));
+        assert_eq!(["", "S", "5", "-1S", "5é"].map(allowed), [None; 5]);
+    }
+
+    /// Returns a request that announces a message of `length` bytes, one byte at a time, and then stalls.
+    fn stalled_request(quota: &ClientQuota, length: usize) -> http::Request<Body> {
+        let prefix = [0].into_iter().chain(u32::try_from(length).expect("a length").to_be_bytes());
+        let frames = prefix.map(|byte| Ok::<_, Status>(http_body::Frame::data(Bytes::from(vec![byte]))));
+        let body = StreamBody::new(stream::iter(frames).chain(stream::pending()));
+        let mut request = http::Request::new(Body::new(body));
+        request.extensions_mut().insert(Caller::unrestricted());
+        request.extensions_mut().insert(quota.clone());
+        request
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unfinished_requests_take_bounded_memory_and_only_of_their_connection() {
+        const LENGTH: usize = 8 * 1024 * 1024;
+        let node = std::sync::Arc::new(flotilla_env::quota::NodeQuota::default());
+        let (flood, other) = (node.connect(), node.connect());
+        let mut admitted = Vec::new();
+        for _ in 0..4 {
+            admitted.push(admit(stalled_request(&flood, LENGTH)).await.expect("within the limit"));
+        }
+        let refusal = |request| async { admit(request).await.err().map(|error| error.reason) };
+        assert_eq!(refusal(stalled_request(&flood, LENGTH)).await, Some(Reason::Overloaded));
+        assert_eq!(refusal(stalled_request(&other, LENGTH)).await, None);
+        assert_eq!(refusal(stalled_request(&other, 3 * LENGTH)).await, Some(Reason::InvalidArgument));
+        admitted.pop();
+        assert_eq!(refusal(stalled_request(&flood, LENGTH)).await, None);
+    }
+}

@@ -1,0 +1,57 @@
+//! `GET /v1/kv`, which lists keys one page at a time.
+//!
+//! A page token is the last key of the previous page. Nodes keep no state for it, so any node serves the next
+//! page, at any later time.
+
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use flotilla_proto::v1;
+use http::header::CONTENT_TYPE;
+use serde_json::{Map, Value, json};
+
+use super::error::ApiError;
+use super::request::ApiRequest;
+use crate::gateway::Gateway;
+
+const LIMIT_DEFAULT: u64 = 100;
+const LIMIT_MAX: u64 = 1000;
+
+pub(super) async fn list(gateway: &Gateway, request: ApiRequest) -> Result<Response, ApiError> {
+    let [prefix, start, end, limit, keys_only, page_token] =
+        request.query(["prefix", "start", "end", "limit", "keys_only", "page_token"])?;
+    let in_range = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
+    let limit = limit.parse(&format!("a number from 1 to {LIMIT_MAX}"), in_range)?.unwrap_or(LIMIT_DEFAULT);
+    let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from);
+    let after = page_token.parse("the next_page_token of the previous page", decode)?.unwrap_or_default();
+    let [prefix, start, end] = [prefix, start, end].map(|bound| bound.value.unwrap_or_default());
+    let keys_only = keys_only.flag()?;
+    let scan = v1::ScanRequest { prefix, start, end, after, limit, keys_only };
+    let page = gateway.scan_page(&request.call, scan).await?;
+
+    let entries: Vec<_> = page.entries.iter().map(|entry| entry_json(entry, keys_only)).collect();
+    let mut body = json!({ "entries": entries });
+    if let Some(last) = page.entries.last().filter(|_| page.more) {
+        body["next_page_token"] = URL_SAFE_NO_PAD.encode(&last.key).into();
+    }
+    let body = request.call.quota.track(body.to_string().into());
+    Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+fn entry_json(entry: &v1::Entry, keys_only: bool) -> Value {
+    let mut object = Map::from_iter([bytes_field("key", &entry.key)]);
+    object.extend((!keys_only).then(|| bytes_field("value", &entry.value)));
+    object.insert("version".to_owned(), entry.version.into());
+    object.into()
+}
+
+/// Returns the field `name` if `bytes` are text, and otherwise `name_base64`. Control characters do not count
+/// as text, because each would take six bytes.
+fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
+    let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || b"\t\n\r".contains(&byte));
+    match str::from_utf8(bytes).ok().filter(is_text) {
+        Some(text) => (name.to_owned(), text.into()),
+        None => (format!("{name}_base64"), STANDARD.encode(bytes).into()),
+    }
+}

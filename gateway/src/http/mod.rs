@@ -1,0 +1,90 @@
+//! The HTTP API under `/v1`, which `openapi.json` in this directory describes.
+//!
+//! A key is the percent-decoded rest of the path, and may hold any bytes. Since it may hold slashes, nothing
+//! can follow it, and each operation has a prefix of its own, such as `/v1/increment/`. Paths are never
+//! normalised.
+
+mod error;
+mod keys;
+mod list;
+mod preconditions;
+mod request;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use http::StatusCode;
+use http::header::{ALLOW, CONTENT_TYPE};
+
+pub use self::error::ApiError;
+use self::request::ApiRequest;
+use crate::gateway::Gateway;
+
+/// Every path, with its methods. No other request reaches a handler.
+pub const ROUTES: &[(&str, &[&str])] = &[
+    ("/v1/kv", &["GET", "HEAD"]),
+    ("/v1/kv/{key}", &["GET", "HEAD", "PUT", "DELETE"]),
+    ("/v1/append/{key}", &["POST"]),
+    ("/v1/increment/{key}", &["POST"]),
+    ("/v1/ttl/{key}", &["GET", "HEAD", "PUT", "DELETE"]),
+    ("/v1/openapi.json", &["GET", "HEAD"]),
+];
+
+/// The OpenAPI document.
+pub const OPENAPI: &str = include_str!("openapi.json");
+
+/// The headers of every response. Any writer chooses the bytes of a value, so a browser must never run one
+/// with the node's origin, embed it in another site's page, or keep it.
+const PROTECTIVE_HEADERS: [(&str, &str); 4] = [
+    ("x-content-type-options", "nosniff"),
+    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'; sandbox"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Returns the routes for `/v1` and everything under it. They need the authorisation layer in front of them.
+pub fn routes(gateway: Gateway) -> Router {
+    let paths = ["/v1", "/v1/", "/v1/{*rest}"].into_iter();
+    paths.fold(Router::new(), |router, path| router.route(path, any(serve))).with_state(gateway)
+}
+
+async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
+    (PROTECTIVE_HEADERS, Box::pin(dispatch(&gateway, request)).await).into_response()
+}
+
+async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let (uri, method) = (parts.uri.clone(), parts.method.clone());
+    let found = ROUTES.iter().find_map(|&(route, methods)| match route.strip_suffix("{key}") {
+        Some(prefix) => Some((route, methods, Some(uri.path().strip_prefix(prefix)?))),
+        None => (route == uri.path()).then_some((route, methods, None)),
+    });
+    let Some((route, methods, key)) = found else {
+        let message = "there is no such path; /v1/openapi.json describes the API";
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
+    };
+    if !methods.contains(&method.as_str()) {
+        let methods = methods.join(", ");
+        let message = format!("{route} does not support this method; it supports {methods}");
+        let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message);
+        return Ok(([(ALLOW, methods)], error).into_response());
+    }
+    let request = ApiRequest::new(parts, key)?;
+    // The server removes the body from the response to a HEAD request.
+    match (route, method.as_str()) {
+        ("/v1/kv", _) => Box::pin(list::list(gateway, request)).await,
+        ("/v1/kv/{key}", "PUT") => Box::pin(keys::put(gateway, request, body)).await,
+        ("/v1/kv/{key}", "DELETE") => Box::pin(keys::delete(gateway, request, body)).await,
+        ("/v1/kv/{key}", _) => Box::pin(keys::get(gateway, request)).await,
+        ("/v1/append/{key}", _) => Box::pin(keys::append(gateway, request, body)).await,
+        ("/v1/increment/{key}", _) => Box::pin(keys::increment(gateway, request, body)).await,
+        ("/v1/ttl/{key}", "PUT") => Box::pin(keys::set_ttl(gateway, request, body)).await,
+        ("/v1/ttl/{key}", "DELETE") => Box::pin(keys::clear_ttl(gateway, request, body)).await,
+        ("/v1/ttl/{key}", _) => Box::pin(keys::get_ttl(gateway, request)).await,
+        ("/v1/openapi.json", _) => {
+            request.query([]).map(|[]| ([(CONTENT_TYPE, "application/json")], OPENAPI).into_response())
+        }
+        _ => unreachable!("{route} is in ROUTES and has no handler"),
+    }
+}

@@ -1,0 +1,48 @@
+//! The gateway: APIs for clients that know nothing of shards, groups and leaders. Every node runs one.
+//!
+//! ```text
+//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)
+//!             \               /
+//!                  Gateway            permissions, deadlines, per-connection limits
+//!             /               \
+//!       small client      large client        flotilla-client: routing, retries, write ids
+//!             \               /
+//!               GatewayNetwork        this node: in process; other nodes: their peer ports
+//! ```
+//!
+//! [`Gateway`] offers the operations, whose requests and responses are the messages of `flotilla.proto`. The
+//! protocols only translate to them. The gateway holds no replicated state. Its clients act as the node, so
+//! every operation checks the caller's permissions itself.
+//!
+//! # Sharing the clients
+//!
+//! A leader sees all users of one gateway as one connection, so its own per-connection limits cannot keep
+//! them apart. The gateway does that, using the [`ClientQuota`](flotilla_env::quota::ClientQuota) of each
+//! user's connection:
+//!
+//! * A connection takes only a part of a client's lanes and permits. Its further calls wait.
+//! * Large requests and scans have their own client, and with it their own streams and TCP connections, so
+//!   no small request queues behind one. The size of a get is not known in advance. The small client
+//!   therefore asks the leader to refuse a large value, and the large client then fetches it.
+//! * Requests in progress, unsent replies and the rows that a scan buffers count against the connection's
+//!   memory.
+
+mod call;
+mod error;
+mod gateway;
+mod grpc;
+pub mod http;
+mod lock;
+mod network;
+mod operations;
+pub mod relay;
+mod scan;
+#[cfg(test)]
+mod tests;
+mod translate;
+
+pub use call::Call;
+pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
+pub use gateway::{Gateway, GatewayOptions};
+pub use grpc::KvService;
+pub use scan::Scan;

@@ -1,0 +1,88 @@
+//! The network of the gateway's clients.
+//!
+//! A client knows nodes by their client addresses. This network passes its calls for the own node to that
+//! node's services in process, and sends those for another node to that node's peer address.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use flotilla_auth::Caller;
+use flotilla_client::TopologyView;
+use flotilla_env::connections::{NODE_METADATA, misdirected};
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
+use flotilla_env::quota::ClientQuota;
+use flotilla_proto::identity::VALUE_BYTES_MAX_METADATA;
+use flotilla_types::NodeId;
+use http::{Request, Response};
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+use crate::scan::SCANNED_VALUE_BYTES_MAX;
+
+/// The method that scans one shard.
+const SCAN_PATH: &str = "/flotilla.kv.v1.ShardKvService/Scan";
+
+/// The network of one client. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct GatewayNetwork {
+    pub node: NodeId,
+    /// The node's own services.
+    pub local: Arc<OnceLock<Routes>>,
+    /// The quota that the node's own services apply to this client.
+    pub quota: ClientQuota,
+    /// The node's network, and the connection to each peer that this client uses.
+    pub peers: Arc<dyn Network>,
+    pub class: ConnectionClass,
+    pub topology: watch::Receiver<TopologyView>,
+    /// The size above which a leader refuses to send a value to this client.
+    pub value_bytes_max: usize,
+}
+
+impl GatewayNetwork {
+    /// Sends `request` to the node with the client address `address`. The node is looked up for every call,
+    /// because its peer address may change.
+    async fn call(&self, address: &str, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
+        let is_scan = request.uri().path() == SCAN_PATH;
+        let value_bytes_max = if is_scan { SCANNED_VALUE_BYTES_MAX } else { self.value_bytes_max };
+        request.headers_mut().insert(VALUE_BYTES_MAX_METADATA, value_bytes_max.into());
+        let registry = self.topology.borrow().registry.clone();
+        let Some(record) = registry.nodes.iter().find(|record| record.address == address) else {
+            return Ok(not_sent("this node has not learned of a node with that address yet".to_owned()));
+        };
+        if record.node != self.node.get() {
+            request.headers_mut().insert(NODE_METADATA, record.node.into());
+            return match self.peers.connect(&record.peer_address, self.class) {
+                Ok(peer) => peer.oneshot(request).await,
+                Err(error) => Ok(not_sent(error.to_string())),
+            };
+        }
+        let Some(routes) = self.local.get() else { return Ok(not_sent("this node is starting".to_owned())) };
+        request.extensions_mut().insert(Caller::unrestricted());
+        request.extensions_mut().insert(self.quota.clone());
+        let Ok(response) = routes.clone().oneshot(request).await;
+        Ok(response)
+    }
+}
+
+/// Returns a response from which the client learns that its request reached no node.
+fn not_sent(message: String) -> Response<Body> {
+    misdirected(Status::unavailable(message)).into_http()
+}
+
+#[tonic::async_trait]
+impl Network for GatewayNetwork {
+    fn connect(&self, address: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        let target = Arc::new((self.clone(), address.to_owned()));
+        Ok(GrpcService::new(tower::service_fn(move |request| {
+            let target = target.clone();
+            async move { target.0.call(&target.1, request).await }
+        })))
+    }
+
+    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
+        self.peers.listen(address).await
+    }
+}

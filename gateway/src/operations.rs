@@ -1,0 +1,177 @@
+//! The operations on single keys, and batches.
+
+use bytes::Bytes;
+use flotilla_auth::Permission;
+use flotilla_client::{ClientError, Code, ErrorKind, Op, ReadResult, Reply};
+use flotilla_env::quota::Work;
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::v1;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::call::Call;
+use crate::error::Error;
+use crate::gateway::{Gateway, SMALL_BYTES_MAX, Size};
+use crate::translate::{Operation, batch_op, batch_response};
+
+/// What each operation of a batch adds to its size, for the work of applying it.
+const BATCH_OP_BYTES: usize = 256;
+
+impl Gateway {
+    /// Reads a key.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or not permitted, or if it cannot be served before the deadline.
+    pub async fn get(&self, call: &Call, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
+        call.caller.check_key(Permission::Read, &request.key)?;
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let _turn = call.turn(Work::GatewayRead, deadline).await?;
+        let mut size = if call.quota.reads_large_values() { Size::Large } else { Size::Small };
+        let mut value_bytes = 0;
+        loop {
+            let _large_turn = match size {
+                Size::Small => None,
+                Size::Large => Some(call.turn(Work::GatewayLarge, deadline).await?),
+            };
+            call.wait_for_memory(value_bytes, deadline).await?;
+            let read = match self.read(&request, size, deadline).await? {
+                Err(error) if size == Size::Small && error.kind() == ErrorKind::Refused(Code::TooLarge) => {
+                    size = Size::Large;
+                    continue;
+                }
+                read => read?,
+            };
+            value_bytes = read.value.as_ref().map_or(0, Bytes::len);
+            call.quota.record_read(value_bytes, true);
+            // Other reads may have taken the memory meanwhile. The value is dropped then, and read again.
+            if call.quota.has_memory(value_bytes) {
+                let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+                return Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
+                    found: true,
+                    value: call.quota.track(value),
+                    version: read.version,
+                    ttl_ms,
+                }));
+            }
+        }
+    }
+
+    async fn read(
+        &self,
+        request: &v1::GetRequest,
+        size: Size,
+        deadline: Instant,
+    ) -> Result<Result<ReadResult, ClientError>, Error> {
+        let (client, key) = (self.client(size, deadline)?, request.key.clone());
+        Ok(if request.stale { client.read_stale(key).await } else { client.read(key).await })
+    }
+
+    /// Sets a key.
+    ///
+    /// # Errors
+    /// Fails like [`Gateway::get`], or if the shard refuses the write. If [`Error::is_outcome_unknown`] is
+    /// true, the write may have been applied or may still be.
+    pub async fn put(&self, call: &Call, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
+        self.single(call, request).await
+    }
+
+    /// Appends to a key's value.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn append(&self, call: &Call, request: v1::AppendRequest) -> Result<v1::AppendResponse, Error> {
+        self.single(call, request).await
+    }
+
+    /// Deletes a key.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn delete(&self, call: &Call, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
+        self.single(call, request).await
+    }
+
+    /// Sets or deletes a key if it is in the expected state.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`]. A failed comparison is not an error.
+    pub async fn compare_and_set(
+        &self,
+        call: &Call,
+        request: v1::CompareAndSetRequest,
+    ) -> Result<v1::CompareAndSetResponse, Error> {
+        self.single(call, request).await
+    }
+
+    /// Adds to the integer that a key holds.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn increment(
+        &self,
+        call: &Call,
+        request: v1::IncrementRequest,
+    ) -> Result<v1::IncrementResponse, Error> {
+        self.single(call, request).await
+    }
+
+    /// Changes or reads a key's TTL.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn expire(&self, call: &Call, request: v1::ExpireRequest) -> Result<v1::ExpireResponse, Error> {
+        match request.into_op()? {
+            (Kind::Get(get), _) => {
+                let get = v1::GetRequest { key: get.key, stale: false };
+                let v1::GetResponse { found, ttl_ms, version, .. } = self.get(call, get).await?;
+                Ok(v1::ExpireResponse { found, ttl_ms, version })
+            }
+            (kind, key) => Ok(v1::ExpireRequest::response(self.write(call, kind, key).await?)),
+        }
+    }
+
+    /// Applies operations on one shard atomically.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::put`].
+    pub async fn batch(&self, call: &Call, request: v1::BatchRequest) -> Result<v1::BatchResponse, Error> {
+        let (kind, converters) = batch_op(request.operations)?;
+        Ok(batch_response(self.write(call, kind, request.idempotency_key).await?, converters))
+    }
+
+    async fn single<O: Operation>(&self, call: &Call, request: O) -> Result<O::Response, Error> {
+        let (kind, idempotency_key) = request.into_op()?;
+        Ok(O::response(self.write(call, kind, idempotency_key).await?))
+    }
+
+    /// Executes an operation that goes through the Raft log.
+    async fn write(&self, call: &Call, kind: Kind, idempotency_key: String) -> Result<Reply, Error> {
+        let op = Op { kind: Some(kind) };
+        call.caller.check_op(&op)?;
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let batch = match &op.kind {
+            Some(Kind::Batch(batch)) => &batch.ops[..],
+            _ => &[],
+        };
+        let reads = batch.iter().any(|op| matches!(op.kind, Some(Kind::Get(_))));
+        let (work, size) = if op.encoded_len() + batch.len() * BATCH_OP_BYTES > SMALL_BYTES_MAX {
+            (Work::GatewayLarge, Size::Large)
+        } else if reads {
+            // The reply may be large, and a leader cannot refuse it once the batch is applied.
+            (Work::GatewayRead, Size::Large)
+        } else {
+            (Work::GatewayWrite, Size::Small)
+        };
+        let _turn = call.turn(work, deadline).await?;
+        if reads {
+            call.wait_for_memory(0, deadline).await?;
+        }
+        let mut client = self.client(size, deadline)?;
+        if !idempotency_key.is_empty() {
+            client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
+        }
+        Ok(client.execute(op).await?)
+    }
+}

@@ -1,0 +1,238 @@
+//! Relays a client's gRPC call to another node, for clients that cannot reach that node's advertised address.
+//!
+//! The call names its target in [`RELAY_TO_METADATA`]. The relay passes its frames to the target's peer port
+//! and back, without decoding or retrying anything.
+//!
+//! * The target must be in the registry, so a caller cannot make a node connect to anything else.
+//! * A peer port does not relay, so a call takes at most one extra hop.
+//! * The call is made on behalf of the caller. The target authorises it as if it had come to its client port.
+//! * All calls to one target share a connection, which the node uses for nothing else. Responses are read
+//!   ahead into the memory quota of the caller's connection, and a caller that stops reading loses its call,
+//!   so that it cannot keep the flow control window that the others need.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use bytes::Bytes;
+use flotilla_auth::Caller;
+use flotilla_env::Environment;
+use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
+use flotilla_env::net::{ConnectionClass, connect_failure};
+use flotilla_env::quota::ClientQuota;
+use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
+use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
+use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
+use flotilla_types::NodeId;
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{HeaderMap, HeaderValue};
+use http_body::Frame;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+/// The maximum number of calls that a node relays at a time. A connection to a target can carry them all.
+const CALLS_MAX: usize = 4096;
+/// The maximum number of frames of one response that are read ahead.
+const FRAMES_MAX: usize = 64;
+/// How long a caller may read nothing while [`FRAMES_MAX`] frames wait for it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long calls may continue once the node is shutting down. Streams would otherwise never end.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
+
+/// What a node needs in order to relay calls.
+pub struct Relay {
+    /// The id of this node.
+    pub node: NodeId,
+    /// The node's environment, whose network calls peer ports as this node.
+    pub env: Environment,
+    /// Returns the newest registry that the node knows.
+    pub registry: Box<dyn Fn() -> Arc<Registry> + Send + Sync>,
+    /// Cancelled when the node shuts down.
+    pub stop: CancellationToken,
+}
+
+impl Relay {
+    /// Returns the client port's `routes`, which now relay the calls that ask for it. The result must be put
+    /// behind access control, which supplies the [`Caller`].
+    pub fn wrap(self, routes: Routes) -> Routes {
+        let state = (Arc::new(self), Arc::new(Semaphore::new(CALLS_MAX)));
+        routes.into_axum_router().layer(from_fn_with_state(state, route)).into()
+    }
+
+    /// Sends `request` to the peer port of `target`.
+    async fn forward(&self, target: &NodeRecord, calls: Arc<Semaphore>, request: Request) -> Response {
+        let (own, node) = (self.node, target.node);
+        let Ok(permit) = calls.try_acquire_owned() else {
+            return failure(UNREACHABLE, format!("node {own} is relaying its maximum of {CALLS_MAX} calls"));
+        };
+        let (mut head, body) = request.into_parts();
+        let extensions = std::mem::take(&mut head.extensions);
+        let quota = extensions.get::<ClientQuota>().cloned().unwrap_or_else(ClientQuota::standalone);
+        match Caller::from_extensions(&extensions) {
+            Ok(caller) => caller.delegate(&mut head.headers),
+            Err(denial) => return denial.into_http(),
+        }
+        let unreachable =
+            |cause| failure(UNREACHABLE, format!("node {own} cannot reach node {node}: {cause}"));
+        let service = match self.env.network.connect(&target.peer_address, ConnectionClass::Relay) {
+            Ok(service) => service,
+            Err(error) => return unreachable(error.to_string()),
+        };
+        // The request ends with the response, or a caller could go on sending without ever reading.
+        let (is_open, ended) = oneshot::channel::<()>();
+        let frames = BodyStream::new(body).try_filter(|frame| std::future::ready(!is_empty(frame)));
+        let body = Body::new(StreamBody::new(frames.take_until(ended)));
+        let stop = self.stop.clone();
+        let mut stopping = Box::pin(async move {
+            stop.cancelled().await;
+            sleep(SHUTDOWN_GRACE).await;
+            format!("node {own}, which relays the call, is shutting down")
+        });
+        let response = tokio::select! {
+            biased;
+            response = service.oneshot(http::Request::from_parts(head, body)) => response,
+            message = &mut stopping => return failure(BROKEN, message),
+        };
+        let (head, body) = match response.map_err(|error| connect_failure(&error)) {
+            Ok(response) => response.into_parts(),
+            Err(Some(cause)) => return unreachable(cause),
+            Err(None) => return failure(BROKEN, format!("node {own} got no response from node {node}")),
+        };
+        // A response that is only a status must remain one frame.
+        if head.headers.contains_key("grpc-status") {
+            return marked(RELAYED, Response::from_parts(head, axum::body::Body::empty()));
+        }
+        let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
+        let reading = self.env.spawner.run(async move {
+            let _held = (permit, is_open);
+            tokio::select! {
+                biased;
+                message = stopping => Err(message),
+                result = read_ahead(body, &quota, &sender) => {
+                    result.map_err(|reason| format!("node {own} stopped relaying to node {node}: {reason}"))
+                }
+            }
+        });
+        let error = stream::once(reading).filter_map(|result| {
+            let result = result.unwrap_or_else(|| Err("the relaying node has stopped".to_owned()));
+            std::future::ready(result.err().map(error_trailers))
+        });
+        let frames = stream::poll_fn(move |cx| frames.poll_recv(cx)).map(Ok).chain(error);
+        marked(RELAYED, Response::from_parts(head, axum::body::Body::new(StreamBody::new(frames))))
+    }
+}
+
+async fn route(
+    State((relay, calls)): State<(Arc<Relay>, Arc<Semaphore>)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let Some(address) = request.headers_mut().remove(RELAY_TO_METADATA) else {
+        return next.run(request).await;
+    };
+    // A health check needs no credentials, so anyone could use up the relay with it.
+    if !request.uri().path().starts_with("/flotilla.") {
+        return Status::unimplemented("only Flotilla's own services can be relayed").into_http();
+    }
+    let headers = request.headers_mut();
+    // These describe the first hop.
+    headers.remove(ADDRESS_METADATA);
+    headers.remove(NODE_METADATA);
+    let registry = (relay.registry)();
+    let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(|it| address == it.address).collect();
+    if holders.iter().any(|record| record.node == relay.node.get()) {
+        return marked(RELAYED, next.run(request).await);
+    }
+    let Some(target) = holders.last() else {
+        return failure(
+            UNREACHABLE,
+            format!("node {} knows no node that advertises this address", relay.node),
+        );
+    };
+    // The second hop carries this node's bootstrap id, so the target cannot check the caller's.
+    if headers.get(BOOTSTRAP_METADATA).is_some_and(|id| *id != format_bootstrap_id(registry.bootstrap)) {
+        return misdirected(other_bootstrap_status(registry.bootstrap)).into_http();
+    }
+    // If a node has taken over the addresses of one that is gone, the call is for whichever answers.
+    if holders.len() == 1 {
+        headers.insert(NODE_METADATA, target.node.into());
+    }
+    Box::pin(relay.forward(target, calls, request)).await
+}
+
+/// Moves the frames of a response into `frames`, and counts them against `quota`.
+async fn read_ahead(
+    mut body: Body,
+    quota: &ClientQuota,
+    frames: &mpsc::Sender<Frame<Bytes>>,
+) -> Result<(), &'static str> {
+    const STALLED: &str = "the client does not read its replies";
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| "the connection broke")?;
+        if is_empty(&frame) {
+            continue;
+        }
+        if !quota.wait_for_memory(frame.data_ref().map_or(0, Bytes::len)).await {
+            return Err(STALLED);
+        }
+        let sending = frames.send(frame.map_data(|data| quota.track(data)));
+        timeout(STALL_TIMEOUT, sending).await.ok().and_then(Result::ok).ok_or(STALLED)?;
+    }
+    Ok(())
+}
+
+/// Returns whether `frame` is an empty DATA frame, with which most requests end. Passed on, it would no
+/// longer be the last of its stream, and the h2 library closes a connection after 100 of those.
+fn is_empty(frame: &Frame<Bytes>) -> bool {
+    frame.data_ref().is_some_and(Bytes::is_empty)
+}
+
+fn error_trailers(message: String) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    Status::unavailable(message).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+}
+
+fn failure(outcome: &'static str, message: String) -> Response {
+    marked(outcome, Status::unavailable(message).into_http())
+}
+
+fn marked(outcome: &'static str, mut response: Response) -> Response {
+    response.headers_mut().insert(RELAY_METADATA, HeaderValue::from_static(outcome));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_that_stops_reading_loses_its_call_and_holds_bounded_memory() {
+        for (frame_bytes, frames_held) in [(100, FRAMES_MAX), (1 << 20, 32)] {
+            let data = Bytes::from(vec![0; frame_bytes]);
+            let body = || {
+                let frames = stream::repeat(data.clone()).take(200);
+                Body::new(StreamBody::new(frames.map(|data| Ok::<_, Status>(Frame::data(data)))))
+            };
+            let (sender, frames) = mpsc::channel(FRAMES_MAX);
+            assert!(read_ahead(body(), &ClientQuota::standalone(), &sender).await.is_err());
+            assert_eq!(frames.len(), frames_held);
+
+            let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
+            tokio::spawn(async move {
+                while frames.recv().await.is_some() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            });
+            let slow_reader = read_ahead(body(), &ClientQuota::standalone(), &sender).await;
+            assert_eq!(slow_reader, Ok(()));
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Scans whose memory does not depend on the size of the values.
+//!
+//! A scan merges all shards, so it holds the next rows of each one for as long as its reader takes. With
+//! large values that would be gigabytes. The leaders therefore leave out every value above
+//! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when its turn comes.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use flotilla_auth::Permission;
+use flotilla_client::{ScanOptions, ScanRange, ScannedKey};
+use flotilla_env::quota::{Reservation, Work};
+use flotilla_proto::v1;
+use flotilla_types::engine::prefix_end;
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use crate::call::Call;
+use crate::error::Error;
+use crate::gateway::{Gateway, Size};
+
+/// The largest value that a leader includes in a page.
+pub(crate) const SCANNED_VALUE_BYTES_MAX: usize = 4 * 1024;
+/// The maximum number of keys in one response.
+const PAGE_ROWS_MAX: usize = 1000;
+/// The number of omitted values that one scan reads at a time.
+const CONCURRENT_GETS_MAX: usize = 8;
+/// The most that one scan counts against its connection's memory. A scan of thousands of shards may hold
+/// more, and must still be able to continue.
+const RESERVED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A scan in progress.
+pub struct Scan {
+    gateway: Gateway,
+    call: Call,
+    /// The range is `start..end` without `after`. An empty `end` means no bound.
+    start: Bytes,
+    end: Bytes,
+    after: Bytes,
+    keys_only: bool,
+    /// The number of keys that the request's limit still allows.
+    remaining: usize,
+    /// The merge of the shards, from the first page on.
+    rows: Option<flotilla_client::Scan>,
+    /// The rows that have been merged and not returned yet.
+    pending: VecDeque<ScannedKey>,
+    reservation: Option<Reservation>,
+    is_finished: bool,
+}
+
+impl Gateway {
+    /// Starts a scan. Nothing is read until [`Scan::next_page`] is called.
+    ///
+    /// # Errors
+    /// Fails if a bound is longer than a key, or if the caller may not read the whole range.
+    pub fn scan(&self, call: &Call, request: v1::ScanRequest) -> Result<Scan, Error> {
+        let v1::ScanRequest { prefix, start, end, after, limit, keys_only } = request;
+        for (name, bound) in [("prefix", &prefix), ("start", &start), ("end", &end), ("after", &after)] {
+            if bound.len() > KEY_BYTES_MAX {
+                let len = bound.len();
+                let message = format!("{name} of {len} bytes exceeds the limit of {KEY_BYTES_MAX} bytes");
+                return Err(Error::invalid(message));
+            }
+        }
+        let ends = [end, prefix_end(&prefix).into()];
+        // The bounds are copied, because a slice would keep the whole request in memory.
+        let end =
+            Bytes::copy_from_slice(ends.iter().filter(|end| !end.is_empty()).min().map_or(&[], |end| end));
+        let start = Bytes::copy_from_slice((&prefix).max(&start).max(&after));
+        let is_empty = !end.is_empty() && start >= end;
+        if !is_empty {
+            call.caller.check_range(Permission::Read, &start, &end)?;
+        }
+        Ok(Scan {
+            gateway: self.clone(),
+            call: call.clone(),
+            start,
+            end,
+            after: Bytes::copy_from_slice(&after),
+            keys_only,
+            remaining: usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
+            rows: None,
+            pending: VecDeque::new(),
+            reservation: None,
+            is_finished: is_empty,
+        })
+    }
+
+    /// Returns the first page of a scan. If it has `more` set, `after` selects the next one.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan`] and [`Scan::next_page`].
+    pub async fn scan_page(&self, call: &Call, request: v1::ScanRequest) -> Result<v1::ScanResponse, Error> {
+        Ok(Box::pin(self.scan(call, request)?.next_page()).await?.unwrap_or_default())
+    }
+}
+
+impl Scan {
+    /// Returns the next page, or `None` at the end. A page is never empty.
+    ///
+    /// The future holds a turn that other connections may wait for, so it must be polled whether or not the
+    /// user reads the pages.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable until the deadline, if the caller has lost the permission, or if the
+    /// node shuts down. The scan has ended then.
+    pub async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
+        // The flag stays set after an error, and if this future is dropped.
+        if std::mem::replace(&mut self.is_finished, true) {
+            return Ok(None);
+        }
+        let (call, deadline) = (self.call.clone(), self.call.deadline());
+        call.caller.check_range(Permission::Read, &self.start, &self.end)?;
+        let _in_flight = self.gateway.begin_on_keys(deadline).await?;
+        // Only a new scan needs memory to start. It does not keep a turn while it waits for some.
+        let is_new = self.rows.is_none();
+        let _turn = loop {
+            let turn = call.turn(Work::GatewayScan, deadline).await?;
+            if !is_new || call.quota.has_memory(0) {
+                break turn;
+            }
+            drop(turn);
+            call.wait_for_memory(0, deadline).await?;
+        };
+        let mut entries = Vec::new();
+        while entries.is_empty() && self.fill(deadline).await? {
+            entries = self.take_entries(deadline).await?;
+        }
+        let more = !entries.is_empty() && self.fill(deadline).await?;
+        self.remaining -= entries.len();
+        self.is_finished = !more || self.remaining == 0;
+        let pending: usize = self.pending.iter().map(|row| size_of_val(row) + inline_bytes(row)).sum();
+        let buffered = pending + self.rows.as_ref().map_or(0, flotilla_client::Scan::buffered_bytes);
+        self.reservation = call.quota.reserve(buffered.min(RESERVED_BYTES_MAX));
+        Ok((!entries.is_empty()).then_some(v1::ScanResponse { entries, more }))
+    }
+
+    /// Merges more rows if none is pending. Returns false at the end of the range.
+    async fn fill(&mut self, deadline: Instant) -> Result<bool, Error> {
+        while self.pending.is_empty() {
+            let client = self.gateway.client(Size::Large, deadline)?;
+            let rows = self.rows.get_or_insert_with(|| {
+                // One row may be `after`, and one more tells whether the range goes on.
+                let page = if self.remaining <= PAGE_ROWS_MAX { self.remaining + 2 } else { PAGE_ROWS_MAX };
+                let keys_only = self.keys_only;
+                let range = ScanRange::Range { start: self.start.clone(), end: self.end.clone() };
+                client.scan(range, ScanOptions { page, keys_only, ..ScanOptions::default() })
+            });
+            rows.set_timeout(client.timeout());
+            let Some(page) = Box::pin(rows.next_page_with_expiry()).await? else { return Ok(false) };
+            self.pending.extend(page.into_iter().filter(|row| row.key != self.after));
+        }
+        Ok(true)
+    }
+
+    /// Removes the pending rows that fit into one response, and reads their omitted values. A key that has
+    /// been deleted since it was scanned is left out.
+    async fn take_entries(&mut self, deadline: Instant) -> Result<Vec<v1::Entry>, Error> {
+        let mut bytes = 0;
+        let rows = self.pending.iter().take(self.remaining.min(PAGE_ROWS_MAX));
+        let fitting = rows.take_while(|row| {
+            bytes += inline_bytes(row) + row.omitted_bytes;
+            bytes <= SCAN_BYTES_MAX
+        });
+        let rows = self.pending.iter().take(fitting.count().max(1));
+        let reads: Vec<_> = rows.map(|row| self.entry(row, deadline)).collect();
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
+        let (mut entries, mut taken, mut bytes) = (Vec::new(), 0, 0);
+        // The values may have grown since they were scanned.
+        while bytes <= SCAN_BYTES_MAX
+            && let Some(entry) = reads.try_next().await?
+        {
+            taken += 1;
+            bytes += entry.as_ref().map_or(0, |entry| entry.key.len() + entry.value.len());
+            entries.extend(entry);
+        }
+        drop(reads);
+        self.pending.drain(..taken);
+        Ok(entries)
+    }
+
+    async fn entry(&self, row: &ScannedKey, deadline: Instant) -> Result<Option<v1::Entry>, Error> {
+        let key = row.key.clone();
+        if row.omitted_bytes == 0 {
+            return Ok(Some(v1::Entry { key, value: row.found.value.clone(), version: row.found.version }));
+        }
+        self.call.wait_for_memory(row.omitted_bytes, deadline).await?;
+        let found = self.gateway.client(Size::Large, deadline)?.get(key.clone()).await?;
+        let track = |value| self.call.quota.track(value);
+        Ok(found.map(|found| v1::Entry { key, value: track(found.value), version: found.version }))
+    }
+}
+
+fn inline_bytes(row: &ScannedKey) -> usize {
+    row.key.len() + row.found.value.len()
+}

@@ -1,0 +1,229 @@
+//! Translates the requests of `flotilla.v1` into the operations of a shard group, and their replies back.
+
+use flotilla_env::duration::{TTL_DAYS_MAX, TTL_MS_MAX};
+use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};
+use flotilla_proto::v1;
+use flotilla_proto::v1::compare_and_set_request as cas;
+use flotilla_proto::v1::expire_request::Change;
+use flotilla_proto::v1::operation::Request;
+use flotilla_proto::v1::operation_result::Response;
+use flotilla_types::limits::BATCH_OPS_MAX;
+
+use crate::error::Error;
+
+/// A request that is one operation of a shard group.
+pub(crate) trait Operation: Sized {
+    type Response;
+
+    /// Returns the operation and its idempotency key, which is empty if there is none.
+    fn into_op(self) -> Result<(Kind, String), Error>;
+
+    /// Converts a reply that is an outcome.
+    fn response(reply: Reply) -> Self::Response;
+}
+
+fn check_ttl(ttl_ms: u64) -> Result<(), Error> {
+    if ttl_ms > TTL_MS_MAX {
+        let message = format!("ttl_ms is {ttl_ms}: use at most {TTL_MS_MAX}, which is {TTL_DAYS_MAX} days");
+        return Err(Error::invalid(message));
+    }
+    Ok(())
+}
+
+fn is_ok(reply: &Reply) -> bool {
+    reply.code() == Code::Ok
+}
+
+/// Returns the key's version, or 0 where the reply has the shard's write counter instead.
+fn version(reply: &Reply) -> u64 {
+    if is_ok(reply) { reply.version } else { 0 }
+}
+
+impl Operation for v1::GetRequest {
+    type Response = v1::GetResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        if self.stale {
+            return Err(Error::invalid("a batch cannot read stale values: leave stale unset"));
+        }
+        Ok((Kind::Get(kv::Get { key: self.key }), String::new()))
+    }
+
+    fn response(reply: Reply) -> v1::GetResponse {
+        let (found, version, ttl_ms) = (is_ok(&reply), version(&reply), reply.ttl_ms);
+        v1::GetResponse { found, value: reply.value.unwrap_or_default(), version, ttl_ms }
+    }
+}
+
+impl Operation for v1::PutRequest {
+    type Response = v1::PutResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        let Self { key, value, ttl_ms, idempotency_key } = self;
+        check_ttl(ttl_ms)?;
+        Ok((Kind::Put(kv::Put { key, value, ttl_ms }), idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::PutResponse {
+        v1::PutResponse { version: reply.version, created: reply.created }
+    }
+}
+
+impl Operation for v1::AppendRequest {
+    type Response = v1::AppendResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        Ok((Kind::Append(kv::Append { key: self.key, suffix: self.value }), self.idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::AppendResponse {
+        v1::AppendResponse { version: reply.version }
+    }
+}
+
+impl Operation for v1::DeleteRequest {
+    type Response = v1::DeleteResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        Ok((Kind::Delete(kv::Delete { key: self.key }), self.idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::DeleteResponse {
+        v1::DeleteResponse { found: is_ok(&reply), version: version(&reply) }
+    }
+}
+
+impl Operation for v1::CompareAndSetRequest {
+    type Response = v1::CompareAndSetResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        let Self { key, expected, write, ttl_ms, idempotency_key } = self;
+        check_ttl(ttl_ms)?;
+        let expected = match expected {
+            Some(cas::Expected::ExpectedVersion(version)) => Some(Expected::Version(version)),
+            Some(cas::Expected::ExpectedValue(value)) => Some(Expected::Value(value)),
+            Some(cas::Expected::ExpectedExists(true)) => Some(Expected::Exists(true)),
+            Some(cas::Expected::ExpectedAbsent(true)) => None,
+            _ => {
+                return Err(Error::invalid(
+                    "the compare-and-set has no condition: set expected_version or expected_value, or set \
+                     expected_absent or expected_exists to true",
+                ));
+            }
+        };
+        let new = match write {
+            Some(cas::Write::Value(value)) => Some(value),
+            Some(cas::Write::Delete(true)) if ttl_ms == 0 => None,
+            Some(cas::Write::Delete(true)) => {
+                return Err(Error::invalid("a compare-and-set that deletes has no TTL: leave ttl_ms unset"));
+            }
+            _ => {
+                return Err(Error::invalid("the compare-and-set has no write: set value, or delete to true"));
+            }
+        };
+        Ok((Kind::CompareAndSet(kv::CompareAndSet { key, expected, new, ttl_ms }), idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::CompareAndSetResponse {
+        v1::CompareAndSetResponse { succeeded: reply.code() != Code::CompareFailed, version: version(&reply) }
+    }
+}
+
+impl Operation for v1::IncrementRequest {
+    type Response = v1::IncrementResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        let Self { key, delta, ttl_ms, idempotency_key } = self;
+        check_ttl(ttl_ms)?;
+        Ok((Kind::Increment(kv::Increment { key, delta: delta.unwrap_or(1), ttl_ms }), idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::IncrementResponse {
+        let value = flotilla_client::IncrementResult::from_reply(&reply).value;
+        v1::IncrementResponse { value, version: reply.version, ttl_ms: reply.ttl_ms }
+    }
+}
+
+impl Operation for v1::ExpireRequest {
+    type Response = v1::ExpireResponse;
+
+    fn into_op(self) -> Result<(Kind, String), Error> {
+        let Self { key, change, idempotency_key } = self;
+        let kind = match change {
+            None | Some(Change::Clear(false)) => Kind::Get(kv::Get { key }),
+            Some(Change::Clear(true)) => Kind::Expire(kv::Expire { key, ttl_ms: 0 }),
+            Some(Change::TtlMs(0)) => {
+                return Err(Error::invalid("ttl_ms is 0: use at least 1, or set clear to remove the TTL"));
+            }
+            Some(Change::TtlMs(ttl_ms)) => {
+                check_ttl(ttl_ms)?;
+                Kind::Expire(kv::Expire { key, ttl_ms })
+            }
+        };
+        Ok((kind, idempotency_key))
+    }
+
+    fn response(reply: Reply) -> v1::ExpireResponse {
+        v1::ExpireResponse { found: is_ok(&reply), ttl_ms: reply.ttl_ms, version: version(&reply) }
+    }
+}
+
+/// Converts the reply to one operation of a batch.
+type Converter = fn(Reply) -> Response;
+
+/// Returns the batch of `operations`, and the converter for the reply to each.
+pub(crate) fn batch_op(operations: Vec<v1::Operation>) -> Result<(Kind, Vec<Converter>), Error> {
+    let count = operations.len();
+    if !(1..=BATCH_OPS_MAX).contains(&count) {
+        let message = format!("the batch has {count} operations: it must have 1 to {BATCH_OPS_MAX}");
+        return Err(Error::invalid(message));
+    }
+    let (mut ops, mut converters) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    for (index, operation) in operations.into_iter().enumerate() {
+        let (kind, converter) = batch_item(operation)
+            .map_err(|error| Error::invalid(format!("operation {index} of the batch is invalid: {error}")))?;
+        ops.push(Op { kind: Some(kind) });
+        converters.push(converter);
+    }
+    Ok((Kind::Batch(kv::Batch { ops }), converters))
+}
+
+fn batch_item(operation: v1::Operation) -> Result<(Kind, Converter), Error> {
+    let (op, converter): (_, Converter) = match operation.request {
+        None => return Err(Error::invalid("it is empty: set get, put or another of its fields")),
+        Some(Request::Get(get)) => (get.into_op(), |reply| Response::Get(v1::GetRequest::response(reply))),
+        Some(Request::Put(put)) => (put.into_op(), |reply| Response::Put(v1::PutRequest::response(reply))),
+        Some(Request::Append(append)) => {
+            (append.into_op(), |reply| Response::Append(v1::AppendRequest::response(reply)))
+        }
+        Some(Request::Delete(delete)) => {
+            (delete.into_op(), |reply| Response::Delete(v1::DeleteRequest::response(reply)))
+        }
+        Some(Request::CompareAndSet(cas)) => {
+            (cas.into_op(), |reply| Response::CompareAndSet(v1::CompareAndSetRequest::response(reply)))
+        }
+        Some(Request::Increment(increment)) => {
+            (increment.into_op(), |reply| Response::Increment(v1::IncrementRequest::response(reply)))
+        }
+        Some(Request::Expire(expire)) => {
+            (expire.into_op(), |reply| Response::Expire(v1::ExpireRequest::response(reply)))
+        }
+    };
+    match op? {
+        (kind, idempotency_key) if idempotency_key.is_empty() => Ok((kind, converter)),
+        _ => Err(Error::invalid("it has an idempotency_key: set that on the batch instead")),
+    }
+}
+
+/// Converts the reply to a batch from [`batch_op`].
+pub(crate) fn batch_response(reply: Reply, converters: Vec<Converter>) -> v1::BatchResponse {
+    if reply.code() == Code::CompareFailed {
+        // The replies end with that of the failed operation.
+        let failed_index = u32::try_from(reply.batch.len().saturating_sub(1)).ok();
+        return v1::BatchResponse { succeeded: false, results: Vec::new(), failed_index };
+    }
+    let results = reply.batch.into_iter().zip(converters);
+    let results = results.map(|(reply, convert)| v1::OperationResult { response: Some(convert(reply)) });
+    v1::BatchResponse { succeeded: true, results: results.collect(), failed_index: None }
+}

@@ -1,0 +1,111 @@
+//! Keeps the node's copy of the access rules in the file `DIR/access`.
+//!
+//! Unlike the rest of the topology, the rules are fsynced before they are enforced, so that a restart cannot
+//! bring back a revoked credential. A node whose file is missing or corrupt knows no rules.
+//!
+//! The file holds a little-endian CRC32C, followed by what it covers: the little-endian bootstrap id and the
+//! encoded [`AccessRules`].
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_raft_store::{Disk, OpenMode};
+use prost::Message;
+use tracing::warn;
+
+use crate::error::NodeError;
+
+/// What a restart would find in the file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum FileState {
+    /// The rules that the node enforces.
+    #[default]
+    Current,
+    /// No rules, because the latest ones could not be written.
+    Deleted,
+    /// Possibly older rules, because the file could be neither written nor deleted.
+    Outdated,
+}
+
+/// The file of one node.
+pub struct AccessFile {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+}
+
+impl AccessFile {
+    /// Returns the file in the data directory `dir`.
+    pub fn new(disk: Arc<dyn Disk>, dir: &Path) -> Self {
+        Self { disk, dir: dir.to_owned() }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.join("access")
+    }
+
+    /// Reads the rules. Returns `None` if the file is missing, corrupt or of another bootstrap.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::File`] if the file exists but cannot be read.
+    pub fn load(&self, bootstrap: u64) -> Result<Option<AccessRules>, NodeError> {
+        let (files, path) = (self.disk.files(), self.path());
+        // The previous process may have crashed between the rename and the fsync of the directory.
+        let bytes = match files.read(&path).and_then(|bytes| files.sync_dir(&self.dir).map(|()| bytes)) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(source) => return Err(NodeError::File { operation: "read", path, source }),
+        };
+        let rules = decode(&bytes, bootstrap);
+        if rules.is_none() {
+            warn!(
+                file = %path.display(),
+                "the saved access rules are corrupt; this node knows no users until it reaches the controller"
+            );
+        }
+        Ok(rules)
+    }
+
+    /// Durably replaces the file. If that fails, it deletes the file, whose rules are now outdated. A failure
+    /// is logged unless it leaves the file in its `previous` state.
+    pub fn save(&self, bootstrap: u64, rules: &AccessRules, previous: FileState) -> FileState {
+        let Err(error) = self.write(bootstrap, rules) else { return FileState::Current };
+        let files = self.disk.files();
+        let removed = match files.remove_file(&self.path()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => files.sync_dir(&self.dir),
+        };
+        let (state, consequence) = match removed {
+            Ok(()) => (FileState::Deleted, "know no users"),
+            Err(_) => (FileState::Outdated, "apply older rules"),
+        };
+        if state != previous {
+            warn!(
+                file = %self.path().display(),
+                %error,
+                "failed to save the access rules, and will retry; if this node restarts before that, it will \
+                 {consequence} until it reaches the controller"
+            );
+        }
+        state
+    }
+
+    fn write(&self, bootstrap: u64, rules: &AccessRules) -> io::Result<()> {
+        let (files, path) = (self.disk.files(), self.path());
+        let body = [&bootstrap.to_le_bytes()[..], &rules.encode_to_vec()].concat();
+        let temporary = path.with_extension("new");
+        let file = files.open(&temporary, OpenMode::Create)?;
+        file.write_all_at(&[&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat(), 0)?;
+        file.sync()?;
+        files.rename(&temporary, &path)?;
+        files.sync_dir(&self.dir)
+    }
+}
+
+fn decode(bytes: &[u8], bootstrap: u64) -> Option<AccessRules> {
+    let (crc, body) = bytes.split_first_chunk()?;
+    let (id, rules) = body.split_first_chunk()?;
+    let is_valid = u32::from_le_bytes(*crc) == crc32c::crc32c(body) && u64::from_le_bytes(*id) == bootstrap;
+    is_valid.then(|| AccessRules::decode(rules).ok())?
+}

@@ -1,0 +1,259 @@
+//! The Access command, which changes users, roles and revoked certificates.
+//!
+//! A change is made on a copy of the rules, which is stored only if it is within all limits. Nothing pauses
+//! these commands, and no limit refuses one that takes a permission or a token away.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+
+use crate::api::access::{
+    AccessChange, Change, Grant, NewUser, PREFIX_BYTES_MAX, Permission, REVOKED_SERIALS_MAX, ROLE_GRANTS_MAX,
+    ROLES_MAX, RULES_BYTES_MAX, Role, SERIAL_DIGITS_MAX, TOKEN_HASH_BYTES, TokenRecord, USER_ROLES_MAX,
+    USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState, UserToken, check_name, check_user_name,
+    normalize_serial, token_id,
+};
+use crate::api::{AccessRules, Code};
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::txn::CtrlerTxn;
+
+/// Applies one change. Writes nothing if the rules already are as requested.
+pub(crate) fn change(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AccessChange, now_ms: u64) -> CommandResult {
+    let unknown = || Refusal::invalid("change: it is missing or unknown; set one of its fields");
+    let change = request.change.as_ref().ok_or_else(unknown)?;
+    if matches!(change, Change::Import(_)) && !txn.latest_restore.as_ref().is_some_and(|it| it.is_open()) {
+        return Err(Refusal::refused("users are imported only by an open restore; run flotilla restore"));
+    }
+    let mut rules = (*txn.access).clone();
+    edit(&mut rules, change, now_ms)?;
+    check_limits(&rules)?;
+    if rules != *txn.access {
+        rules.revision += 1;
+        txn.put_access(rules);
+    }
+    Ok(CommandOutput { token: txn.access.revision, ..CommandOutput::default() })
+}
+
+fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Refusal> {
+    match change {
+        Change::AddUser(user) => add_user(rules, user, now_ms)?,
+        Change::DeleteUser(name) => {
+            user_mut(rules, name)?;
+            rules.users.retain(|user| user.name != *name);
+        }
+        Change::EnableUser(name) => user_mut(rules, name)?.set_state(UserState::Enabled),
+        Change::DisableUser(name) => user_mut(rules, name)?.set_state(UserState::Disabled),
+        Change::EnableRestored(_) => {
+            let restored = rules.users.iter_mut().filter(|user| user.state() == UserState::Restored);
+            restored.for_each(|user| user.set_state(UserState::Enabled));
+        }
+        Change::GrantRole(UserRole { user, role }) => grant_role(rules, user, role)?,
+        Change::RevokeRole(UserRole { user, role }) => {
+            check_name("role", role).map_err(Refusal::invalid)?;
+            let missing = || format!("user {user} does not have role {role}; see flotilla user list");
+            remove(&mut user_mut(rules, user)?.roles, |it| it == role, missing)?;
+        }
+        Change::AddToken(token) => add_token(rules, &token.user, &token.hash, now_ms)?,
+        Change::RevokeToken(UserToken { user, id }) => {
+            let missing = || format!("user {user} has no token {id:08x}; see flotilla user list");
+            remove(&mut user_mut(rules, user)?.tokens, |token| token.id() == *id, missing)?;
+        }
+        Change::AddRole(role) => add_role(rules, role)?,
+        Change::DeleteRole(name) => {
+            role_mut(rules, name)?;
+            rules.roles.retain(|role| role.name != *name);
+            rules.users.iter_mut().for_each(|user| user.roles.retain(|role| role != name));
+        }
+        Change::Grant(role) => add_grants(role_mut(rules, &role.name)?, &role.grants)?,
+        Change::Revoke(role) => remove_grants(role_mut(rules, &role.name)?, &role.grants)?,
+        Change::RevokeCertificate(serial) => insert_sorted(&mut rules.revoked_serials, parse_serial(serial)?),
+        Change::UnrevokeCertificate(serial) => {
+            let serial = parse_serial(serial)?;
+            let missing = || format!("certificate {serial} is not revoked; see flotilla user list");
+            remove(&mut rules.revoked_serials, |it| *it == serial, missing)?;
+        }
+        Change::Import(backup) => import(rules, backup)?,
+    }
+    Ok(())
+}
+
+fn user_mut<'r>(rules: &'r mut AccessRules, name: &str) -> Result<&'r mut User, Refusal> {
+    check_user_name(name).map_err(Refusal::invalid)?;
+    let missing = || Refusal::not_found(format!("there is no user {name}; see flotilla user list"));
+    rules.users.iter_mut().find(|user| user.name == name).ok_or_else(missing)
+}
+
+fn role_mut<'r>(rules: &'r mut AccessRules, name: &str) -> Result<&'r mut Role, Refusal> {
+    check_name("role", name).map_err(Refusal::invalid)?;
+    let missing = || Refusal::not_found(format!("there is no role {name}; see flotilla role list"));
+    rules.roles.iter_mut().find(|role| role.name == name).ok_or_else(missing)
+}
+
+fn insert_sorted(items: &mut Vec<String>, item: String) {
+    if let Err(index) = items.binary_search(&item) {
+        items.insert(index, item);
+    }
+}
+
+/// Removes the item that `is_match` selects. Its absence is a refusal, so that a mistyped revocation does not
+/// look like a success.
+fn remove<T>(
+    items: &mut Vec<T>,
+    is_match: impl Fn(&T) -> bool,
+    missing: impl FnOnce() -> String,
+) -> Result<(), Refusal> {
+    items.remove(items.iter().position(is_match).ok_or_else(|| Refusal::not_found(missing()))?);
+    Ok(())
+}
+
+fn at_most(count: usize, limit: usize, what: &str, advice: &str) -> Result<(), Refusal> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Refusal::too_many(format!("there would be {count} {what}, but the limit is {limit}; {advice}")))
+}
+
+fn add_user(rules: &mut AccessRules, new: &NewUser, now_ms: u64) -> Result<(), Refusal> {
+    let name = &new.name;
+    check_user_name(name).map_err(Refusal::invalid)?;
+    let Err(index) = rules.users.binary_search_by(|user| user.name.cmp(name)) else {
+        let message =
+            format!("user {name} already exists; for a new token, run flotilla user add-token {name}");
+        return Err(Refusal::new(Code::AlreadyExists, message));
+    };
+    at_most(new.roles.len(), USER_ROLES_MAX, &format!("roles of user {name}"), "merge some roles")?;
+    let user = User { name: name.clone(), state: UserState::Enabled.into(), ..User::default() };
+    rules.users.insert(index, user);
+    new.roles.iter().try_for_each(|role| grant_role(rules, name, role))?;
+    if new.token_hash.is_empty() { Ok(()) } else { add_token(rules, name, &new.token_hash, now_ms) }
+}
+
+fn grant_role(rules: &mut AccessRules, name: &str, role: &str) -> Result<(), Refusal> {
+    role_mut(rules, role)?;
+    let roles = &mut user_mut(rules, name)?.roles;
+    insert_sorted(roles, role.to_owned());
+    at_most(roles.len(), USER_ROLES_MAX, &format!("roles of user {name}"), "merge some roles")
+}
+
+fn add_token(rules: &mut AccessRules, name: &str, hash: &[u8], created_ms: u64) -> Result<(), Refusal> {
+    ensure(hash.len() == TOKEN_HASH_BYTES, || {
+        format!("the token's hash has {} bytes; send the {TOKEN_HASH_BYTES}-byte BLAKE3 hash", hash.len())
+    })?;
+    let is_in_use = rules.token_owner(hash).is_some();
+    let tokens = &mut user_mut(rules, name)?.tokens;
+    if is_in_use || tokens.iter().any(|token| token.id() == token_id(hash)) {
+        let message = format!("token {:08x} already exists; generate another one", token_id(hash));
+        return Err(Refusal::new(Code::AlreadyExists, message));
+    }
+    tokens.push(TokenRecord { hash: hash.to_vec(), created_ms });
+    let advice = "revoke one with flotilla user revoke-token";
+    at_most(tokens.len(), USER_TOKENS_MAX, &format!("tokens of user {name}"), advice)
+}
+
+fn add_role(rules: &mut AccessRules, new: &Role) -> Result<(), Refusal> {
+    let name = &new.name;
+    check_name("role", name).map_err(Refusal::invalid)?;
+    let Err(index) = rules.roles.binary_search_by(|role| role.name.cmp(name)) else {
+        let message = format!("role {name} already exists; to extend it, run flotilla role grant {name}");
+        return Err(Refusal::new(Code::AlreadyExists, message));
+    };
+    rules.roles.insert(index, Role { name: name.clone(), grants: Vec::new() });
+    add_grants(&mut rules.roles[index], &new.grants)
+}
+
+fn check_grant(grant: &Grant) -> Result<(), Refusal> {
+    ensure(grant.permission() != Permission::Unspecified, || {
+        format!("permission {} is unknown; use read, write or admin", grant.permission)
+    })?;
+    ensure(grant.permission() != Permission::Admin || grant.prefix.is_empty(), || {
+        "admin applies to the whole cluster, so its prefix must be empty; use read and write for a prefix"
+            .into()
+    })?;
+    ensure(grant.prefix.len() <= PREFIX_BYTES_MAX, || {
+        format!("a prefix has {} bytes, but the limit is {PREFIX_BYTES_MAX}; shorten it", grant.prefix.len())
+    })
+}
+
+fn add_grants(role: &mut Role, grants: &[Grant]) -> Result<(), Refusal> {
+    grants.iter().try_for_each(check_grant)?;
+    role.grants.extend_from_slice(grants);
+    role.grants.sort_by(|a, b| (&a.prefix, a.permission).cmp(&(&b.prefix, b.permission)));
+    role.grants.dedup();
+    let advice = "use shorter prefixes or another role";
+    at_most(role.grants.len(), ROLE_GRANTS_MAX, &format!("grants of role {}", role.name), advice)
+}
+
+fn remove_grants(role: &mut Role, grants: &[Grant]) -> Result<(), Refusal> {
+    grants.iter().try_for_each(check_grant)?;
+    if let Some(grant) = grants.iter().find(|grant| !role.grants.contains(grant)) {
+        let message = format!("role {} has no grant {grant}; see flotilla role list", role.name);
+        return Err(Refusal::not_found(message));
+    }
+    role.grants.retain(|grant| !grants.contains(grant));
+    Ok(())
+}
+
+fn parse_serial(serial: &str) -> Result<String, Refusal> {
+    normalize_serial(serial).ok_or_else(|| {
+        let rule = format!("use up to {SERIAL_DIGITS_MAX} hex digits, as flotilla cert list shows them");
+        Refusal::invalid(format!("the serial number is not valid; {rule}"))
+    })
+}
+
+/// Checks the limits on the rules as a whole.
+fn check_limits(rules: &AccessRules) -> Result<(), Refusal> {
+    at_most(rules.users.len(), USERS_MAX, "users", "delete unused ones")?;
+    at_most(rules.roles.len(), ROLES_MAX, "roles", "delete unused ones")?;
+    let advice = "remove expired ones with flotilla user unrevoke-cert, or rotate the CA";
+    at_most(rules.revoked_serials.len(), REVOKED_SERIALS_MAX, "revoked certificates", advice)?;
+    // A user counts as if it had the longest state, so that enabling one cannot exceed the limit.
+    let users = rules.users.iter().map(|user| user.encoded_len() + if user.state == 0 { 2 } else { 0 });
+    let bytes = users.chain(rules.roles.iter().map(Role::encoded_len)).sum();
+    at_most(bytes, RULES_BYTES_MAX, "bytes of users and roles", "delete unused ones")
+}
+
+/// Returns rules from a backup or a recovery plan in canonical form, with revision 0. They pass the same
+/// checks as rules that were built by commands.
+pub(crate) fn validate(foreign: &AccessRules) -> Result<AccessRules, Refusal> {
+    check_limits(foreign)?;
+    let mut rules = AccessRules::default();
+    foreign.roles.iter().try_for_each(|role| add_role(&mut rules, role))?;
+    for user in &foreign.users {
+        let new = NewUser { name: user.name.clone(), roles: user.roles.clone(), token_hash: Vec::new() };
+        add_user(&mut rules, &new, 0)?;
+        user_mut(&mut rules, &user.name)?.set_state(user.state());
+        for token in &user.tokens {
+            add_token(&mut rules, &user.name, &token.hash, token.created_ms)?;
+        }
+    }
+    for serial in &foreign.revoked_serials {
+        insert_sorted(&mut rules.revoked_serials, parse_serial(serial)?);
+    }
+    Ok(rules)
+}
+
+/// Adds what `rules` lacks from `backup`, without admitting anyone or changing an existing user's access.
+///
+/// A backup may be older than a revocation, and anyone who can write to its bucket can edit it. Its
+/// revoked serial numbers are added as they are, so an edited backup can lock certificates out.
+fn import(rules: &mut AccessRules, backup: &AccessRules) -> Result<(), Refusal> {
+    let invalid = |refusal: Refusal| {
+        Refusal::invalid(format!("the backup's users and roles are not valid ({})", refusal.message))
+    };
+    let mut backup = validate(backup).map_err(invalid)?;
+    backup.roles.retain(|role| rules.role(&role.name).is_none());
+    backup.users.retain(|user| rules.user(&user.name).is_none());
+    let hashes: BTreeSet<_> = rules.users.iter().flat_map(|user| &user.tokens).map(|it| &it.hash).collect();
+    for user in &mut backup.users {
+        user.tokens.retain(|token| !hashes.contains(&token.hash));
+        if user.is_enabled() {
+            user.set_state(UserState::Restored);
+        }
+    }
+    rules.roles.append(&mut backup.roles);
+    rules.roles.sort_by(|a, b| a.name.cmp(&b.name));
+    rules.users.append(&mut backup.users);
+    rules.users.sort_by(|a, b| a.name.cmp(&b.name));
+    backup.revoked_serials.into_iter().for_each(|serial| insert_sorted(&mut rules.revoked_serials, serial));
+    Ok(())
+}

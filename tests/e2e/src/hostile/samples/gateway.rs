@@ -1,0 +1,38 @@
+//! The requests of the gateway's service.
+
+use bytes::Bytes;
+use flotilla_proto::v1::{self, compare_and_set_request as cas, expire_request, operation};
+
+use super::{SampleRequest, UNUSED_ID, sample};
+
+pub fn requests() -> Vec<SampleRequest> {
+    let (service, key, value) = ("v1.Kv", || Bytes::from_static(b"wild"), || Bytes::from_static(b"7"));
+    let get = v1::GetRequest { key: key(), stale: false };
+    let put = v1::PutRequest { key: key(), value: value(), ttl_ms: 900, idempotency_key: String::new() };
+    let append = v1::AppendRequest { key: key(), value: value(), idempotency_key: "once".to_owned() };
+    let swap = v1::CompareAndSetRequest {
+        key: key(),
+        expected: Some(cas::Expected::ExpectedValue(value())),
+        write: Some(cas::Write::Value(value())),
+        ..Default::default()
+    };
+    let increment = v1::IncrementRequest { key: key(), delta: Some(i64::MAX), ..Default::default() };
+    let change = Some(expire_request::Change::TtlMs(900));
+    let operations = [operation::Request::Get(get.clone()), operation::Request::Put(put.clone())];
+    let operations = operations.map(|request| v1::Operation { request: Some(request) }).into();
+    let scan = v1::ScanRequest { prefix: "wi".into(), after: key(), limit: 9, ..Default::default() };
+    let lock = v1::LockRequest { name: "wild".to_owned(), holder: "wild".to_owned(), ttl_ms: 9, wait_ms: 9 };
+    vec![
+        sample(service, "Get", &get),
+        sample(service, "Put", &put),
+        sample(service, "Append", &append),
+        sample(service, "Delete", &v1::DeleteRequest { key: key(), ..Default::default() }),
+        sample(service, "CompareAndSet", &swap),
+        sample(service, "Increment", &increment),
+        sample(service, "Expire", &v1::ExpireRequest { key: key(), change, ..Default::default() }),
+        sample(service, "Batch", &v1::BatchRequest { operations, ..Default::default() }),
+        sample(service, "Scan", &scan),
+        sample(service, "Lock", &lock),
+        sample(service, "Unlock", &v1::UnlockRequest { name: "wild".to_owned(), token: UNUSED_ID }),
+    ]
+}

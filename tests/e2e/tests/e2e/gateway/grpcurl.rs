@@ -1,0 +1,43 @@
+//! The service as grpcurl sees it: through reflection, in JSON, and without any metadata.
+
+use flotilla_e2e::cluster::Cluster;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grpcurl_needs_only_an_address() {
+    let Some(grpcurl) = flotilla_test_support::tools::grpcurl() else { return };
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
+    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let address = &cluster.endpoints()[0];
+    let run = async |before: &[&str], after: &[&str]| {
+        let mut command = Command::new(&grpcurl);
+        let output = command.arg("-plaintext").args(before).arg(address).args(after).output().await;
+        let output = output.expect("grpcurl runs");
+        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    };
+    let call = async |method: &str, request: Value| {
+        let (code, text) = run(&["-d", &request.to_string()], &[&format!("flotilla.v1.Kv/{method}")]).await;
+        assert_eq!(code, Some(0), "{text}");
+        serde_json::from_str::<Value>(&text).expect("one JSON response")
+    };
+    let (_, description) = run(&[], &["describe", "flotilla.v1.Kv"]).await;
+    assert!(description.contains("// Reads a key.") && description.contains("rpc Scan"), "{description}");
+
+    // In JSON, bytes are base64: "greeting" and "hello".
+    let (key, value) = ("Z3JlZXRpbmc=", "aGVsbG8=");
+    let version = call("Put", json!({"key": key, "value": value})).await["version"].clone();
+    let found = call("Get", json!({"key": key})).await;
+    assert_eq!(found, json!({"found": true, "value": value, "version": version}));
+    let entries = json!([{"key": key, "value": value, "version": version}]);
+    assert_eq!(call("Scan", json!({})).await, json!({"entries": entries}));
+    let swap = json!({"key": key, "expected_version": version, "value": value, "ttl_ms": 3_600_000});
+    assert_eq!(call("CompareAndSet", swap).await["succeeded"], true);
+
+    let (code, error) = run(&["-d", &json!({"key": key}).to_string()], &["flotilla.v1.Kv/Increment"]).await;
+    assert_eq!(code, Some(64 + tonic::Code::FailedPrecondition as i32), "{error}");
+    for part in ["google.rpc.ErrorInfo", "\"NOT_AN_INTEGER\"", "\"not-applied\""] {
+        assert!(error.contains(part), "{part} is missing: {error}");
+    }
+    cluster.finish().await;
+}

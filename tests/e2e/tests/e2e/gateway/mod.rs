@@ -1,0 +1,41 @@
+//! The gateway's gRPC service `flotilla.v1.Kv`, called through its generated stub and with grpcurl.
+
+mod grpcurl;
+mod lifecycle;
+mod operations;
+mod permissions;
+
+use bytes::Bytes;
+use flotilla_env::net::GrpcService;
+use flotilla_proto::v1::kv_client::KvClient;
+use flotilla_proto::v1::{self, ErrorReason};
+use tonic::{Response, Status};
+
+type Kv = KvClient<GrpcService>;
+
+fn get(key: &str) -> v1::GetRequest {
+    v1::GetRequest { key: key.to_owned().into(), stale: false }
+}
+
+fn put(key: &str, value: impl Into<Bytes>) -> v1::PutRequest {
+    v1::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
+}
+
+fn lock(name: &str, holder: &str, wait_ms: u64) -> v1::LockRequest {
+    v1::LockRequest { name: name.to_owned(), holder: holder.to_owned(), ttl_ms: 3_600_000, wait_ms }
+}
+
+#[track_caller]
+fn ok<T>(result: Result<Response<T>, Status>) -> T {
+    result.expect("the call succeeds").into_inner()
+}
+
+/// Asserts that a call failed for `reason`, and says that it had no effect. Returns its message.
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<Response<T>, Status>, reason: ErrorReason) -> String {
+    let status = result.expect_err("the call fails");
+    let found =
+        ["flotilla-reason", "flotilla-outcome"].map(|name| status.metadata().get(name)?.to_str().ok());
+    assert_eq!(found, [Some(reason.as_str_name()), Some("not-applied")], "{status:?}");
+    status.message().to_owned()
+}

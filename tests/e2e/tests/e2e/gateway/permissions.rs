@@ -1,0 +1,50 @@
+//! The gateway acts as its node, so it must apply the user's permissions itself.
+
+use flotilla_client::Environment;
+use flotilla_client::access::{Grant, Permission};
+use flotilla_e2e::cluster::{Cluster, secure};
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::v1::operation::Request;
+use flotilla_proto::v1::{self, ErrorReason};
+
+use super::{Kv, get, lock, ok, put, refused};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys() {
+    let cluster = Cluster::builder().nodes(2).controllers(1).shards(4).secure().start().await;
+    let client = cluster.client().await;
+    // Node 1 serves one group in process, and the other over the peer port.
+    cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
+    let grants = vec![Grant::new(Permission::Read, "shop/"), Grant::new(Permission::Write, "shop/")];
+    let token = secure::add_user(&client, "shop", grants).await.parse().expect("a token");
+    let env = Environment::real().with_credentials(Some(&cluster.anonymous_tls()), Some(&token));
+    let service = env.network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
+    let (mut shop, mut root) = (Kv::new(service), cluster.gateway(1));
+
+    for key in (0..8).map(|index| format!("shop/{index}")) {
+        let once =
+            v1::IncrementRequest { key: key.into(), idempotency_key: "same".into(), ..Default::default() };
+        assert_eq!(ok(root.increment(once.clone()).await).value, 1);
+        assert_eq!(ok(shop.increment(once.clone()).await).value, 2, "another user's key is independent");
+        assert_eq!(ok(shop.increment(once).await).value, 2);
+    }
+    let scan = |prefix: &'static str| v1::ScanRequest { prefix: prefix.into(), ..Default::default() };
+    let page = ok(shop.scan(scan("shop/")).await).message().await.expect("a page");
+    assert_eq!(page.map(|page| page.entries.len()), Some(8));
+    ok(shop.lock(lock("shop/job", "shop", 0)).await);
+
+    ok(root.put(put("bank/{t}", "secret")).await);
+    let token = ok(root.lock(lock("bank/job", "root", 0)).await).token;
+    let denied = ErrorReason::PermissionDenied;
+    refused(shop.get(get("bank/{t}")).await, denied);
+    refused(shop.put(put("bank/{t}", "stolen")).await, denied);
+    refused(shop.expire(v1::ExpireRequest { key: "bank/{t}".into(), ..Default::default() }).await, denied);
+    refused(shop.scan(scan("shop")).await, denied);
+    refused(shop.scan(v1::ScanRequest { after: "shop/".into(), ..Default::default() }).await, denied);
+    refused(shop.lock(lock("bank/job", "root", 0)).await, denied);
+    refused(shop.unlock(v1::UnlockRequest { name: "bank/job".into(), token }).await, denied);
+    let operations = [Request::Put(put("shop/{t}", "")), Request::Get(get("bank/{t}"))];
+    let operations = operations.map(|request| v1::Operation { request: Some(request) }).into();
+    refused(shop.batch(v1::BatchRequest { operations, ..Default::default() }).await, denied);
+    cluster.finish().await;
+}

@@ -1,0 +1,62 @@
+//! Increments, TTL changes and idempotency keys, through the CLI and the client.
+
+use flotilla_client::proto::ctrl_v1::access::{Grant, Permission};
+use flotilla_client::{Batch, BatchResult, Client, ClientOptions, Environment, OpResult};
+use flotilla_e2e::cluster::{Cluster, secure};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
+    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let run = async |line: &str| cluster.flotilla(&line.split(' ').collect::<Vec<_>>()).await;
+    let prints = async |line: &str, expected: &str| {
+        assert_eq!(run(line).await.expect(0, &[]).stdout.trim_end(), expected, "{line}");
+    };
+    let ttl_hours = async |key: &str| {
+        let output = run(&format!("ttl {key} --json")).await.expect(0, &[]);
+        output.json()["ttl_ms"].as_u64().map(|ms| ms.div_ceil(3_600_000))
+    };
+    prints("increment n --ttl 2h", "1").await;
+    prints("increment n -5 --ttl 9h --idempotency-key first", "-4").await;
+    assert_eq!(ttl_hours("n").await, Some(2));
+    prints("expire n 5h", "ok").await;
+    assert_eq!(ttl_hours("n").await, Some(5));
+    prints("persist n", "ok").await;
+    prints("ttl n", "none").await;
+    prints("put text word --if-absent --ttl 3h", "ok").await;
+    assert_eq!(ttl_hours("text").await, Some(3));
+
+    cluster.kill9(&[1]);
+    cluster.restart(&[1]);
+    cluster.wait_leader(1).await;
+    prints("increment n -5 --ttl 9h --idempotency-key first", "-4").await;
+    run("delete n --idempotency-key first").await.expect(1, &["already used for a different write"]);
+    run("increment n -9223372036854775808").await.expect(1, &["would leave the range"]);
+    run("increment text").await.expect(1, &["not a signed 64-bit integer"]);
+    run("increment n 1.5").await.expect(2, &[]);
+    for line in ["expire missing 1h", "persist missing", "ttl missing"] {
+        run(line).await.expect(1, &["no such key"]);
+    }
+    let result = cluster.client().await.batch(Batch::new().increment("n", 0)).await.unwrap();
+    let BatchResult::Done { results, .. } = result else { panic!("{result:?}") };
+    assert!(matches!(results[..], [OpResult::Incremented(result)] if result.value == -4), "{results:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_cannot_reach_the_idempotency_key_of_another() {
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).secure().start().await;
+    let root = cluster.client().await;
+    cluster.join(&root, &[(1, &[1])]).await;
+    let grants = vec![Grant::new(Permission::Read, "n"), Grant::new(Permission::Write, "n")];
+    let connect = async |user: &str| {
+        let token = secure::add_user(&root, user, grants.clone()).await;
+        let options = ClientOptions::new(cluster.endpoints()).tls(cluster.anonymous_tls());
+        Client::connect_with(options.token(token.parse().unwrap()), &Environment::real()).await.unwrap()
+    };
+    let (ada, eve) = (connect("ada").await, connect("eve").await);
+    let count = async |client: Client| client.increment("n", 1).await.unwrap().value;
+    assert_eq!(count(eve.with_idempotency_key_of("ada", "order-1")).await, 1);
+    assert_eq!(count(ada.with_idempotency_key("order-1")).await, 2, "another user took the key");
+    assert_eq!(count(ada.with_idempotency_key("order-1")).await, 2);
+    assert_eq!(count(eve.with_idempotency_key("order-1")).await, 1);
+}

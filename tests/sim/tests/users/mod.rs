@@ -1,0 +1,160 @@
+//! Access rules in the simulator: seeds with the workload of `user_workload.rs`, and scripted faults.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::Client;
+use flotilla_client::access::Change;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::run;
+use flotilla_sim::trace::Trace;
+use flotilla_sim::user_workload::admits;
+use flotilla_sim::world::World;
+use tokio::time::sleep;
+
+/// Simulated time in which every node notices a change.
+const SETTLE: Duration = Duration::from_secs(10);
+/// The node without a replica, which learns the rules from other nodes.
+const NODE: u64 = 4;
+
+fn assert_seeds_reach(seeds: std::ops::RangeInclusive<u64>, flags: &str, names: &[&str]) {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for seed in seeds {
+        let options = format!("--seed {seed} --users --clients 1 --admins 1 {flags}");
+        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    for name in names {
+        assert!(counts.get(*name) > Some(&0), "no seed reached {name}: {counts:?}");
+    }
+}
+
+#[test]
+fn confirmed_access_changes_hold_under_faults_and_survive_a_restore() {
+    let flags =
+        "--with crash,partition,disk,corruption,wipe --migrates true --restores true --faults-ms 10000";
+    let names =
+        ["revoked_tokens_probed", "valid_tokens_probed", "access_changes_unconfirmed", "users_restored"];
+    assert_seeds_reach(1..=3, flags, &names);
+}
+
+#[test]
+fn recovery_keeps_the_access_changes_that_a_survivor_confirmed() {
+    assert_seeds_reach(
+        1..=4,
+        "--loses-quorum --migrates false --faults-ms 1000",
+        &["access_rules_recovered"],
+    );
+}
+
+/// Runs `script` on four nodes, with the tokens of the users `kept` and `doomed`.
+fn simulate(script: impl AsyncFnOnce(Arc<World>, Client, [String; 2])) {
+    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, users: true, ..Overrides::default() });
+    let plan = SimPlan { nodes: NODE, controllers: 3, shards: 1, groups: vec![(1, vec![1, 2, 3])], ..plan };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let trace = Arc::new(Trace::new(None).expect("no trace file"));
+        let world = World::new(plan, trace, PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+        let add = async |name| client.admin().add_user(name, &[]).await.expect("a new user").0;
+        let tokens = [add("kept").await, add("doomed").await];
+        assert_eq!(answers(&world, &tokens).await, [Some(true); 2], "a change is in force when it returns");
+        script(world, client, tokens).await;
+    }));
+}
+
+async fn answers(world: &World, [kept, doomed]: &[String; 2]) -> [Option<bool>; 2] {
+    [admits(world, NODE, kept).await, admits(world, NODE, doomed).await]
+}
+
+/// Deletes the user `doomed`, and returns the nodes that have not confirmed that.
+async fn revoke(client: &Client) -> Vec<u64> {
+    let update = client.admin().change_access(Change::DeleteUser("doomed".to_owned())).await;
+    update.expect("a revocation").unconfirmed_nodes
+}
+
+fn isolate(world: &World) {
+    for other in 1..NODE {
+        world.net.block(NODE, other);
+        world.net.block(other, NODE);
+    }
+}
+
+/// Cuts the node's power, and starts it where it reaches no other node.
+async fn restart_alone(world: &Arc<World>) {
+    world.crash(NODE, false);
+    isolate(world);
+    world.start(NODE);
+    sleep(SETTLE).await;
+}
+
+#[test]
+fn node_without_the_controller_keeps_its_rules_through_a_power_cut() {
+    simulate(async |world, client, tokens| {
+        assert_eq!(revoke(&client).await, [0; 0]);
+        restart_alone(&world).await;
+        assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
+    });
+}
+
+#[test]
+fn node_that_misses_a_revocation_is_named_and_catches_up() {
+    simulate(async |world, client, tokens| {
+        isolate(&world);
+        assert_eq!(revoke(&client).await, [NODE]);
+        assert_eq!(
+            answers(&world, &tokens).await,
+            [Some(true); 2],
+            "it enforces the last rules that it knows"
+        );
+        world.net.heal_all();
+        sleep(SETTLE).await;
+        assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
+        let report = client.admin().access_rules().await.expect("the rules");
+        assert_eq!((report.status.enforced, report.status.unconfirmed_nodes), (true, vec![]));
+    });
+}
+
+#[test]
+fn node_without_rules_admits_no_user_and_takes_none_from_a_stale_replica() {
+    simulate(async |world, client, tokens| {
+        world.crash(3, true);
+        assert_eq!(revoke(&client).await, [3]);
+        [1, 2, NODE].into_iter().for_each(|node| assert!(world.crash(node, true)));
+        world.wipe_disk(NODE);
+        [3, NODE].into_iter().for_each(|node| world.start(node));
+        sleep(SETTLE).await;
+        assert_eq!(admits(&world, 3, &tokens[1]).await, Some(true), "node 3 has the rules from before");
+        assert_eq!(answers(&world, &tokens).await, [None; 2]);
+        world.start(1);
+        sleep(SETTLE).await;
+        assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
+    });
+}
+
+#[test]
+fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
+    for (has_space_before_restart, expected) in [(false, [None; 2]), (true, [Some(true), Some(false)])] {
+        simulate(async |world, client, tokens| {
+            // The node frees its reserve once, so fill the disk again.
+            for _ in 0..2 {
+                world.host(NODE).disk.fill(0);
+                sleep(SETTLE).await;
+            }
+            assert_eq!(revoke(&client).await, [0; 0]);
+            assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
+            world.heal_disk(NODE);
+            if has_space_before_restart {
+                sleep(SETTLE).await;
+            }
+            restart_alone(&world).await;
+            assert_eq!(answers(&world, &tokens).await, expected);
+        });
+    }
+}

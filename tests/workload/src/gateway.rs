@@ -1,0 +1,234 @@
+//! Executes operations through the gateway, as an application without the client library would.
+//!
+//! A worker calls `flotilla.v1.Kv` on one node, and changes to another after a failure. It records a write as
+//! failed only if the gateway says that it was not applied or no connection was opened, so the checkers test
+//! that claim. Half of the writes have an idempotency key, and are repeated on other nodes.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
+use flotilla_client::{EndpointError, EndpointErrorKind};
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::{Environment, Rng};
+use flotilla_proto::v1::kv_client::KvClient;
+use flotilla_proto::v1::operation::Request;
+use flotilla_proto::v1::operation_result::Response;
+use flotilla_proto::v1::{self, compare_and_set_request as cas, expire_request};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use crate::execute::history_operation;
+use crate::stopwatch::Stopwatch;
+
+/// The maximum number of calls for a write with an idempotency key.
+const CALLS_MAX: u32 = 3;
+/// The longest timeout of one call, so that an unresponsive node does not take all of a worker's time.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One worker's connections to the gateways of all nodes.
+pub(crate) struct GatewayClient {
+    nodes: Vec<KvClient<GrpcService>>,
+    /// The index of the node in use, modulo their number.
+    current: AtomicUsize,
+    uses_idempotency_keys: bool,
+    rng: Rng,
+}
+
+/// The result of a request.
+pub(crate) struct Executed {
+    /// One operation for each key.
+    pub operations: Vec<Operation>,
+    /// Whether the request succeeded after an earlier call had an unknown outcome.
+    pub was_repeated: bool,
+}
+
+impl GatewayClient {
+    pub fn new(env: &Environment, endpoints: &[String], uses_idempotency_keys: bool, rng: Rng) -> Self {
+        let connect = |address: &String| env.network.connect(address, ConnectionClass::Client);
+        let nodes = endpoints.iter().map(|address| KvClient::new(connect(address).expect("a valid address")));
+        Self { nodes: nodes.collect(), current: AtomicUsize::new(0), uses_idempotency_keys, rng }
+    }
+
+    /// Returns the node for the next call, which is usually that of the last one.
+    fn node(&self) -> KvClient<GrpcService> {
+        let skip = if self.rng.permille(100) { self.rng.below(self.nodes.len() as u64) } else { 0 };
+        let skip = usize::try_from(skip).unwrap_or(0);
+        self.nodes[(self.current.fetch_add(skip, Ordering::Relaxed) + skip) % self.nodes.len()].clone()
+    }
+
+    /// Executes one action, or several as a batch. `token` must be unique in the run.
+    pub async fn execute(
+        &self,
+        stopwatch: &Stopwatch,
+        client_id: u64,
+        actions: Vec<(String, Action)>,
+        token: &str,
+        time_limit: Duration,
+    ) -> Executed {
+        let is_read = matches!(actions[..], [(_, Action::Get)]);
+        let has_key = self.uses_idempotency_keys && !is_read && self.rng.permille(500);
+        let idempotency_key = if has_key { token } else { "" };
+        let calls = if idempotency_key.is_empty() { 1 } else { CALLS_MAX };
+        let (called_ns, deadline) = (stopwatch.now_ns(), Instant::now() + time_limit);
+        let (mut outcomes, mut may_be_applied) = (Vec::new(), false);
+        for call in 1..=calls {
+            let mut limit = deadline.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT);
+            if call < calls && self.rng.permille(200) {
+                // Time out while the write is still in flight.
+                limit = limit.min(self.rng.duration(Duration::from_millis(1)..Duration::from_millis(20)));
+            }
+            let result = timeout(limit, Box::pin(send(self.node(), &actions, idempotency_key, limit))).await;
+            let status = match result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
+                Ok(answered) => {
+                    outcomes = answered;
+                    break;
+                }
+                Err(status) => status,
+            };
+            self.current.fetch_add(1, Ordering::Relaxed);
+            may_be_applied |= !is_read && !is_not_applied(&status);
+            let reason = format!("gateway: {:?}: {}", status.code(), status.message());
+            let outcome =
+                if may_be_applied { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } };
+            outcomes = vec![outcome; actions.len()];
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        let was_repeated =
+            may_be_applied && outcomes.iter().any(|outcome| matches!(outcome, OpOutcome::Ok(_)));
+        let timestamps = (called_ns, stopwatch.now_ns());
+        let operations = actions.into_iter().zip(outcomes);
+        let operations = operations
+            .map(|((key, action), outcome)| history_operation(client_id, &key, action, timestamps, outcome));
+        Executed { operations: operations.collect(), was_repeated }
+    }
+
+    /// Reads the keys with `prefix`, resuming the scan after every `page_size` keys.
+    pub async fn scan(&self, prefix: &str, page_size: usize) -> Result<Vec<(Bytes, OpReply)>, Status> {
+        let (prefix, limit) = (Bytes::from(prefix.to_owned()), page_size as u64);
+        let (mut found, mut more) = (Vec::<(Bytes, OpReply)>::new(), true);
+        while std::mem::take(&mut more) {
+            let after = found.last().map(|(key, _)| key.clone()).unwrap_or_default();
+            let request = v1::ScanRequest { prefix: prefix.clone(), after, limit, ..Default::default() };
+            let mut pages = self.node().scan(request).await?.into_inner();
+            while let Some(page) = pages.message().await? {
+                more = page.more;
+                let rows = page.entries.into_iter();
+                found.extend(rows.map(|row| (row.key, reply(true, row.version, Some(row.value)))));
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn is_not_applied(status: &Status) -> bool {
+    let failure = EndpointError::from_status("", status);
+    status.metadata().get("flotilla-outcome").is_some_and(|outcome| outcome == "not-applied")
+        || (failure.kind == EndpointErrorKind::Unreachable && !failure.sent)
+}
+
+/// Makes one call, and returns the outcome of each action.
+async fn send(
+    mut node: KvClient<GrpcService>,
+    actions: &[(String, Action)],
+    idempotency_key: &str,
+    limit: Duration,
+) -> Result<Vec<OpOutcome>, Status> {
+    macro_rules! call {
+        ($method:ident, $message:expr) => {{
+            let mut request = tonic::Request::new($message);
+            request.set_timeout(limit);
+            node.$method(request).await?.into_inner()
+        }};
+    }
+    if let [(key, action)] = actions {
+        let response = match request(key, action, idempotency_key) {
+            Request::Get(get) => Response::Get(call!(get, get)),
+            Request::Put(put) => Response::Put(call!(put, put)),
+            Request::Append(append) => Response::Append(call!(append, append)),
+            Request::Delete(delete) => Response::Delete(call!(delete, delete)),
+            Request::CompareAndSet(cas) => Response::CompareAndSet(call!(compare_and_set, cas)),
+            Request::Increment(increment) => Response::Increment(call!(increment, increment)),
+            Request::Expire(expire) => Response::Expire(call!(expire, expire)),
+        };
+        return Ok(vec![outcome(response)]);
+    }
+    let operations =
+        actions.iter().map(|(key, action)| v1::Operation { request: Some(request(key, action, "")) });
+    let batch =
+        v1::BatchRequest { operations: operations.collect(), idempotency_key: idempotency_key.to_owned() };
+    let response = call!(batch, batch);
+    let Some(failed) = response.failed_index else {
+        assert_eq!(response.results.len(), actions.len(), "a batch has one result for each operation");
+        return Ok(response
+            .results
+            .into_iter()
+            .map(|result| outcome(result.response.expect("a result")))
+            .collect());
+    };
+    let undone = |index| match index == failed {
+        true => OpOutcome::Ok(OpReply::default()),
+        false => OpOutcome::Fail { reason: "a compare in the same batch failed".to_owned() },
+    };
+    Ok((0..).take(actions.len()).map(undone).collect())
+}
+
+fn request(key: &str, action: &Action, idempotency_key: &str) -> Request {
+    let (key, idempotency_key) = (Bytes::from(key.to_owned()), idempotency_key.to_owned());
+    match action.clone() {
+        Action::Get => Request::Get(v1::GetRequest { key, stale: false }),
+        Action::Put { value } => {
+            Request::Put(v1::PutRequest { key, value: value.0, ttl_ms: 0, idempotency_key })
+        }
+        Action::Append { value } => {
+            Request::Append(v1::AppendRequest { key, value: value.0, idempotency_key })
+        }
+        Action::Delete => Request::Delete(v1::DeleteRequest { key, idempotency_key }),
+        Action::Increment { delta } => {
+            Request::Increment(v1::IncrementRequest { key, delta: Some(delta), ttl_ms: 0, idempotency_key })
+        }
+        Action::Expire { ttl_ms } => {
+            let change = match ttl_ms {
+                0 => expire_request::Change::Clear(true),
+                _ => expire_request::Change::TtlMs(ttl_ms),
+            };
+            Request::Expire(v1::ExpireRequest { key, change: Some(change), idempotency_key })
+        }
+        Action::Swap { expected, new } => {
+            let expected = Some(match expected {
+                Expected::Absent => cas::Expected::ExpectedAbsent(true),
+                Expected::Value(value) => cas::Expected::ExpectedValue(value.0),
+                Expected::Version(version) => cas::Expected::ExpectedVersion(version),
+            });
+            let write = Some(new.map_or(cas::Write::Delete(true), |new| cas::Write::Value(new.0)));
+            Request::CompareAndSet(v1::CompareAndSetRequest {
+                key,
+                expected,
+                write,
+                ttl_ms: 0,
+                idempotency_key,
+            })
+        }
+    }
+}
+
+fn outcome(response: Response) -> OpOutcome {
+    OpOutcome::Ok(match response {
+        Response::Get(get) => reply(true, get.version, get.found.then_some(get.value)),
+        Response::Put(put) => reply(true, put.version, None),
+        Response::Append(append) => reply(true, append.version, None),
+        Response::Delete(delete) => reply(delete.found, delete.version, None),
+        Response::CompareAndSet(cas) => reply(cas.succeeded, cas.version, None),
+        Response::Increment(sum) => reply(true, sum.version, Some(sum.value.to_string().into())),
+        Response::Expire(expire) => reply(expire.found, expire.version, None),
+    })
+}
+
+/// The gateway names no group or config, and no version for an absent key or a failed comparison.
+fn reply(done: bool, version: u64, value: Option<Bytes>) -> OpReply {
+    let version = (version != 0).then_some(version);
+    OpReply { value: value.map(ByteString), done, version, config: None, gid: None }
+}
