@@ -15,7 +15,7 @@ use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::net::{HostId, address, peer_address};
+use crate::net::{FIRST_CLIENT_HOST, HostId, address, peer_address};
 use crate::observe;
 use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
@@ -64,7 +64,8 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
 /// host and up to seconds later, to the current leaders. The history checkers detect a write that is applied
 /// twice.
 pub async fn replay_writes(world: Arc<World>, rng: Rng, deadline: Instant) {
-    world.net.writes.enable();
+    // A write id belongs to its sender, so a user's copy of a gateway's write would be a new write.
+    world.net.writes.enable(if world.plan.users { FIRST_CLIENT_HOST } else { 0 });
     // A replay that is in flight at the deadline is abandoned.
     let _ = timeout_at(deadline, replay_loop(&world, &rng)).await;
 }

@@ -81,7 +81,13 @@ pub async fn admits(world: &World, node: HostId, secret: &str) -> Option<bool> {
     let mut grpc =
         grpc(&world.anonymous_env(PROBE_CLIENT).with_credentials(None, Some(&token)), &address(node));
     let query = grpc.query(QueryRequest { num: None, registry: false, stale: true });
-    match timeout(PROBE_TIMEOUT, query).await.ok()? {
+    let misled = || world.net.counts().get("wrong_server").copied();
+    let (misled_before, result) = (misled(), timeout(PROBE_TIMEOUT, query).await.ok()?);
+    // While names are swapped, the answer may be that of another node, which has other rules.
+    if misled() != misled_before {
+        return None;
+    }
+    match result {
         Ok(_) => Some(true),
         Err(status) => (status.code() == tonic::Code::Unauthenticated).then_some(false),
     }

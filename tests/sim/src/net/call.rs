@@ -91,7 +91,7 @@ impl Connection {
     /// Records the arrival of a frame in the trace, the message log and the write capture.
     pub fn record_arrival(&self, to_server: bool, sent_ns: u64, data: &[u8]) {
         if &*self.method == "CommandStream" {
-            self.net.writes.on_frame(self.id, to_server, data);
+            self.net.writes.on_frame(self.client, self.id, to_server, data);
         }
         let arrow = if to_server { ">" } else { "<" };
         let Self { client, server, method, .. } = self;

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 
 use flotilla_env::Rng;
 
+use super::HostId;
+
 /// The number of most recent acknowledged writes that are kept, a few seconds' worth.
 const ACKED_MAX: usize = 300;
 /// The number of writes that may await a reply. Without a bound, the writes of reset calls would accumulate.
@@ -21,15 +23,17 @@ pub struct WriteCapture(Mutex<Option<CaptureState>>);
 
 #[derive(Default)]
 struct CaptureState {
+    /// The lowest host whose writes are captured.
+    first_host: HostId,
     /// Writes that await a reply, by call id and tag.
     pending: BTreeMap<(u64, u64), CommandRequest>,
     acked: VecDeque<CommandRequest>,
 }
 
 impl WriteCapture {
-    /// Starts capturing.
-    pub fn enable(&self) {
-        *self.0.lock() = Some(CaptureState::default());
+    /// Starts capturing the writes that are sent by `first_host` or a higher host.
+    pub fn enable(&self, first_host: HostId) {
+        *self.0.lock() = Some(CaptureState { first_host, ..CaptureState::default() });
     }
 
     /// Removes and returns a random captured write, if there is one.
@@ -40,10 +44,10 @@ impl WriteCapture {
         acked.remove(usize::try_from(rng.range(0, last)).ok()?)
     }
 
-    /// Inspects a delivered frame of a `CommandStream` call.
-    pub(super) fn on_frame(&self, call: u64, to_server: bool, frame: &[u8]) {
+    /// Inspects a delivered frame of a `CommandStream` call that `client` has made.
+    pub(super) fn on_frame(&self, client: HostId, call: u64, to_server: bool, frame: &[u8]) {
         let mut state = self.0.lock();
-        let Some(state) = state.as_mut() else { return };
+        let Some(state) = state.as_mut().filter(|state| client >= state.first_host) else { return };
         for message in split_messages(frame) {
             match to_server {
                 true => state.on_request(call, message),
@@ -115,15 +119,15 @@ mod tests {
         let request = frame(&CommandStreamRequest { commands }.to_bytes());
         let replies = vec![reply(1, Code::Ok), reply(2, Code::Ok), reply(3, Code::NotReady)];
         let response = frame(&CommandStreamResponse { replies }.to_bytes());
-        writes.on_frame(9, true, &request);
-        writes.on_frame(9, false, &response);
+        writes.on_frame(1, 9, true, &request);
+        writes.on_frame(1, 9, false, &response);
         assert_eq!(writes.take_random(&rng), None, "capturing is disabled");
-        writes.enable();
-        writes.on_frame(9, true, b"open");
-        writes.on_frame(9, true, &request);
-        writes.on_frame(8, false, &response);
+        writes.enable(1);
+        writes.on_frame(1, 9, true, b"open");
+        writes.on_frame(1, 9, true, &request);
+        writes.on_frame(1, 8, false, &response);
         assert_eq!(writes.take_random(&rng), None, "the replies belong to another call");
-        writes.on_frame(9, false, &[response.clone(), response].concat());
+        writes.on_frame(1, 9, false, &[response.clone(), response].concat());
         let seq = |write: CommandRequest| write.id.map(|id| id.seq);
         assert_eq!(writes.take_random(&rng).and_then(seq), Some(1));
         assert_eq!(writes.take_random(&rng), None);
