@@ -233,7 +233,10 @@ pub(crate) fn create_dir_durably(files: &dyn FileSystem, path: &Path) -> io::Res
 
 /// Atomically and durably replaces the file at `path`. After a crash it holds either the old or the new
 /// contents in full.
-pub(crate) fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
+///
+/// # Errors
+/// Fails if a write, an fsync or the rename fails. The file may then hold either contents.
+pub fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     let file = files.open(&temp_path, OpenMode::Create)?;
     file.write_all_at(bytes, 0)?;

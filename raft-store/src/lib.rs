@@ -76,7 +76,9 @@ mod transport;
 pub use blocking::blocking;
 pub use disk::{Disk, RocksDisk, RocksOptions};
 pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError};
-pub use files::{DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem};
+pub use files::{
+    DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
+};
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use flotilla_proto::ctrl_v1::AccessRules;
-use flotilla_raft_store::{Disk, OpenMode};
+use flotilla_raft_store::{Disk, write_durably};
 use prost::Message;
 use tracing::warn;
 
@@ -92,14 +92,9 @@ impl AccessFile {
     }
 
     fn write(&self, bootstrap: u64, rules: &AccessRules) -> io::Result<()> {
-        let (files, path) = (self.disk.files(), self.path());
         let body = [&bootstrap.to_le_bytes()[..], &rules.encode_to_vec()].concat();
-        let temporary = path.with_extension("new");
-        let file = files.open(&temporary, OpenMode::Create)?;
-        file.write_all_at(&[&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat(), 0)?;
-        file.sync()?;
-        files.rename(&temporary, &path)?;
-        files.sync_dir(&self.dir)
+        let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
+        write_durably(self.disk.files(), &self.path(), &bytes)
     }
 }
 

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
 use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, FROM_NODE_METADATA, format_bootstrap_id};
-use flotilla_raft_store::{Disk, OpenMode, blocking};
+use flotilla_raft_store::{Disk, blocking, write_durably};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
@@ -109,13 +109,9 @@ impl PinnedBootstrap {
     }
 
     fn write(&self, plan: &Plan) -> io::Result<()> {
-        let (files, path, body) = (self.disk.files(), self.path(), plan.encode_to_vec());
-        let temporary = path.with_extension("new");
-        let file = files.open(&temporary, OpenMode::Create)?;
-        file.write_all_at(&[&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat(), 0)?;
-        file.sync()?;
-        files.rename(&temporary, &path)?;
-        files.sync_dir(&self.dir)
+        let body = plan.encode_to_vec();
+        let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
+        write_durably(self.disk.files(), &self.path(), &bytes)
     }
 }
 
