@@ -40,7 +40,7 @@ impl Fixture {
         connect(&self.cluster.endpoints()[0], &self.cluster.anonymous_tls(), token)
     }
 
-    /// Returns a client whose timeout is so long that a retried denial would fail the test.
+    /// Returns a client with a long timeout. If it retried a denial, the test would time out.
     async fn client(&self, token: &str) -> Client {
         let options = ClientOptions::new(self.cluster.endpoints()).timeout(Duration::from_secs(3600));
         let options = options.tls(self.cluster.anonymous_tls()).token(token.parse().expect("a token"));
