@@ -29,7 +29,7 @@ SOAK_MINUTES ?= 480
 TEST := cargo test --workspace $(CARGO_FLAGS)
 
 .PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs \
-	deny audit fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
+	dist test-dist deny audit fuzz sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
@@ -47,6 +47,18 @@ build: bootstrap ## build the flotilla binary
 
 lab: bootstrap-lab ## build flotilla and flotilla-lab (bench, chaos, history check, report)
 	@cargo build --release -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
+
+# The version marks uncommitted changes, which cli/build.rs cannot watch cheaply.
+dist: ## build a tarball and a Debian package into target/dist; compiles RocksDB
+	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --dist
+	@FLOTILLA_COMMIT=$${FLOTILLA_COMMIT:-$$([ ! -e .git ] || \
+		git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)} \
+		cargo build --release -p flotilla-cli $(CARGO_FLAGS)
+	@scripts/dist.sh $(FLOTILLA) $(TARGET)/dist
+
+test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
+	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
+	@scripts/test-package.sh $(TARGET)/dist
 
 test-fast: bootstrap-lab ## test the state machines, the storage layer and a few simulator seeds
 	@$(TEST) --test shardkv --test shardctrler --test raft_store

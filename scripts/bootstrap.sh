@@ -6,6 +6,7 @@
 #   scripts/bootstrap.sh          the flotilla binary's prerequisites: Rust, g++, libclang, RocksDB
 #   scripts/bootstrap.sh --lab    also protoc, which only the etcd client of flotilla-lab needs
 #   scripts/bootstrap.sh --tests  as --lab, plus a word list, curl, openssl, chromium and fault injection tools
+#   scripts/bootstrap.sh --dist   the binary's prerequisites, plus dpkg-dev and Python
 #   scripts/bootstrap.sh --bench  as --lab, plus etcd-server and redis-server
 #
 # Host-specific cargo settings are written to .tools/cargo.toml, which .cargo/config.toml includes. Apart from
@@ -23,9 +24,9 @@ readonly WORDS=/usr/share/dict/american-english
 
 readonly MODE=${1-}
 case "$MODE" in
-    "" | --lab | --tests | --bench) ;;
+    "" | --lab | --tests | --dist | --bench) ;;
     *)
-        echo "bootstrap: unknown argument '$MODE'; the choices are --lab, --tests and --bench" >&2
+        echo "bootstrap: unknown argument '$MODE'; the choices are --lab, --tests, --dist and --bench" >&2
         exit 2
         ;;
 esac
@@ -286,13 +287,13 @@ check_clients() {
     require_tool curl curl "tests call the HTTP API with it"
     require_tool openssl openssl "tests check the TLS listeners with it"
     python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv ||
-        log "python3-venv is missing: the test of the Python example will be skipped"
+        log "python3-venv is missing: the tests that use Python will be skipped"
 }
 
-# Optional. Without chromium, the tests that open HTML reports are skipped.
+# Optional. Without chromium, the tests of the dashboard and of HTML reports are skipped.
 check_chromium() {
     have chromium || have chromium-browser || apt_install chromium \
-        || log "chromium is missing: the tests that open HTML reports will be skipped"
+        || log "chromium is missing: the tests of the dashboard and of HTML reports will be skipped"
 }
 
 # Optional. Without these tools, the tests that inject partitions, disk faults and clock skew are skipped.
@@ -304,6 +305,17 @@ check_fault_tools() {
         have "$tool" || [ -x "/usr/sbin/$tool" ] || apt_install "$tool" ||
             log "$tool is missing: some fault tests will be skipped"
     done
+}
+
+check_dist_tools() {
+    require_tool dpkg-shlibdeps dpkg-dev "it finds the dependencies of the Debian package"
+    require_tool python3 python3 "it collects the licences of the dependencies"
+}
+
+# Optional. Without these packages, the test of the Debian package is skipped.
+check_package_test_tools() {
+    have dpkg-shlibdeps || apt_install dpkg-dev || log "dpkg-dev is missing: the package test will be skipped"
+    have mmdebstrap || apt_install mmdebstrap || log "mmdebstrap is missing: the package test will be skipped"
 }
 
 # Optional. The benchmark skips etcd or Redis if it is missing.
@@ -331,7 +343,8 @@ check_compiler
 check_rust
 check_libclang
 check_disk
-[ -z "$MODE" ] || check_protoc
+if [ "$MODE" = --dist ]; then check_dist_tools; elif [ -n "$MODE" ]; then check_protoc; fi
+if [ "$MODE" = --tests ]; then check_package_test_tools; fi
 if [ "$MODE" = --tests ]; then check_words && check_clients && check_chromium && check_fault_tools; fi
 if [ "$MODE" = --bench ]; then check_peers; fi
 

@@ -3,7 +3,14 @@
 # installed into ${FLOTILLA_CACHE:-~/.cache/flotilla}/tools. Exits with code 3 and a reason if that fails.
 #
 #   scripts/tool.sh python-grpc  a Python with grpcio and grpcio-tools, from PyPI
+#   scripts/tool.sh python-playwright  a Python with Playwright, from PyPI, but without a browser
+#   scripts/tool.sh chromium     only from the PATH; `scripts/bootstrap.sh --tests` installs it
+#   scripts/tool.sh python-yaml  a Python with PyYAML, from PyPI
+#   scripts/tool.sh helm         from conda-forge if micromamba is installed, otherwise with `go install`
+#   scripts/tool.sh docker-compose  from conda-forge; never from the PATH, where it may be the old version 1
 #   scripts/tool.sh grpcurl      from conda-forge if micromamba is installed, otherwise with `go install`
+#   scripts/tool.sh prometheus   unpacked from Debian's package, which needs no root and starts no service
+#   scripts/tool.sh promtool     the same
 #   scripts/tool.sh cargo-deny   from conda-forge if micromamba is installed, otherwise with `cargo install`
 
 set -euo pipefail
@@ -25,10 +32,43 @@ install_python-grpc() {
             'grpcio>=1.60,<2' 'grpcio-tools>=1.60,<2' 'grpcio-status>=1.60,<2'
 }
 
+install_python-playwright() {
+    python3 -m venv "$DIR" &&
+        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
+            'playwright>=1.50,<2'
+}
+
+install_python-yaml() {
+    python3 -m venv "$DIR" &&
+        "$DIR/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: 'pyyaml>=6,<7'
+}
+
+install_helm() {
+    from_conda_forge 'kubernetes-helm>=3.14' ||
+        { have go && GOBIN="$DIR/bin" go install helm.sh/helm/v3/cmd/helm@v3.16.4; }
+}
+
+install_docker-compose() { from_conda_forge 'docker-compose>=2'; }
+
 install_grpcurl() {
     from_conda_forge grpcurl ||
         { have go && GOBIN="$DIR/bin" go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3; }
 }
+
+# from_debian PACKAGE: unpacks a package, without its dependencies. If the host's package lists are missing or
+# out of date, it downloads lists of its own.
+from_debian() (
+    have apt-get && mkdir -p "$DIR/apt/lists/partial" && cd "$DIR/apt" || exit
+    own=(-qq -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD" -o "APT::Sandbox::User=$(id -un)")
+    apt-get -qq -o "APT::Sandbox::User=$(id -un)" download "$1" ||
+        { apt-get "${own[@]}" update && apt-get "${own[@]}" download "$1"; } || exit
+    dpkg-deb -x "$1"_*.deb "$DIR" && ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt"
+)
+
+install_prometheus() { from_debian prometheus; }
+
+# Debian 12 has promtool in the package prometheus, and later releases have a package for it.
+install_promtool() { from_debian prometheus && { [ -x "$DIR/bin/promtool" ] || from_debian promtool; }; }
 
 install_cargo-deny() {
     from_conda_forge 'cargo-deny=0.19' ||
@@ -37,13 +77,21 @@ install_cargo-deny() {
 }
 
 case "$TOOL" in
-    python-grpc) program=python ;;
-    grpcurl | cargo-deny)
+    python-yaml) program=python ;;
+    docker-compose) program=$TOOL ;;
+    helm) program=$TOOL && command -v "$program" && exit ;;
+    python-grpc | python-playwright) program=python ;;
+    chromium)
+        command -v chromium || command -v chromium-browser || command -v google-chrome && exit
+        echo "tool: chromium is unavailable; install it as root with: apt-get install -y chromium" >&2
+        exit 3
+        ;;
+    grpcurl | cargo-deny | prometheus | promtool)
         program=$TOOL
         command -v "$program" && exit
         ;;
     *)
-        echo "tool: unknown tool '$TOOL'; the choices are python-grpc, grpcurl and cargo-deny" >&2
+        echo "tool: unknown tool '$TOOL'; the choices are listed at the top of $0" >&2
         exit 2
         ;;
 esac

@@ -79,7 +79,7 @@ pub struct GlobalArgs {
 
 /// Flotilla is a sharded, Raft-replicated key-value store. This command runs, uses and administers clusters.
 #[derive(Parser, Debug)]
-#[command(name = "flotilla", version, after_help = AFTER_HELP, max_term_width = 110)]
+#[command(name = "flotilla", version = crate::VERSION, after_help = AFTER_HELP, max_term_width = 110)]
 pub struct Args {
     /// The global flags.
     #[command(flatten)]
@@ -145,10 +145,17 @@ pub enum Command {
     MigrationStore(Box<StoreArgs>),
     /// Recover groups that have lost their quorum for good. This can lose acknowledged writes
     Recover(crate::recover::RecoverArgs),
-    /// Show the health of nodes, groups and shards, and the progress of shard moves
+    /// Show the nodes, groups, shards and shard moves, and each problem with its cause and next step. It
+    /// needs no quorum
     Status,
     /// Check that the replicas of each group are identical and that each shard has exactly one owner
     Check(CheckArgs),
+    /// Gather status, settings, metrics and recent logs into one archive, without secrets
+    Doctor(crate::doctor::DoctorArgs),
+    /// Print a script that makes a shell complete commands and flags
+    Completions(crate::manual::CompletionsArgs),
+    /// Write the man pages of all commands to a directory
+    Man(crate::manual::ManArgs),
     #[command(hide = true)]
     Bench(LabArgs),
     #[command(hide = true)]

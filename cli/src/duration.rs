@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_env::duration::TTL_DAYS_MAX;
 pub(crate) use flotilla_env::duration::parse_with_unit;
+pub use flotilla_health::format::duration as format;
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The longest timeout. A longer one is assumed to be a typo.
@@ -28,16 +29,6 @@ fn parse_up_to(text: &str, days_max: u64) -> Result<Duration, String> {
     parse_with_unit(text, "s").filter(|duration| range.contains(duration)).ok_or_else(|| {
         format!("expected a duration from 1ms to {days_max}d in ms, s, m, h or d, such as 10s or 1h30m")
     })
-}
-
-/// Formats a measured duration, rounded for display: `13 ms`, `4.2 s`, `2 min 5 s`.
-pub fn format(duration: Duration) -> String {
-    match duration.as_secs() {
-        0 => format!("{} ms", duration.as_millis()),
-        1..60 => format!("{:.1} s", duration.as_secs_f64()),
-        seconds @ 60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        seconds => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
-    }
 }
 
 #[cfg(test)]

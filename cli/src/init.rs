@@ -7,6 +7,7 @@ use flotilla_client::{Client, ClientOptions};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
+use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_proto::identity::with_identity;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::SHARDS_MAX;
@@ -15,7 +16,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::probe::Prober;
+use crate::probe::prober;
 use crate::progress::Progress;
 use crate::{GlobalArgs, duration, exit, output};
 
@@ -32,7 +33,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
     after_help = "Start the nodes first. The controller is created on the nodes in their --controllers \
     list, which must all be running with an empty data directory. Run the command once in the life of a \
     cluster: it is refused if the cluster exists, and it is safe to repeat after an interruption. \
-    Afterwards, create groups with `flotilla ctl join`."
+    Create groups with --join, or afterwards with `flotilla ctl join`."
 )]
 pub struct InitArgs {
     /// Number of shards, from 1 to 16384; cannot be changed later
@@ -42,32 +43,73 @@ pub struct InitArgs {
     /// Refuse unless the nodes have this cluster id [default: any]
     #[arg(long, env = "FLOTILLA_CLUSTER", value_name = "ID")]
     cluster: Option<ClusterId>,
+    /// Also create this group, such as 1=1,2,3, unless the cluster has ever had a group. May be repeated
+    /// [default: none]
+    #[arg(long, value_name = "GID=NODE,NODE,...", value_parser = crate::ctl::spec::parse)]
+    join: Vec<NewGroup>,
+    /// Succeed if the cluster exists, for jobs that may run more than once
+    #[arg(long)]
+    if_needed: bool,
 }
 
 /// Runs `flotilla init`.
 pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     let (address, created) = create(global, &args).await?;
-    let InitResponse { cluster, controllers } = &created;
-    wait_for_controller(global, address, controllers)
-        .await
-        .context("the cluster was created, but its controller is not ready yet; see `flotilla status`")?;
-    if global.json {
-        return output::json(
-            &json!({ "cluster": cluster, "shards": args.shards, "controllers": controllers }),
-        );
+    let options = ClientOptions::new([address]).timeout(global.timeout).relay(global.relay);
+    let not_ready = "the cluster exists, but its controller is not ready yet; see `flotilla status`";
+    let env = global.credentials.environment();
+    let client = Box::pin(Client::connect_with(options, &env)).await.context(not_ready)?;
+    if let Some(created) = &created {
+        wait_for_nodes(global, &client, &created.controllers).await.context(not_ready)?;
     }
-    let nodes = controllers.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-    output::line(format_args!(
-        "initialised cluster {cluster} with {} shards and the controller on nodes {nodes}\nnext, create a \
-         group: flotilla ctl join 1={nodes} --wait",
-        args.shards
-    ))
+    let joined = Box::pin(join_first_groups(global, &client, args.join)).await.context(
+        "the cluster exists, but the groups of --join are not ready; repeat the command with --if-needed",
+    )?;
+    let registry = client.admin().registry().await.context(not_ready)?;
+    let (cluster, shards) = (&registry.cluster, registry.shards);
+    let replicas = registry.group(0).into_iter().flat_map(|group| &group.replicas);
+    let controllers: Vec<u64> = replicas.map(|replica| replica.node).collect();
+    if global.json {
+        return output::json(&json!({
+            "cluster": cluster, "shards": shards, "controllers": controllers,
+            "created": created.is_some(), "joined": joined,
+        }));
+    }
+    let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    let (nodes, gids) = (list(&controllers), list(&joined));
+    let outcome = match created {
+        Some(_) => {
+            format!("initialised cluster {cluster} with {shards} shards and the controller on nodes {nodes}")
+        }
+        None => format!("cluster {cluster} is already initialised, with {shards} shards"),
+    };
+    let groups = match joined.len() {
+        0 if registry.groups.len() > 1 => "nothing was changed".to_owned(),
+        0 => format!("next, create a group: flotilla ctl join 1={nodes} --wait"),
+        1 => format!("created group {gids}"),
+        _ => format!("created groups {gids}"),
+    };
+    output::line(format_args!("{outcome}\n{groups}"))
 }
 
-/// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Also returns the address that served
-/// it.
-async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, InitResponse)> {
-    let (progress, started, prober) = (Progress::spinner(), Instant::now(), Prober::new(global));
+/// Creates `groups` and returns their ids, unless a group has ever joined. A repeated command therefore
+/// finishes an interrupted one, but does not bring back a group that has left.
+async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<NewGroup>) -> Result<Vec<u64>> {
+    if groups.is_empty() || client.admin().query(None).await?.latest > 0 {
+        return Ok(Vec::new());
+    }
+    let nodes: Vec<u64> = groups.iter().flat_map(|group| group.nodes.clone()).collect();
+    wait_for_nodes(global, client, &nodes).await?;
+    let gids = groups.iter().map(|group| group.gid).collect();
+    let config = client.admin().join(groups).await?.config;
+    crate::ctl::wait_until_settled(global, config, &[], Some(global.timeout)).await?;
+    Ok(gids)
+}
+
+/// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Returns the address that served it,
+/// and its response unless the cluster existed.
+async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str, Option<InitResponse>)> {
+    let (progress, started, prober) = (Progress::spinner(), Instant::now(), prober(global));
     let (endpoints, env) = (&global.endpoints.0, global.environment());
     Box::pin(flotilla_client::discover(endpoints, args.cluster, global.timeout, &env)).await?;
     loop {
@@ -78,7 +120,10 @@ async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str,
             endpoints.iter().zip(&statuses).filter_map(|(at, status)| Some((at, status.as_ref().ok()?)));
         let reason = match answering.min_by_key(|(_, status)| status.revision == 0) {
             Some((address, _)) => match request(global, address, args.cluster, args.shards).await {
-                Ok(created) => return Ok((address, created)),
+                Ok(created) => return Ok((address, Some(created))),
+                Err(status) if args.if_needed && status.code() == Code::AlreadyExists => {
+                    return Ok((address, None));
+                }
                 Err(status) if is_final(&status) => return Err(exit::failure(status.message())),
                 Err(status) => {
                     exit::stop_if_denied(status.message()).map(|()| status.message().to_owned())?
@@ -126,14 +171,12 @@ fn is_final(status: &Status) -> bool {
     matches!(status.code(), Code::AlreadyExists | Code::FailedPrecondition | Code::InvalidArgument)
 }
 
-/// Waits until the controller has a leader and its nodes have registered, so that `ctl join` can follow.
-async fn wait_for_controller(global: &GlobalArgs, address: &str, controllers: &[u64]) -> Result<()> {
+/// Waits until the controller has a leader and `nodes` have registered, so that groups can join on them.
+async fn wait_for_nodes(global: &GlobalArgs, client: &Client, nodes: &[u64]) -> Result<()> {
     let started = Instant::now();
-    let options = ClientOptions::new([address]).timeout(global.timeout).relay(global.relay);
-    let client = Box::pin(Client::connect_with(options, &global.credentials.environment())).await?;
     loop {
         let registry = client.admin().registry().await?;
-        let Some(missing) = controllers.iter().find(|node| registry.node(**node).is_none()) else {
+        let Some(missing) = nodes.iter().find(|node| registry.node(**node).is_none()) else {
             return Ok(());
         };
         if started.elapsed() >= global.timeout {

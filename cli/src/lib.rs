@@ -30,6 +30,7 @@ mod connect;
 mod credentials;
 mod ctl;
 mod data;
+mod doctor;
 mod down;
 pub mod duration;
 pub mod endpoints;
@@ -40,7 +41,9 @@ mod export;
 mod import;
 mod init;
 pub mod lines;
+mod manual;
 mod migration;
+mod monitor;
 mod node;
 pub mod output;
 mod panic;
@@ -69,14 +72,17 @@ pub use args::GlobalArgs;
 pub use cluster_dir::ClusterDir;
 pub use connect::for_many_operations as connect_many;
 pub use ctl::spec::parse as parse_group_spec;
+pub use flotilla_health::assess as cluster_health;
 pub use migration::client::{MigrationClient, MigrationGrpc, ensure_accepted};
 pub use migration::restore::run_with_failover as drive_restore;
 pub use migration::target::to_exit_error as store_error;
 pub use process::find_running as running_node;
 pub use progress::Progress;
-pub use status::assess as cluster_health;
 pub use stop::{ShutdownSignals, stop as stop_nodes};
 pub use up::start_missing as start_missing_nodes;
+
+/// The version, with the commit if `build.rs` has found one: `0.1.0+b270948ab`.
+pub(crate) const VERSION: &str = env!("FLOTILLA_VERSION");
 
 /// The highest soft limit on open files that the process sets. A node never needs more, and some programs
 /// that inherit a higher limit are slow to start.
@@ -138,8 +144,8 @@ fn raise_open_file_limit() {
 
 async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
     // These commands must work whichever cluster's credentials the environment variables name.
-    use Command::{Cert, Down, MigrationStore, Node, Up};
-    if !matches!(command, Up(_) | Down(_) | Node(_) | Cert(_) | MigrationStore(_)) {
+    use Command::{Cert, Completions, Down, Man, MigrationStore, Node, Up};
+    if !matches!(command, Up(_) | Down(_) | Node(_) | Cert(_) | MigrationStore(_) | Completions(_) | Man(_)) {
         global.load_credentials()?;
     }
     match command {
@@ -169,7 +175,10 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::MigrationStore(args) => Box::pin(migration::store::run(&global, *args)).await,
         Command::Recover(args) => Box::pin(recover::run(&global, args.command)).await,
         Command::Status => Box::pin(status::run(&global)).await,
+        Command::Doctor(args) => Box::pin(doctor::run(&global, args)).await,
         Command::Check(args) => Box::pin(check::run(&global, args)).await,
+        Command::Completions(args) => manual::completions(&args),
+        Command::Man(args) => manual::man(&args),
         Command::Bench(_) => Err(exit::lab_command_error("bench")),
         Command::Chaos(_) => Err(exit::lab_command_error("chaos")),
         Command::Report(_) => Err(exit::lab_command_error("report")),

@@ -65,10 +65,9 @@ pub fn json(value: &Value) -> Result<()> {
 
 /// Writes a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub fn stderr_line(text: impl fmt::Display) {
-    let line = format!("{text}\n");
-    match crate::node::log::stderr_queue() {
-        Some(queue) => queue.push(line.as_bytes()),
-        None => drop(io::stderr().lock().write_all(line.as_bytes())),
+    let text = text.to_string();
+    if !crate::node::log::queue_error(&text) {
+        drop(io::stderr().lock().write_all(format!("{text}\n").as_bytes()));
     }
 }
 

@@ -8,7 +8,6 @@ use anyhow::Result;
 use flotilla_node::PEER_PORT_OFFSET;
 
 use crate::exit;
-use crate::probe::Prober;
 
 /// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. A third range of the same
 /// size is reserved, and the peer ports are in the fourth.
@@ -91,10 +90,8 @@ async fn bind(address: SocketAddr) -> io::Result<()> {
 
 async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow::Error {
     let grpc = for_node(base, node).grpc.to_string();
-    let owner = match Prober::with_environment(flotilla_env::Environment::real(), 3 * PROBE_TIMEOUT)
-        .status(&grpc)
-        .await
-    {
+    let prober = flotilla_client::Prober::new(flotilla_env::Environment::real(), PROBE_TIMEOUT);
+    let owner = match prober.status(&grpc).await {
         Ok(status) => format!("node {} of cluster {}", status.node, status.cluster),
         Err(_) if port >= EPHEMERAL_PORT_MIN => format!(
             "another process or by a recent outgoing connection (those use ports from {EPHEMERAL_PORT_MIN})"

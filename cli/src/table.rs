@@ -1,6 +1,7 @@
 //! Formats text tables. They have no borders, so that they are easy to copy and to process with shell tools.
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
+pub use flotilla_health::format::{bytes as format_bytes, ranges as format_ranges};
 
 /// The number of spaces between two columns.
 const COLUMN_GAP: u16 = 2;
@@ -23,33 +24,6 @@ pub fn table<const N: usize>(headings: [&str; N]) -> Table {
 /// Renders `table` without trailing spaces.
 pub fn render(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
-}
-
-/// Formats a measured size, rounded for display: `17 B`, `1.5 MiB`.
-pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut amount = bytes as f64;
-    let mut unit = 0;
-    while amount >= 1024.0 && unit + 1 < UNITS.len() {
-        amount /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
-}
-
-/// Formats ascending numbers as ranges: `0-3, 7, 9-12`.
-pub(crate) fn format_ranges(numbers: &[u32]) -> String {
-    let mut runs: Vec<(u32, u32)> = Vec::new();
-    for &number in numbers {
-        match runs.last_mut() {
-            Some((_, last)) if *last + 1 == number => *last = number,
-            _ => runs.push((number, number)),
-        }
-    }
-    let format_run = |(first, last): &(u32, u32)| {
-        if first == last { first.to_string() } else { format!("{first}-{last}") }
-    };
-    runs.iter().map(format_run).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

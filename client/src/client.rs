@@ -577,7 +577,7 @@ impl Client {
     ) -> Result<SemaphorePermit<'s>, ClientError> {
         let permit = wait_until(deadline, limits.calls.acquire()).await;
         let reason = "the client has reached its max_in_flight limit for this group";
-        Ok(permit.ok_or_else(|| self.busy_error(reason))?.expect("the semaphore is never closed"))
+        Ok(permit.ok_or_else(|| self.busy_error(limits.gid, reason))?.expect("the semaphore is never closed"))
     }
 
     /// Returns the call options for a linearizable read of `shard`.
@@ -591,11 +591,16 @@ impl Client {
         }
     }
 
-    fn busy_error(&self, reason: &str) -> ClientError {
+    /// Returns the error of a call that got no permit for group `gid`. A missing quorum is the likelier cause
+    /// than the limit, because it makes the earlier calls keep their permits.
+    fn busy_error(&self, gid: u64, reason: &str) -> ClientError {
+        let report = self.context().topology.no_quorum(gid);
+        let busy = || format!("{reason}; `flotilla status` shows whether group {gid} is available");
         ClientError::Timeout {
             operation: "the call".to_owned(),
             after: self.timeout,
-            last_error: reason.to_owned(),
+            no_quorum: report.is_some(),
+            last_error: report.unwrap_or_else(busy),
         }
     }
 
@@ -666,7 +671,7 @@ impl Client {
             // Take the lane permit first, so that a write waiting for a lane does not hold a call permit that
             // a read could use.
             let permit = wait_until(deadline, limits.lanes.acquire()).await;
-            let busy = || self.busy_error("all of the client's lanes for this group are in use");
+            let busy = || self.busy_error(limits.gid, "all of the client's lanes for this group are in use");
             let _lane_permit = permit.ok_or_else(busy)?.expect("the semaphore is never closed");
             let _call_permit = self.acquire_call_permit(&limits, deadline).await?;
             // The lane is declared after its permit and thus dropped before it, so the next holder of the

@@ -16,6 +16,7 @@ pub(crate) struct Limits {
 
 /// The semaphores of one group.
 pub(crate) struct GroupLimits {
+    pub gid: u64,
     /// Bounds the writes in flight.
     pub lanes: Semaphore,
     pub calls: Semaphore,
@@ -30,7 +31,7 @@ impl Limits {
     pub fn for_group(&self, gid: u64) -> Arc<GroupLimits> {
         let create = || {
             let (lanes, calls) = (Semaphore::new(self.lanes), Semaphore::new(self.max_in_flight));
-            Arc::new(GroupLimits { lanes, calls })
+            Arc::new(GroupLimits { gid, lanes, calls })
         };
         self.by_group.lock().entry(gid).or_insert_with(create).clone()
     }

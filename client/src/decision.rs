@@ -26,6 +26,9 @@ pub(crate) enum RetryDecision<T> {
     /// The node replied, but the reply does not say whether the request was applied, for example after a
     /// server-side timeout.
     Unknown { reason: String },
+    /// The replica has no quorum, and `reason` names the missing nodes. It may be cut off from a working
+    /// group, so the call goes on, with `hint` if that names a leader.
+    NoQuorum { hint: Hint, is_outcome_unknown: bool, reason: String },
     /// The RPC failed without a reply.
     Failed(EndpointError),
 }
@@ -54,6 +57,9 @@ impl<T> RetryDecision<T> {
             }
             Self::Frozen { after, gid, message } => RetryDecision::Frozen { after, gid, message },
             Self::Unknown { reason } => RetryDecision::Unknown { reason },
+            Self::NoQuorum { hint, is_outcome_unknown, reason } => {
+                RetryDecision::NoQuorum { hint, is_outcome_unknown, reason }
+            }
             Self::Failed(failure) => RetryDecision::Failed(failure),
         }
     }
@@ -67,6 +73,9 @@ pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
     let reason = describe_refusal(&reply);
     let hint = reply.hint.clone().unwrap_or_default();
     match reply.code() {
+        code @ (Code::WrongLeader | Code::Overloaded | Code::Timeout) if reply.no_quorum => {
+            RetryDecision::NoQuorum { hint, is_outcome_unknown: code == Code::Timeout, reason }
+        }
         Code::WrongLeader => RetryDecision::WrongLeader { hint, reason },
         Code::WrongGroup | Code::OutDated => RetryDecision::WrongGroup { hint, config: reply.config, reason },
         // The shard is moving to this group, and the source group may still be serving it.
@@ -91,11 +100,15 @@ pub(crate) fn classify_reply(reply: Reply) -> RetryDecision<Reply> {
 
 /// Converts the controller's leader hint into a redirect.
 pub(crate) fn redirect_to_leader<T>(leader: LeaderHint) -> RetryDecision<T> {
+    let hint = Hint { gid: 0, node: leader.node, address: leader.address };
+    if !leader.no_quorum.is_empty() {
+        return RetryDecision::NoQuorum { hint, is_outcome_unknown: false, reason: leader.no_quorum };
+    }
     let reason = match leader.node {
-        0 => "the controller currently has no leader".to_owned(),
+        0 => "this node knows no leader of the controller".to_owned(),
         node => format!("the controller's leader is node {node}"),
     };
-    RetryDecision::WrongLeader { hint: Hint { gid: 0, node: leader.node, address: leader.address }, reason }
+    RetryDecision::WrongLeader { hint, reason }
 }
 
 fn describe_refusal(reply: &Reply) -> String {

@@ -57,28 +57,34 @@ pub enum ClientError {
     /// The call timed out and definitely changed nothing. Either nodes responded but could not serve the
     /// request, or the call was waiting for one of the client's concurrency limits.
     #[error(
-        "{operation} timed out after {} and had no effect ({last_error}): retry, or increase the \
-         timeout",
-        format_elapsed(*after)
+        "{operation} timed out after {} and had no effect{}",
+        format_elapsed(*after), describe_timeout(last_error, *no_quorum)
     )]
     Timeout {
         /// A description of the request.
         operation: String,
         /// The time spent on all attempts.
         after: Duration,
-        /// The reason why the last attempt did not succeed.
+        /// The reason why the last attempts did not succeed.
         last_error: String,
+        /// Whether a replica has reported that the group has no quorum. `last_error` then names the missing
+        /// nodes and the next step.
+        no_quorum: bool,
     },
     /// No node responded before the timeout. Nothing was changed.
     #[error(
         "no node responded within {} ({}): {}",
-        format_elapsed(*after), EndpointErrorList(tried), unreachable_advice(answering_endpoint.as_deref())
+        format_elapsed(*after),
+        EndpointErrorList(tried),
+        describe_unreachable(*gid, answering_endpoint.as_deref())
     )]
     Unreachable {
         /// The time spent on all attempts.
         after: Duration,
         /// The last failure of each endpoint that was tried.
         tried: Vec<EndpointError>,
+        /// The shard group whose replicas were tried, or `None` for a call to the controller.
+        gid: Option<u64>,
         /// One of the client's endpoints that did respond, if only the addresses that the nodes advertise are
         /// unreachable. That is typical of NAT and port forwarding.
         answering_endpoint: Option<String>,
@@ -127,6 +133,22 @@ pub enum ClientError {
     /// The [`Environment`](crate::Environment) that the client runs in was shut down. Nothing was changed.
     #[error("the client was stopped")]
     Stopped,
+}
+
+fn describe_timeout(last_error: &str, no_quorum: bool) -> String {
+    match no_quorum {
+        true => format!(", because {last_error}"),
+        false => format!(" ({last_error}): retry, or increase the timeout"),
+    }
+}
+
+fn describe_unreachable(gid: Option<u64>, answering_endpoint: Option<&str>) -> String {
+    let Some(gid) = gid else { return unreachable_advice(answering_endpoint) };
+    let group = format!("group {gid} is on these nodes; start those that `flotilla status` shows as down");
+    match answering_endpoint {
+        Some(_) => format!("{group}. Note that {}", unreachable_advice(answering_endpoint)),
+        None => format!("{group}, or repair the network"),
+    }
 }
 
 /// Returns the next step for [`ClientError::Unreachable`].

@@ -115,6 +115,7 @@
 //!   current. `failover` finds the successor of an unresponsive leader.
 //! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
 //!   its advertised address does not work.
+//! * `probe` asks every node for its status without a quorum, for [`health::assess`].
 //! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
@@ -140,6 +141,7 @@ mod kv_request;
 mod lanes;
 mod lock;
 mod options;
+mod probe;
 mod relay;
 mod reset_clock;
 mod retry;
@@ -162,6 +164,7 @@ pub use endpoint_error::{EndpointError, EndpointErrorKind};
 pub use error::{ClientError, ErrorKind};
 pub use flotilla_env::tls::{Tls, TlsError};
 pub use flotilla_env::{Environment, InvalidToken, Token};
+pub use flotilla_health as health;
 pub use flotilla_proto as proto;
 pub use flotilla_proto::ctrl_v1::access;
 pub use flotilla_proto::ctrl_v1::{
@@ -172,6 +175,7 @@ pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WIN
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
+pub use probe::{ProbeError, Prober};
 pub use relay::Relay;
 pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};

@@ -100,7 +100,7 @@ impl StreamWorker {
             // If HTTP/2 never polled the first message, nothing was sent.
             failure.sent &= sent;
             tracing::debug!(
-                node = %self.address,
+                address = %self.address,
                 %failure,
                 in_flight = in_flight.len(),
                 "command stream ended"

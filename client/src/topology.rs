@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{GroupState, Registry, ShardConfig};
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::{ShardId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// The latest config and registry known to the client. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -47,6 +49,9 @@ impl TopologyView {
 const OLD_CONFIGS_MAX: usize = 64;
 /// The maximum number of controller addresses cached from leader hints.
 const CONTROLLERS_MAX: usize = 16;
+/// For how long a report of a missing quorum explains the failures of calls. It covers attempts that time out
+/// on the missing nodes.
+const NO_QUORUM_AGE_MAX: Duration = Duration::from_secs(20);
 
 pub(crate) struct TopologyCache {
     /// The endpoints from the client's options, which are the last resort for reaching the controller.
@@ -64,6 +69,9 @@ struct RoutingCache {
     /// The serving group of each shard that is served by a group other than its owner in the config, usually
     /// because it is moving.
     owner_overrides: BTreeMap<u32, u64>,
+    /// The latest report that a group has no quorum, by gid. All calls share it, because a call that waits
+    /// for a permit or for an unreachable node gets no report of its own.
+    no_quorum: BTreeMap<u64, (Instant, String)>,
     controllers: Vec<Arc<str>>,
     /// An endpoint that has answered a call to the controller and has not failed since.
     answering_endpoint: Option<Arc<str>>,
@@ -139,6 +147,23 @@ impl TopologyCache {
         if leaders.get(&gid) != Some(address) {
             leaders.insert(gid, address.clone());
         }
+    }
+
+    /// Records a replica's report that group `gid` has no quorum.
+    pub fn set_no_quorum(&self, gid: u64, message: String) {
+        self.cache.lock().no_quorum.insert(gid, (Instant::now(), message));
+    }
+
+    /// Records that group `gid` has answered as only a group with a quorum does.
+    pub fn clear_no_quorum(&self, gid: u64) {
+        self.cache.lock().no_quorum.remove(&gid);
+    }
+
+    /// Returns the latest report that group `gid` has no quorum, unless it is out of date.
+    pub fn no_quorum(&self, gid: u64) -> Option<String> {
+        let cache = self.cache.lock();
+        let (at, message) = cache.no_quorum.get(&gid)?;
+        (at.elapsed() <= NO_QUORUM_AGE_MAX).then(|| message.clone())
     }
 
     /// Removes the cached leader of group `gid` if it is `address`.

@@ -35,7 +35,8 @@ impl Error {
         Self::new(Reason::InvalidArgument, message)
     }
 
-    pub(crate) fn shutting_down() -> Self {
+    /// Returns the error of a node that is shutting down.
+    pub fn shutting_down() -> Self {
         Self::new(Reason::ShuttingDown, "this node is shutting down: send the request to another node")
     }
 
@@ -81,11 +82,12 @@ impl From<ClientError> for Error {
             ClientError::Timeout { .. } => Reason::Unavailable,
             ClientError::Stopped => return Self::shutting_down(),
             // The client's own message is about endpoints, which a user of the gateway does not choose.
-            ClientError::Unreachable { tried, .. } => {
+            ClientError::Unreachable { tried, gid, .. } => {
+                let group = gid.map_or("the controller".to_owned(), |gid| format!("group {gid}"));
                 let tried: String = tried.iter().map(|failure| format!(" ({failure})")).collect();
                 let message = format!(
-                    "this node reached no replica before the deadline{tried}, and the request had no effect: \
-                     retry on another node, or check flotilla status"
+                    "this node reached no replica of {group} before the deadline{tried}, and the request had \
+                     no effect: retry on another node, or check flotilla status"
                 );
                 return Self::new(Reason::Unavailable, message);
             }
@@ -156,8 +158,8 @@ mod tests {
         let (operation, after, last_error) = (String::new, Duration::ZERO, String::new);
         let errors = [
             ClientError::Unknown { operation: operation(), after, last_error: last_error() },
-            ClientError::Timeout { operation: operation(), after, last_error: last_error() },
-            ClientError::Unreachable { after, tried: Vec::new(), answering_endpoint: None },
+            ClientError::Timeout { operation: operation(), after, last_error: last_error(), no_quorum: true },
+            ClientError::Unreachable { after, tried: Vec::new(), gid: None, answering_endpoint: None },
             ClientError::Refused {
                 operation: operation(),
                 code: Code::DiskFull,

@@ -3,7 +3,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_client::{Client, ClientOptions, TopologyView};
+use flotilla_auth::Caller;
+use flotilla_client::{Admin, Client, ClientOptions, TopologyView};
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
@@ -17,6 +18,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::service::Routes;
 
 use crate::error::{Error, Reason};
+use crate::metrics::GatewayMetrics;
 use crate::network::GatewayNetwork;
 
 /// The size above which a request or a value goes through the large client.
@@ -50,7 +52,7 @@ pub struct Gateway(Arc<Inner>);
 struct Inner {
     small: Client,
     large: Client,
-    /// Its spawner runs the clients' tasks.
+    /// That of the small client. Its spawner runs the tasks of both clients.
     env: Environment,
     /// Stops with the node, after the clients' tasks.
     node_spawner: Spawner,
@@ -59,6 +61,7 @@ struct Inner {
     topology: watch::Receiver<TopologyView>,
     /// The calls in flight. It is closed when a shutdown begins.
     calls: TaskTracker,
+    metrics: GatewayMetrics,
 }
 
 /// Selects one of the two clients.
@@ -76,7 +79,7 @@ impl Gateway {
         let (node_spawner, env) = (env.spawner.clone(), env.child());
         let (local, (sender, topology)) = (Arc::default(), watch::channel(TopologyView::default()));
         let options = ClientOptions::default().cluster(cluster).lanes(LANES).max_in_flight(IN_FLIGHT_MAX);
-        let client = |class, value_bytes_max| {
+        let client_env = |class, value_bytes_max| {
             let network = Arc::new(GatewayNetwork {
                 node,
                 local: Arc::clone(&local),
@@ -86,10 +89,13 @@ impl Gateway {
                 topology: topology.clone(),
                 value_bytes_max,
             });
-            Client::embedded(&options, &Environment { network, ..env.clone() })
+            Environment { network, ..env.clone() }
         };
-        let small = client(ConnectionClass::Client, SMALL_BYTES_MAX);
-        let large = client(ConnectionClass::Bulk, VALUE_BYTES_MAX);
+        let (small_env, large_env) = (
+            client_env(ConnectionClass::Client, SMALL_BYTES_MAX),
+            client_env(ConnectionClass::Bulk, VALUE_BYTES_MAX),
+        );
+        let [small, large] = [&small_env, &large_env].map(|env| Client::embedded(&options, env));
         let clients = [small.clone(), large.clone()];
         env.spawner.spawn(async move {
             while let Some(view) = updates.next().await {
@@ -97,7 +103,13 @@ impl Gateway {
                 sender.send_replace(view);
             }
         });
-        Self(Arc::new(Inner { small, large, env, node_spawner, local, topology, calls: TaskTracker::new() }))
+        let (calls, metrics) = (TaskTracker::new(), GatewayMetrics::default());
+        Self(Arc::new(Inner { small, large, env: small_env, node_spawner, local, topology, calls, metrics }))
+    }
+
+    /// Returns the counts and durations of the users' requests, which the protocols record.
+    pub fn metrics(&self) -> &GatewayMetrics {
+        &self.0.metrics
     }
 
     /// Sets the node's own services, which the gateway calls in process and as the node. They must not hold
@@ -114,7 +126,25 @@ impl Gateway {
         self.0.env.spawner.stop().await;
     }
 
-    pub(crate) fn env(&self) -> &Environment {
+    /// Returns the node's cached topology.
+    pub fn topology(&self) -> TopologyView {
+        self.0.topology.borrow().clone()
+    }
+
+    /// Returns a client for the controller's admin commands, each of which ends within `timeout`.
+    ///
+    /// # Errors
+    /// Fails if `caller` is not an admin, or if the node is not part of a cluster or is shutting down.
+    pub async fn admin(&self, caller: &Caller, timeout: Duration) -> Result<Admin, Error> {
+        caller.check_admin()?;
+        let deadline = Instant::now() + timeout;
+        drop(self.begin(deadline).await?);
+        Ok(self.client(Size::Small, deadline)?.admin())
+    }
+
+    /// Returns an environment whose network reaches every node in the topology by its client address. Calls
+    /// through it have the node's authority, so they must not carry a user's request unchecked.
+    pub fn env(&self) -> &Environment {
         &self.0.env
     }
 

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use crate::call::Call;
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
+use crate::metrics::{Operation, Outcome, RequestTimer};
 
 /// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
@@ -35,12 +36,16 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Before the generated server reads a request, this service creates its [`Call`] and counts its size against
 /// the connection's memory.
 #[derive(Clone)]
-pub struct KvService(KvServer<Handler>);
+pub struct KvService {
+    server: KvServer<Handler>,
+    gateway: Gateway,
+}
 
 impl KvService {
     /// Creates the service. It must be served behind the authorisation layer.
     pub fn new(gateway: Gateway) -> Self {
-        Self(KvServer::new(Handler(gateway)).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        let server = KvServer::new(Handler(gateway.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Self { server, gateway }
     }
 }
 
@@ -58,14 +63,39 @@ impl tower::Service<http::Request<Body>> for KvService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let mut server = self.0.clone();
+        let Self { mut server, gateway } = self.clone();
         Box::pin(async move {
+            let operation = operation(request.uri().path());
             match admit(request).await {
                 Ok((request, _reservation)) => server.call(request).await,
-                Err(error) => Ok(Status::from(error).into_http()),
+                Err(error) => {
+                    if let Some(operation) = operation {
+                        let outcome = Outcome::of_reason(error.reason);
+                        gateway.metrics().grpc.record(operation, outcome, Duration::ZERO);
+                    }
+                    Ok(Status::from(error).into_http())
+                }
             }
         })
     }
+}
+
+/// Returns the operation of the method at `path`.
+fn operation(path: &str) -> Option<Operation> {
+    Some(match path.rsplit_once('/')?.1 {
+        "Get" => Operation::Get,
+        "Scan" => Operation::Scan,
+        "Put" => Operation::Put,
+        "Append" => Operation::Append,
+        "Delete" => Operation::Delete,
+        "CompareAndSet" => Operation::CompareAndSet,
+        "Increment" => Operation::Increment,
+        "Expire" => Operation::Expire,
+        "Batch" => Operation::Batch,
+        "Lock" => Operation::Lock,
+        "Unlock" => Operation::Unlock,
+        _ => return None,
+    })
 }
 
 /// Reserves memory for the message whose length starts the request's body. Returns the request with its
@@ -132,11 +162,14 @@ fn split<T>(request: Request<T>) -> (Call, T) {
     (extensions.remove().expect("`KvService` adds a call to every request"), message)
 }
 
-/// Passes a request to the gateway's operation of the same name.
+/// Passes a request to the gateway's operation of the same name, and records it under `$label`.
 macro_rules! unary {
-    ($handler:ident.$operation:ident($request:ident)) => {{
+    ($handler:ident.$operation:ident($request:ident), $label:ident) => {{
         let (call, message) = split($request);
-        Ok(Response::new($handler.0.$operation(&call, message).await?))
+        let timer = RequestTimer::start(&*$handler.0.metrics().grpc, Operation::$label);
+        let result = $handler.0.$operation(&call, message).await;
+        timer.finish(Outcome::of_result(&result));
+        Ok(Response::new(result?))
     }};
 }
 
@@ -145,59 +178,72 @@ type Reply<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Kv for Handler {
     async fn get(&self, request: Request<v1::GetRequest>) -> Reply<v1::GetResponse> {
-        unary!(self.get(request))
+        unary!(self.get(request), Get)
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Reply<v1::PutResponse> {
-        unary!(self.put(request))
+        unary!(self.put(request), Put)
     }
 
     async fn append(&self, request: Request<v1::AppendRequest>) -> Reply<v1::AppendResponse> {
-        unary!(self.append(request))
+        unary!(self.append(request), Append)
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Reply<v1::DeleteResponse> {
-        unary!(self.delete(request))
+        unary!(self.delete(request), Delete)
     }
 
     async fn compare_and_set(
         &self,
         request: Request<v1::CompareAndSetRequest>,
     ) -> Reply<v1::CompareAndSetResponse> {
-        unary!(self.compare_and_set(request))
+        unary!(self.compare_and_set(request), CompareAndSet)
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Reply<v1::IncrementResponse> {
-        unary!(self.increment(request))
+        unary!(self.increment(request), Increment)
     }
 
     async fn expire(&self, request: Request<v1::ExpireRequest>) -> Reply<v1::ExpireResponse> {
-        unary!(self.expire(request))
+        unary!(self.expire(request), Expire)
     }
 
     async fn batch(&self, request: Request<v1::BatchRequest>) -> Reply<v1::BatchResponse> {
-        unary!(self.batch(request))
+        unary!(self.batch(request), Batch)
     }
 
     async fn lock(&self, request: Request<v1::LockRequest>) -> Reply<v1::LockResponse> {
-        unary!(self.lock(request))
+        unary!(self.lock(request), Lock)
     }
 
     async fn unlock(&self, request: Request<v1::UnlockRequest>) -> Reply<v1::UnlockResponse> {
-        unary!(self.unlock(request))
+        unary!(self.unlock(request), Unlock)
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Reply<Self::ScanStream> {
         let (call, message) = split(request);
-        let (scan, spawner) = (self.0.scan(&call, message)?, self.0.node_spawner().clone());
+        let timer = RequestTimer::start(self.0.metrics().grpc.clone(), Operation::Scan);
+        let scan = match self.0.scan(&call, message) {
+            Ok(scan) => Box::new(scan),
+            Err(error) => {
+                timer.finish(Outcome::of_reason(error.reason));
+                return Err(error.into());
+            }
+        };
+        let spawner = self.0.node_spawner().clone();
         // HTTP/2 stops polling a stream whose client does not read, so each page is read in a task.
-        let pages = stream::try_unfold(Box::new(scan), move |mut scan| {
+        let pages = stream::try_unfold((scan, timer), move |(mut scan, timer)| {
             let page = spawner.run(async move { (Box::pin(scan.next_page()).await, scan) });
             async move {
-                let (page, scan) = page.await.ok_or_else(Error::shutting_down)?;
-                Ok::<_, Status>(page?.map(|page| (page, scan)))
+                let end = match page.await {
+                    Some((Ok(Some(page)), scan)) => return Ok(Some((page, (scan, timer)))),
+                    Some((end, _)) => end.map(|_| None),
+                    None => Err(Error::shutting_down()),
+                };
+                timer.finish(Outcome::of_result(&end));
+                end.map_err(Status::from)
             }
         });
         Ok(Response::new(pages.boxed()))

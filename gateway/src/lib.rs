@@ -33,6 +33,7 @@ mod gateway;
 mod grpc;
 pub mod http;
 mod lock;
+pub mod metrics;
 mod network;
 mod operations;
 pub mod relay;

@@ -37,7 +37,8 @@ pub async fn watch(replicas: Replicas, store: Arc<Store>) {
             {
                 warned.insert(id.gid, Instant::now());
                 warn!(
-                    gid = %id.gid,
+                    event = "clock_excursion",
+                    gid = id.gid.get(),
                     "the time of {subject} is {} s ahead of the clock, so TTLs and locks do not expire. \
                      Check that the nodes' clocks are correct now, then run `flotilla ctl reset-clock`",
                     ahead_ms / 1000
@@ -76,7 +77,7 @@ pub async fn reset_shard(group: &Group<ShardKv>, request: ResetClockRequest) -> 
     }
     let ahead_ms = excursion_ms(reply.time_ms, now_ms).unwrap_or(0);
     if ahead_ms != 0 {
-        info!(%gid, shard, ahead_ms, "reset the shard's time to the clock");
+        info!(gid = gid.get(), shard, ahead_ms, "reset the shard's time to the clock");
     }
     ResetClockResponse { refusal: None, ahead_ms }
 }

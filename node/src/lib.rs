@@ -24,7 +24,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `server` | the gRPC and HTTP listeners, health, status and metrics |
+//! | `server` | the gRPC and HTTP listeners, health and status |
+//! | `metrics` | the Prometheus metrics |
 //! | `kv` | clients' reads and writes |
 //! | `controller` | the controller's service and client, the topology cache, bootstrap and registration |
 //! | `replica` | opens and removes replicas, changes Raft membership, runs the reconciler |
@@ -49,6 +50,7 @@ mod disk;
 mod error;
 mod kv;
 mod limits;
+mod metrics;
 mod node;
 mod options;
 pub mod recovery;
@@ -67,8 +69,8 @@ pub use limits::{
 pub use node::Node;
 pub use options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
 pub use replica::Replicas;
-pub use server::health::READY_LAG_MAX;
 pub use server::http::DROPPED_LOG_LINES;
+pub use server::monitor::ProcessLog;
 
 /// The backoff between attempts of a node's background work.
 const BACKOFF: flotilla_env::Backoff =

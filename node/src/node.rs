@@ -239,7 +239,8 @@ impl Node {
     }
 
     async fn stop_inner(self) {
-        info!(node = %self.status.identity.node, "shutting down gracefully");
+        let node = self.status.identity.node.get();
+        info!(event = "node_stopping", node, "node {node} is shutting down gracefully");
         self.replicas.begin_shutdown();
         // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
         // node while the node gives up its own.

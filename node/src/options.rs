@@ -42,6 +42,11 @@ pub struct NodeOptions {
     pub zone: String,
     /// Whether callers need credentials and roles. Without TLS, the peer port stays open.
     pub enforce_access: bool,
+    /// The version that the node reports, such as `0.1.0+b270948ab`. The binary supplies it, so that a new
+    /// commit does not recompile this crate.
+    pub version: &'static str,
+    /// The log of the process. With `None`, the node reports no recent events and has no log filter to set.
+    pub log: Option<std::sync::Arc<dyn crate::ProcessLog>>,
     /// The tuning parameters.
     pub settings: NodeSettings,
 }
@@ -59,6 +64,8 @@ pub(crate) struct NodeIdentity {
     pub address: String,
     /// The address that is advertised to other nodes.
     pub peer_address: String,
+    /// See [`NodeOptions::version`].
+    pub version: &'static str,
 }
 
 /// The tuning parameters of one node. Each, except `kv_limits` and `open_files_limit`, has a flag, an

@@ -13,6 +13,7 @@
 //! | [`restore_v1`] | restoring a dump | clients, nodes |
 //! | [`bootstrap_v1`] | creating a cluster and identifying nodes | `flotilla init`, nodes |
 //! | [`recovery_v1`] | recovering from a lost quorum | operators, nodes |
+//! | [`monitor_v1`] | a node's recent events, diagnostics and log filter | operators, nodes |
 //! | [`freeze_v1`] | making a group read-only | nodes |
 //! | [`raft_v1`] | Raft | nodes |
 //!
@@ -68,6 +69,12 @@ pub mod restore_v1 {
 pub mod recovery_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.recovery.v1");
+}
+
+/// `MonitorService`: a node's recent events, diagnostics and log filter.
+pub mod monitor_v1 {
+    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    tonic::include_proto!("flotilla.monitor.v1");
 }
 
 /// `ShardCtrlerService`: the controller's API.

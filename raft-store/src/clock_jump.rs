@@ -62,7 +62,7 @@ impl Offsets {
         match self.on_probation {
             None if is_near(self.accepted_ms) => {}
             Some(_) if is_near(self.accepted_ms) => {
-                info!("this node's clock has jumped back to where it was")
+                info!(event = "clock_jumped", "this node's clock has jumped back to where it was")
             }
             Some((jumped_ms, since)) if is_near(jumped_ms) => {
                 if since.elapsed() < PROBATION {
@@ -78,7 +78,10 @@ impl Offsets {
                         format!("for {PROBATION:?}, the groups that it leads set no TTL and grant no lock")
                     }
                 };
-                warn!("this node's clock has jumped by {seconds:+} s; {effect}. Check its time server");
+                warn!(
+                    event = "clock_jumped",
+                    "this node's clock has jumped by {seconds:+} s; {effect}. Check its time server"
+                );
                 return seconds < 0;
             }
         }

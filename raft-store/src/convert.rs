@@ -186,6 +186,7 @@ pub(crate) fn append_request_to_pb(
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_pb),
         entries: request.entries.iter().map(entry_to_pb).collect(),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_pb),
+        no_quorum: false,
     }
 }
 

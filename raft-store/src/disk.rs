@@ -13,7 +13,9 @@ use crate::files::{FileSystem, OsFileSystem};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
 use crate::log::sideload::SideloadDir;
+use crate::metrics::DiskStats;
 use crate::open_files::OpenFiles;
+use crate::rocks_counters::RocksCounters;
 use crate::state::engine::DataEngine;
 use crate::state::rocks::RocksDataEngine;
 use crate::state::shared_resources::SharedResources;
@@ -60,6 +62,11 @@ pub trait Disk: Send + Sync + 'static {
         &OsFileSystem
     }
 
+    /// Returns the statistics of the block cache and of write stalls, for the metrics.
+    fn stats(&self) -> DiskStats {
+        DiskStats::default()
+    }
+
     /// Returns a simulated I/O delay, to model a slow or stalled fsync. In [`crate::LogWriterMode::Task`]
     /// mode the log writer awaits it before each write and again before acknowledging the write.
     fn io_delay(&self) -> BoxFuture<'static, ()> {
@@ -97,6 +104,7 @@ impl Default for RocksOptions {
 /// The production [`Disk`]: RocksDB databases on the OS file system.
 pub struct RocksDisk {
     shared: SharedResources,
+    log_counters: Arc<RocksCounters>,
     log_buffer_bytes: usize,
     fsync: bool,
     sideload_dir: SideloadDir,
@@ -110,6 +118,7 @@ impl RocksDisk {
         shared.open_files = OpenFiles::new(options.open_files);
         Self {
             shared,
+            log_counters: Arc::default(),
             log_buffer_bytes: options.log_buffer_bytes,
             fsync: !options.unsafe_no_fsync,
             sideload_dir: SideloadDir::default(),
@@ -119,8 +128,10 @@ impl RocksDisk {
 
 impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        let open_files = self.shared.open_files.take();
-        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.sideload_dir, self.log_buffer_bytes, open_files)?))
+        let (counters, open_files) = (self.log_counters.clone(), self.shared.open_files.take());
+        let log =
+            RocksLog::open(dir, self.fsync, &self.sideload_dir, counters, self.log_buffer_bytes, open_files);
+        Ok(Arc::new(log?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
@@ -137,5 +148,16 @@ impl Disk for RocksDisk {
 
     fn stage_sst(&self, sst: Bytes) -> Bytes {
         self.sideload_dir.stage(sst)
+    }
+
+    fn stats(&self) -> DiskStats {
+        let (block_cache_hits, block_cache_misses) = self.shared.counters.cache_lookups();
+        DiskStats {
+            block_cache_bytes: self.shared.block_cache_bytes(),
+            block_cache_hits,
+            block_cache_misses,
+            log_write_stall: self.log_counters.write_stall(),
+            data_write_stall: self.shared.counters.write_stall(),
+        }
     }
 }

@@ -5,6 +5,8 @@ use std::io;
 use flotilla_types::{EngineError, WriteBatch, WriteOp};
 use rocksdb::{DB, Env, Options};
 
+use crate::metrics::DatabaseStats;
+
 /// Converts a RocksDB error to an `io::Error`. Corruption maps to `InvalidData`.
 pub(crate) fn rocks_error_to_io(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
@@ -110,6 +112,17 @@ pub(crate) fn full_compaction_options() -> rocksdb::CompactOptions {
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
     options
+}
+
+/// Returns the properties of the database that the metrics export.
+pub(crate) fn database_stats(db: &DB) -> DatabaseStats {
+    let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
+    DatabaseStats {
+        sst_bytes: property("rocksdb.total-sst-files-size"),
+        memtable_bytes: property("rocksdb.cur-size-all-mem-tables"),
+        pending_compaction_bytes: property("rocksdb.estimate-pending-compaction-bytes"),
+        level0_files: property("rocksdb.num-files-at-level0"),
+    }
 }
 
 /// Returns the total size of the database's SSTs and memtables.

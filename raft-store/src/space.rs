@@ -135,6 +135,7 @@ pub struct DiskSpace {
     /// `None` if the space is not managed.
     limits: Option<SpaceLimits>,
     pressure: watch::Sender<DiskPressure>,
+    pressure_since: Mutex<Instant>,
     /// Held while the file system is measured and the reserve is resized.
     reserve: Mutex<Reserve>,
     report: Mutex<Option<SpaceReport>>,
@@ -159,6 +160,7 @@ impl DiskSpace {
             dir: dir.to_owned(),
             limits,
             pressure: watch::Sender::default(),
+            pressure_since: Mutex::new(Instant::now()),
             reserve: Mutex::new(Reserve { bytes, is_failing: false }),
             report: Mutex::default(),
             refused_snapshot: Mutex::default(),
@@ -172,6 +174,11 @@ impl DiskSpace {
     /// Returns the pressure as of the last [`DiskSpace::refresh`].
     pub fn pressure(&self) -> DiskPressure {
         *self.pressure.borrow()
+    }
+
+    /// Returns for how long the pressure has been the same.
+    pub fn pressure_age(&self) -> Duration {
+        self.pressure_since.lock().elapsed()
     }
 
     /// Returns a watch channel of [`DiskSpace::pressure`].
@@ -194,6 +201,9 @@ impl DiskSpace {
             report = self.measure(reserve.bytes)?;
         }
         *self.report.lock() = Some(report);
+        if pressure != self.pressure() {
+            *self.pressure_since.lock() = Instant::now();
+        }
         if self.pressure.send_if_modified(|current| std::mem::replace(current, pressure) != pressure) {
             log_pressure(pressure, &report);
         }
@@ -279,13 +289,17 @@ impl DiskSpace {
 fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
     let (free_bytes, bytes_to_free) = (report.free_bytes, report.shortfall_bytes());
     match pressure {
-        DiskPressure::None => tracing::info!(free_bytes, "the disk has enough free space again"),
+        DiskPressure::None => {
+            tracing::info!(event = "disk_ok", free_bytes, "the disk has enough free space again");
+        }
         DiskPressure::Low => tracing::warn!(
+            event = "disk_low",
             free_bytes,
             bytes_to_free,
             "the disk is low on space; refusing incoming shards, new replicas, backups and restores"
         ),
         DiskPressure::Full => tracing::warn!(
+            event = "disk_full",
             free_bytes,
             bytes_to_free,
             "the disk is nearly full; refusing writes that add data until keys are deleted or space is freed"

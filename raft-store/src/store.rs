@@ -318,6 +318,16 @@ impl Store {
         self.log.size_bytes()
     }
 
+    /// Returns the state of the log database. May block on the disk.
+    pub fn log_stats(&self) -> crate::DatabaseStats {
+        blocking(|| self.log.stats())
+    }
+
+    /// Returns the latencies and counters of all of the node's groups.
+    pub fn metrics(&self) -> &crate::StoreMetrics {
+        &self.writer.metrics
+    }
+
     /// Returns the total size of the files in the data directory, without the reserve. Walks the whole
     /// directory tree.
     pub fn directory_bytes(&self) -> u64 {
@@ -350,6 +360,11 @@ impl Store {
     /// number, the disk has made no progress. It never blocks, and does not keep the store open.
     pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
         self.writer.write_in_flight()
+    }
+
+    /// Returns how long the latest writes to the Raft log took.
+    pub fn log_latency(&self) -> crate::LogLatency {
+        self.writer.latency()
     }
 
     /// Returns whether a log write has failed. No replica of this node can make progress after that, until

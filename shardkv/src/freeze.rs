@@ -103,8 +103,10 @@ impl ShardKv {
 
     fn read_only_reply(&self) -> Reply {
         let migration = self.freezes.first_key_value().map_or(0, |(_, row)| row.migration);
-        let message =
-            format!("the group is read-only for cloud migration {migration}; retry after the freeze ends");
+        let message = format!(
+            "the group is read-only for cloud migration {migration}; retry after the freeze ends, and see \
+             `flotilla status` if it lasts"
+        );
         let retry_after_ms =
             if self.freezes.values().all(|row| row.writes_wait) { RETRY_AFTER_MS } else { 0 };
         let reply = Reply { migration, retry_after_ms, ..Reply::refused(Code::ReadOnly, message) };

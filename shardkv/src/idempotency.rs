@@ -132,8 +132,8 @@ impl ShardTxn<'_, '_> {
     fn refuse_new_key(&self, issued_at_ms: u64) -> Option<Reply> {
         // Without a timestamp the shard's time may be hours old, and the record would expire too early.
         if !self.has_timestamp {
-            let message =
-                "cannot store an idempotency key while the leader distrusts its clock; check NTP and retry";
+            let message = "cannot store an idempotency key during clock skew: the leader's clock has jumped or \
+                           differs from a quorum's; check NTP on the nodes that `flotilla status` names";
             return Some(Reply::refused(Code::NotReady, message));
         }
         let age_ms = self.state.unix_time_ms().saturating_sub(issued_at_ms);

@@ -227,7 +227,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             ttl if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
             _ => Err(Reply::refused(
                 Code::NotReady,
-                "cannot set a TTL while the leader distrusts its clock; check NTP and retry",
+                "cannot set a TTL during clock skew: the leader's clock has jumped or differs from a quorum's; \
+                 check NTP on the nodes that `flotilla status` names",
             )),
         }
     }

@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_client::Prober;
+use flotilla_health::format::group as group_name;
 use flotilla_proto::ctrl_v1::GroupRecord;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::key_space;
 use crate::GlobalArgs;
-use crate::probe::{self, ClusterView, Prober};
+use crate::probe::{self, ClusterView};
 use crate::progress::Progress;
-use crate::status::{active_groups, group_name};
 use crate::table::{self, table};
 use crate::{exit, output};
 
@@ -60,10 +61,10 @@ pub async fn run(global: &GlobalArgs) -> Result<()> {
             "no controller replica is reachable, so the replicas cannot be listed",
         ));
     }
-    let prober = Prober::new(global);
+    let prober = probe::prober(global);
     let mut results = Vec::new();
-    let progress = Progress::count(Some(active_groups(&view).count() as u64));
-    for group in active_groups(&view) {
+    let progress = Progress::count(Some(view.active_groups().count() as u64));
+    for group in view.active_groups() {
         progress.set_label(group_name(group.gid));
         results.push((group.gid, check_group(&prober, &view, group).await?));
         progress.advance(1);

@@ -4,7 +4,7 @@ use anyhow::Result;
 use flotilla_types::{GroupId, NodeId};
 use serde_json::json;
 
-use crate::probe::{self, ProbedNode, Prober};
+use crate::probe::{self, ProbedNode};
 use crate::progress::Progress;
 use crate::table::{self, format_bytes, table};
 use crate::{GlobalArgs, exit, output};
@@ -29,7 +29,7 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
             }
         }));
     }
-    let (prober, progress) = (Prober::new(global), Progress::count(Some(selected.len() as u64)));
+    let (prober, progress) = (probe::prober(global), Progress::count(Some(selected.len() as u64)));
     let (mut sizes, mut errors) = (Vec::new(), Vec::new());
     for ProbedNode { node, address, status } in selected {
         progress.set_label(format!("node {node}"));

@@ -1,6 +1,7 @@
 //! `flotilla ctl`: queries and changes the controller's state.
 
 mod compact;
+mod log_level;
 mod rebalance;
 pub mod replicas;
 mod reset_clock;
@@ -19,7 +20,7 @@ use serde_json::json;
 use crate::GlobalArgs;
 use crate::{connect, exit, output};
 
-pub use settle::WaitArgs;
+pub use settle::{WaitArgs, wait_until_settled};
 
 /// Arguments of `flotilla ctl`.
 #[derive(clap::Args, Debug)]
@@ -171,6 +172,8 @@ pub enum CtlCommand {
         #[arg(long, value_name = "NODE")]
         node: Option<NodeId>,
     },
+    /// Show or change the log filter of the running nodes
+    LogLevel(log_level::LogLevelArgs),
     /// List the registered nodes, their liveness, and anything that blocks replica placement
     Nodes,
     /// List the groups and their replicas
@@ -179,8 +182,13 @@ pub enum CtlCommand {
 
 /// Runs a subcommand of `flotilla ctl`.
 pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
+    // Connecting a client needs the controller, and the log matters most when that is down.
+    if let CtlCommand::LogLevel(args) = &command {
+        return log_level::run(global, args).await;
+    }
     let client = connect::for_one_operation(global).await?;
     match command {
+        CtlCommand::LogLevel(_) => unreachable!("it has run above"),
         CtlCommand::Query { num } => query(global, &client, num).await,
         CtlCommand::Join { groups, wait } => {
             let committed = client.admin().join(groups).await?;

@@ -115,7 +115,7 @@ async fn wait_until_done(
     let progress = Progress::spinner();
     let started = Instant::now();
     loop {
-        let waiting = match probe::cluster_view_with_scheduler(global).await {
+        let waiting = match view_with_scheduler(global).await {
             Ok(view) => match pending_work(&view) {
                 Some(waiting) => waiting,
                 None => return Ok(()),
@@ -132,6 +132,12 @@ async fn wait_until_done(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn view_with_scheduler(global: &GlobalArgs) -> Result<probe::ClusterView> {
+    let mut view = probe::cluster_view(global).await?;
+    probe::prober(global).add_details(&mut view).await;
+    Ok(view)
 }
 
 /// Returns the groups that have a replica on `node`, including replicas that are being removed.
@@ -151,7 +157,7 @@ pub fn pending_group_change(view: &probe::ClusterView, gid: u64) -> PendingWork 
     let group = view.registry.group(gid)?;
     let change = group.change.as_ref()?;
     let Some((leader, replica)) = view.leader(gid) else {
-        return Some("waiting for the group to elect a leader".to_owned());
+        return Some("waiting for the group to have a quorum".to_owned());
     };
     let joining = replica.members.iter().find(|member| member.node == change.adding_node);
     let detail = match joining {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_health::{ActiveMove, assess};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use serde_json::json;
 
 use crate::GlobalArgs;
 use crate::progress::Progress;
-use crate::status::{ActiveMove, active_moves, assess};
 use crate::{duration, exit, output, probe};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ pub async fn wait_until_settled(
     loop {
         let waiting = match probe::cluster_view(global).await {
             Ok(view) => {
-                let (done, total) = copied.update(&active_moves(&view));
+                let (done, total) = copied.update(&assess(&view).moves);
                 progress.set_position(done, total);
                 match pending_work(&view, config, leaving) {
                     Some(description) => description,
@@ -109,7 +109,8 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         return None;
     }
     let mut text = format!("waiting for group {}", waiting.join(", "));
-    let moves = active_moves(view);
+    let health = assess(view);
+    let moves = &health.moves;
     if !moves.is_empty() {
         let steps: std::collections::BTreeSet<&str> =
             moves.iter().map(|shard_move| shard_move.step.as_str()).collect();
@@ -117,8 +118,8 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         let shards = if moves.len() == 1 { "shard" } else { "shards" };
         text += &format!("; {} {shards} moving ({})", moves.len(), steps.join("; "));
     }
-    if let Some(problem) = assess(view).problems.first() {
-        text += &format!(" ({problem})");
+    if let Some(problem) = health.worst_problem() {
+        text += &format!(" ({})", problem.message);
     }
     Some(text)
 }

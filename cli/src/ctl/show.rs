@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_health::format::{change as change_text, change_cause as cause_name, group_state as state_name};
 use flotilla_proto::ctrl_v1::{
-    ChangeCause, GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ReplicaChange, ShardConfig,
-    get_scheduler_status_response,
+    GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ShardConfig, get_scheduler_status_response,
 };
 use serde_json::{Value, json};
 
 use crate::duration;
-use crate::status::state_name;
 use crate::table::{self, format_ranges, table};
 
 /// Returns the current nodes of each group that was a member in `config`. A shard owner that is missing from
@@ -88,27 +87,6 @@ fn group_json(group: &GroupRecord) -> Value {
     })
 }
 
-fn cause_name(cause: ChangeCause) -> &'static str {
-    match cause {
-        ChangeCause::Requested => "requested",
-        ChangeCause::Drain => "drain",
-        ChangeCause::Lost => "lost",
-        ChangeCause::Zone => "zone",
-        ChangeCause::Rollback => "rollback",
-        ChangeCause::Wiped => "wiped",
-        ChangeCause::Balance => "balance",
-    }
-}
-
-/// Formats a replica change: `adding node 4, removing node 2 (drain)`.
-pub fn change_text(change: &ReplicaChange) -> String {
-    let joining =
-        Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("adding node {node}"));
-    let leaving = change.removing.iter().map(|replica| format!("removing node {}", replica.node));
-    let parts: Vec<String> = joining.into_iter().chain(leaving).collect();
-    format!("{} ({})", parts.join(", "), cause_name(change.cause()))
-}
-
 /// Formats every group in the registry as a table.
 pub fn groups_text(registry: &Registry) -> String {
     let mut rows =
@@ -151,8 +129,8 @@ pub fn health_text(liveness: &get_scheduler_status_response::Node) -> String {
 }
 
 /// Formats the reasons why the scheduler cannot place replicas, one per line.
-pub fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
-    scheduler.blockers.iter().map(|blocker| format!("scheduler blocked: {blocker}\n")).collect()
+fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
+    scheduler.blockers.iter().map(|blocker| format!("the scheduler is blocked: {blocker}\n")).collect()
 }
 
 /// Returns every node in the registry as JSON.

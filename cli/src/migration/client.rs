@@ -109,21 +109,31 @@ impl MigrationClient {
                      its --advertise to an address that this client can reach)"
                 }
             };
-            let response = response
-                .map_err(|reason| FailedAttempt::new(Some(format!("{address}: {reason}{advice}"))))?;
+            let response = response.map_err(|reason| {
+                FailedAttempt::new(Some((false, format!("{address}: {reason}{advice}"))))
+            })?;
             let Some(leader) = response.redirect() else { return Ok(Ok(response)) };
             // If there is a leader, the attempt to reach it has the more useful error.
-            let error = leader.address.is_empty().then(|| NO_LEADER_MESSAGE.to_owned());
+            let error = match leader.no_quorum.as_str() {
+                "" => leader.address.is_empty().then(|| (false, NO_LEADER_MESSAGE.to_owned())),
+                no_quorum => Some((true, no_quorum.to_owned())),
+            };
             Err(FailedAttempt::redirect(error, &leader.address))
         };
-        let mut last_error = NO_LEADER_MESSAGE.to_owned();
+        let mut last_error = (false, NO_LEADER_MESSAGE.to_owned());
         loop {
             match find_leader(endpoints.to_vec(), attempt).await {
                 Ok((_, result)) => return result,
-                Err(errors) => last_error = errors.into_iter().flatten().next_back().unwrap_or(last_error),
+                Err(errors) => {
+                    // A missing quorum explains the other errors, including those of a pass that the deadline
+                    // has cut short. Otherwise the last one is reported.
+                    let earlier = (Instant::now() >= deadline).then(|| last_error.clone());
+                    let errors = earlier.into_iter().chain(errors.into_iter().flatten());
+                    last_error = errors.max_by_key(|(is_no_quorum, _)| *is_no_quorum).unwrap_or(last_error);
+                }
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
-                let waited = duration::format(self.timeout);
+                let (waited, (_, last_error)) = (duration::format(self.timeout), last_error);
                 return Err(exit::unreachable(format!("no response within {waited}: {last_error}")));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_env::net::ConnectionClass;
+use flotilla_health::{assess, format};
 use flotilla_proto::freeze_v1::ThawRequest;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::migration_v1::CancelRequest;
@@ -16,7 +17,6 @@ use serde_json::json;
 
 use super::client::{MigrationClient, ensure_accepted};
 use crate::probe::{self, ClusterView};
-use crate::status::backups::{self, group_list};
 use crate::{GlobalArgs, exit, output};
 
 /// The delay between two passes over the groups.
@@ -27,11 +27,12 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs `flotilla migration thaw`.
 pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     let mut view = probe::cluster_view(global).await?;
-    let cancelled = cancel_blocking_job(global, client, &view).await;
+    probe::prober(global).add_details(&mut view).await;
+    let cancelled = cancel_blocking_job(client, &view).await;
     let deadline = Instant::now() + global.timeout;
     let mut thawed = BTreeSet::new();
     loop {
-        let freezes = backups::freezes(&view);
+        let freezes = assess(&view).freezes;
         let frozen: Vec<(u64, u64)> =
             freezes.iter().flat_map(|freeze| freeze.groups.iter().map(|gid| (*gid, freeze.id))).collect();
         if frozen.is_empty() {
@@ -41,7 +42,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
             let gids: BTreeSet<u64> = frozen.iter().map(|(gid, _)| *gid).collect();
             return Err(exit::unreachable(format!(
                 "cannot thaw {}, because a thaw needs a leader and a quorum: see `flotilla status`",
-                group_list(&gids)
+                format::groups(gids)
             )));
         }
         thawed.extend(frozen.iter().map(|(gid, _)| *gid));
@@ -61,18 +62,14 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     if thawed.is_empty() {
         output::line("no group is frozen")
     } else {
-        output::line(format!("thawed {}", group_list(&thawed)))
+        output::line(format!("thawed {}", format::groups(thawed)))
     }
 }
 
 /// Cancels the job that needs a freeze or is about to, and returns its id. A job that is past its freeze
 /// continues.
-async fn cancel_blocking_job(
-    global: &GlobalArgs,
-    client: &MigrationClient,
-    view: &ClusterView,
-) -> Option<u64> {
-    let job = probe::backups(view, global).await?.job?;
+async fn cancel_blocking_job(client: &MigrationClient, view: &ClusterView) -> Option<u64> {
+    let job = view.backups.as_ref()?.job.as_ref()?;
     if job.state().is_terminal() || (job.freeze.is_some() && !job.needs_freeze()) {
         return None;
     }

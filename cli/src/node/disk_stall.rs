@@ -44,7 +44,11 @@ pub fn watch(
             }
             if stalled == WARN_AFTER {
                 let (dir, stalled) = (dir.display(), duration::format(stalled));
-                tracing::warn!(%dir, "a Raft log write has not finished after {stalled}; check the disk");
+                tracing::warn!(
+                    event = "disk_stalled",
+                    %dir,
+                    "a Raft log write has not finished after {stalled}; check the disk"
+                );
             }
         }
     };

@@ -1,81 +1,117 @@
-//! Sets up a node's output: the log on stderr, as text or JSON, and the startup line on stdout. Both pass
-//! through a [`LogQueue`].
+//! A node's output: the log on stderr, as text or JSON, and the startup line on stdout.
+//!
+//! ```text
+//!   tracing::info!(..) --> filter --> rate limiter --> line --+--> LogQueue --> stderr
+//!                                                             `--> recent lines and events, for RPCs
+//! ```
+//!
+//! An *event* is a line with the field `event`, which names a change that operators care about, such as
+//! `leader_elected`. Its message is a sentence that stands alone, because the dashboard shows nothing else.
+//! `wiki/Monitoring.md` lists the events. Each kind of event needs a call site of its own, because the rate
+//! limit applies to call sites.
 
-use std::io::{IsTerminal, stderr, stdout};
-use std::sync::OnceLock;
-use std::time::{Duration, SystemTime};
+mod filter;
+mod limiter;
+mod line;
+mod logger;
+#[cfg(test)]
+mod tests;
+
+use std::io::{stderr, stdout};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use serde_json::json;
-use tracing_subscriber::EnvFilter;
+use flotilla_node::ProcessLog;
+use tracing::Level;
 
+pub use self::filter::Filter;
+use self::line::Line;
+use self::logger::Logger;
 use super::log_queue::LogQueue;
 use crate::exit;
 
-/// The environment variable that holds the log filter, in the syntax of `EnvFilter`.
+/// The environment variable that holds the [`Filter`].
 const FILTER_ENV_VAR: &str = "FLOTILLA_LOG";
-/// Limits openraft to errors, because it logs a warning for every attempt to reach a peer that is down.
-const DEFAULT_FILTER: &str = "info,openraft=error";
-/// Keeps the audit log on under any filter that does not name it.
-const AUDIT_FILTER: &str = "audit=info";
-
 /// How long an exiting process waits for each destination to take the queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the numbers of suppressed lines are logged.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 
-static STDERR: OnceLock<LogQueue> = OnceLock::new();
-static STDOUT: OnceLock<LogQueue> = OnceLock::new();
+static OUTPUT: OnceLock<Output> = OnceLock::new();
 
-/// Returns the queue in front of stderr, if [`init`] has run.
-pub fn stderr_queue() -> Option<&'static LogQueue> {
-    STDERR.get()
+struct Output {
+    logger: Arc<Logger>,
+    stderr: LogQueue,
+    stdout: LogQueue,
+    json: bool,
+}
+
+/// Queues the error with which the process exits for stderr. Returns false if [`init`] has not run.
+pub fn queue_error(text: &str) -> bool {
+    let Some(output) = OUTPUT.get() else { return false };
+    // The panic hook calls this, so it must not take the logger's locks.
+    let line = match output.json {
+        true => Line::new(Level::ERROR, module_path!(), text.to_owned()).to_json(),
+        false => format!("{text}\n"),
+    };
+    output.stderr.push(line.as_bytes());
+    true
 }
 
 /// Queues a line for stdout.
 pub fn stdout_line(text: impl std::fmt::Display) {
-    if let Some(queue) = STDOUT.get() {
-        queue.push(format!("{text}\n").as_bytes());
+    if let Some(output) = OUTPUT.get() {
+        output.stdout.push(format!("{text}\n").as_bytes());
     }
+}
+
+/// Logs the numbers of suppressed lines that have not been reported yet.
+pub fn report_suppressed() {
+    OUTPUT.get().inspect(|output| output.logger.report_suppressed());
 }
 
 /// Waits for a bounded time until the queued output is written. Call it before the process exits.
 pub fn flush() {
-    [STDERR.get(), STDOUT.get()].into_iter().flatten().for_each(|queue| queue.flush(FLUSH_TIMEOUT));
+    if let Some(output) = OUTPUT.get() {
+        output.stderr.flush(FLUSH_TIMEOUT);
+        output.stdout.flush(FLUSH_TIMEOUT);
+    }
 }
 
-fn dropped_notice(count: u64, json: bool) -> String {
-    let timestamp = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+fn dropped_notice(count: u64) -> Line {
     let message = format!("dropped {count} log lines, because their destination was too slow or failed");
-    match json {
-        true => {
-            let fields = json!({ "message": message });
-            format!("{}\n", json!({ "timestamp": timestamp, "level": "WARN", "fields": fields }))
-        }
-        false => format!("{timestamp}  WARN {message}\n"),
-    }
+    Line::new(Level::WARN, module_path!(), message)
 }
 
 /// Starts the queues and installs the global tracing subscriber. The process must call [`flush`] before it
 /// exits.
-pub fn init(json: bool) -> Result<()> {
-    let filter = std::env::var(FILTER_ENV_VAR).ok().filter(|text| !text.is_empty());
-    let filter = format!("{AUDIT_FILTER},{}", filter.as_deref().unwrap_or(DEFAULT_FILTER));
-    let filter = EnvFilter::try_new(filter).map_err(|error| {
-        exit::usage_error(format!(
-            "invalid {FILTER_ENV_VAR}: {error}; expected a log filter such as debug or \
-             info,flotilla_node=debug"
-        ))
-    })?;
+pub fn init(json: bool) -> Result<Arc<dyn ProcessLog>> {
+    let filter = Filter::parse(&std::env::var(FILTER_ENV_VAR).unwrap_or_default())
+        .map_err(|reason| exit::usage_error(format!("invalid {FILTER_ENV_VAR}: {reason}")))?;
     let notice: fn(u64) -> String = match json {
-        true => |count| dropped_notice(count, true),
-        false => |count| dropped_notice(count, false),
+        true => |count| dropped_notice(count).to_json(),
+        false => |count| dropped_notice(count).to_text(),
     };
-    let log = LogQueue::start(stderr(), notice).context("cannot start logging")?;
-    let out = LogQueue::start(stdout(), notice).context("cannot start logging")?;
-    let (log, _) = (STDERR.get_or_init(|| log), STDOUT.get_or_init(|| out));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || log);
-    let done = match json {
-        true => builder.json().try_init(),
-        false => builder.with_ansi(stderr().is_terminal()).compact().try_init(),
+    let stderr = LogQueue::start(stderr(), notice).context("cannot start logging")?;
+    let stdout = LogQueue::start(stdout(), notice).context("cannot start logging")?;
+    let queue = stderr.clone();
+    let write = move |level, line: &str| match level > tracing::Level::INFO {
+        true => queue.push_expendable(line.as_bytes()),
+        false => queue.push(line.as_bytes()),
     };
-    done.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
+    let logger = Arc::new(Logger::new(filter, json, write));
+    tracing::subscriber::set_global_default(logger.clone()).context("cannot start logging")?;
+    OUTPUT.get_or_init(|| Output { logger: logger.clone(), stderr, stdout, json });
+    let summarize = || {
+        loop {
+            std::thread::sleep(SUMMARY_INTERVAL);
+            report_suppressed();
+        }
+    };
+    std::thread::Builder::new()
+        .name("flotilla-log".into())
+        .spawn(summarize)
+        .context("cannot start logging")?;
+    Ok(logger)
 }

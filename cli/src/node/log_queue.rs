@@ -64,6 +64,17 @@ impl LogQueue {
         self.0.1.notify_all();
     }
 
+    /// Queues `line` if the queue is at most half full, and otherwise drops it. Debug lines have no rate
+    /// limit, and must not displace audit lines.
+    pub fn push_expendable(&self, line: &[u8]) {
+        let mut state = self.lock();
+        if state.bytes + line.len() > QUEUE_BYTES_MAX / 2 {
+            return state.count_dropped();
+        }
+        drop(state);
+        self.push(line);
+    }
+
     /// Waits until the queue is empty, for at most `timeout`.
     pub fn flush(&self, timeout: Duration) {
         drop(self.0.1.wait_timeout_while(self.lock(), timeout, |state| state.bytes > 0));
@@ -99,17 +110,6 @@ impl LogQueue {
     }
 }
 
-impl Write for &LogQueue {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader};
@@ -118,6 +118,15 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn expendable_lines_displace_no_other_line() {
+        let queue = LogQueue::default();
+        queue.push(b"audit");
+        (0..2 * QUEUE_BYTES_MAX / 4096).for_each(|_| queue.push_expendable(&[0; 4096]));
+        let state = queue.lock();
+        assert!(state.lines[0] == b"audit" && state.lines.len() > 1 && state.dropped > 0);
+    }
 
     fn notice(count: u64) -> String {
         format!("dropped {count}\n")

@@ -6,6 +6,7 @@ pub mod log;
 mod log_queue;
 mod security;
 mod settings;
+mod systemd;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -44,7 +45,8 @@ To create a cluster manually, generate a cluster id (`openssl rand -hex 16`), st
 `flotilla init` once. A node's command line is the same on every start.
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately. SIGHUP is ignored. The log \
-goes to stderr. FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace.";
+goes to stderr. FLOTILLA_LOG sets its filter, such as debug or info,flotilla_node=trace, and \
+`flotilla ctl log-level` changes the filter while the node runs.";
 
 /// Arguments of `flotilla node`.
 #[derive(clap::Args, Debug)]
@@ -123,7 +125,7 @@ impl NodeArgs {
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_json = args.log_json;
     let (mut options, tls) = settings::options(args)?;
-    log::init(log_json)?;
+    options.log = Some(log::init(log_json)?);
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
     for warning in crate::env_vars::warnings() {
@@ -145,6 +147,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     };
     let (address, peer_address, pid) = (node.address(), node.peer_address(), std::process::id());
     log::stdout_line(json!({ "node": id, "address": address, "peer_address": peer_address, "pid": pid }));
+    systemd::notify_started();
     disk_stall::watch(node.log_write_in_flight(), stall_limit, dir)?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
@@ -152,13 +155,17 @@ pub async fn run(args: NodeArgs) -> Result<()> {
             Err(error) => Err(error),
         },
         signal = signals.next() => {
-            tracing::info!(signal, "shutting down gracefully; a second signal exits immediately");
+            tracing::info!("received {signal}; a second signal exits immediately");
             Ok(())
         }
     };
     // Stop the node after a failure too, so that the process does not exit with its databases open.
     tokio::select! {
-        () = node.stop() => result,
+        () = node.stop() => {
+            log::report_suppressed();
+            tracing::info!(event = "node_stopped", node = id.get(), "node {id} has stopped");
+            result
+        }
         signal = signals.next() => {
             Err(exit::failure(format!("received {signal} during shutdown; node {id} exits immediately")))
         }

@@ -185,6 +185,8 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
         zone: args.zone.or(file.zone).unwrap_or_default(),
         enforce_access: certs_dir.is_some(),
+        version: crate::VERSION,
+        log: None,
         settings,
     };
     for (name, address) in [("advertise", &options.advertise), ("peer_advertise", &options.peer_advertise)] {

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use flotilla_health::format::{group as group_name, recovery_phase};
 use flotilla_node::recovery::Plan;
-use flotilla_proto::ctrl_v1::{RecoveredGroup, Recovery, RecoveryAction, RecoveryPhase, ShardLosses};
+use flotilla_proto::ctrl_v1::{RecoveredGroup, Recovery, RecoveryAction, ShardLosses};
 use serde_json::{Value, json};
 
-use crate::status::group_name;
 use crate::table::{self, format_ranges, table};
 
 /// The last millisecond of the year 9999, after which RFC 3339 cannot express a time.
@@ -100,18 +100,6 @@ fn losses_text(losses: &ShardLosses, is_refilled: bool) -> String {
     if text.is_empty() { "No shard loses a write.\n".to_owned() } else { text }
 }
 
-/// Says in a few words how far a recovery has come.
-pub fn phase_text(recovery: &Recovery) -> &'static str {
-    match recovery.phase() {
-        RecoveryPhase::Pausing => "collecting the surviving shard copies",
-        RecoveryPhase::Resetting => "reassigning the shards",
-        RecoveryPhase::Refilling => "refilling shards from the backup",
-        RecoveryPhase::Replicating => "all shards are served; adding replicas",
-        RecoveryPhase::Done => "complete",
-        RecoveryPhase::Replaced => "replaced by a later recovery",
-    }
-}
-
 /// Describes a recovery and what it may have lost, in complete lines.
 pub fn recovery_text(recovery: &Recovery) -> String {
     let (time, nodes) = (format_time(recovery.started_ms), format_nodes(&recovery.lost_nodes));
@@ -119,7 +107,11 @@ pub fn recovery_text(recovery: &Recovery) -> String {
     let is_forced = recovery.group(0, 0).is_some_and(|group| group.action() == RecoveryAction::Force);
     let texts = losses.as_deref().into_iter().chain(is_forced.then_some(ACCESS_LOSS));
     let losses: String = texts.flat_map(str::lines).map(|line| format!("  {line}\n")).collect();
-    format!("recovery {} at {time} (lost nodes: {nodes}): {}\n{losses}", recovery.id, phase_text(recovery))
+    format!(
+        "recovery {} at {time} (lost nodes: {nodes}): {}\n{losses}",
+        recovery.id,
+        recovery_phase(recovery)
+    )
 }
 
 fn group_json(group: &RecoveredGroup) -> Value {

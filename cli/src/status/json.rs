@@ -1,50 +1,40 @@
 //! The output of `flotilla status --json`. Fields of `GetStatus` keep the names that they have in `kv.proto`.
 
+use std::collections::BTreeMap;
+
+use flotilla_health::{ClusterView, Health, ProbedNode};
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, MoveStatus, ReplicaStatus, ShardStatus,
 };
 use serde_json::{Value, json};
 
-use super::health::Health;
-use super::moves::ActiveMove;
 use crate::ctl::show;
-use crate::probe::{ClusterView, ProbedNode};
 
 /// Returns the whole status as JSON.
-pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Value {
+pub fn render(view: &ClusterView, health: &Health) -> Value {
     let finished: Vec<_> =
         super::finished_moves(view).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect();
+    let mut serving: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    for shard in health.shards.iter().filter(|shard| shard.served) {
+        serving.entry(shard.owner).or_default().push(shard.shard);
+    }
     json!({
         "cluster": view.cluster,
-        "healthy": health.problems.is_empty(),
+        "healthy": health.is_healthy(),
         "problems": health.problems,
-        "clock_excursions": super::clock::excursions_json(view),
+        "clock_excursions": health.clock_excursions,
         "recoveries": view.registry.recoveries.iter().map(crate::recover::show::recovery_json).collect::<Vec<_>>(),
         "blockers": view.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
         "config": view.config.as_ref().map(|config| show::config_json(config, &view.registry)),
         "revision": view.registry.revision,
         "groups": show::groups_json(&view.registry),
-        "serving": health.serving,
-        "active_moves": moving.iter().map(active_move).collect::<Vec<_>>(),
+        "group_health": health.groups,
+        "serving": serving,
+        "active_moves": health.moves,
         "finished_moves": finished,
+        "freezes": health.freezes,
+        "backups": view.backups.as_ref().map(super::backups::json),
         "nodes": view.nodes.iter().map(|probed| node(view, probed)).collect::<Vec<_>>(),
-    })
-}
-
-fn active_move(moving: &ActiveMove) -> Value {
-    json!({
-        "shard": moving.shard,
-        "from": moving.from,
-        "to": moving.to,
-        "step": moving.step,
-        "bytes_done": moving.bytes_done,
-        "bytes_remaining": moving.bytes_remaining,
-        "bytes_per_second": moving.bytes_per_second,
-        "percent": moving.percent(),
-        "eta_ms": moving.eta_ms,
-        "throttled_ms": moving.throttled_ms,
-        "retries": moving.retries,
-        "last_error": moving.last_error,
     })
 }
 
@@ -62,6 +52,8 @@ fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
         }
     };
     let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, probed.node));
+    value["peer_address"] = json!(view.registry.node(probed.node).map(|record| &record.peer_address));
+    value["drained"] = json!(view.registry.node(probed.node).map(|record| record.drained));
     value["health"] = json!(liveness.map(|liveness| &liveness.health));
     value["silent_ms"] = json!(liveness.map(|liveness| liveness.silent_ms));
     value
@@ -78,6 +70,7 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "waiting_reason": Some(&status.waiting_reason).filter(|reason| !reason.is_empty()),
         "uptime_ms": status.uptime_ms,
         "clock_ms": status.clock_ms,
+        "certificate_expires_ms": status.certificate_expires_ms,
         "memory_bytes": status.memory_bytes,
         "disk_status": status.disk_status.as_ref().map(super::disks::json),
         "storage_bytes": status.storage_bytes,
@@ -94,6 +87,9 @@ fn replica(status: &ReplicaStatus) -> Value {
         "incarnation": status.incarnation,
         "member": status.member,
         "role": status.role,
+        "has_quorum": status.has_quorum,
+        "quorum_missing_ms": status.quorum_missing_ms,
+        "change_ms": status.change_ms,
         "term": status.term,
         "leader_member": status.leader_member,
         "leader_node": status.leader_node,
@@ -116,6 +112,8 @@ fn member(status: &MemberStatus) -> Value {
         "node": status.node,
         "peer_address": status.address,
         "voter": status.voter,
+        "silent_ms": status.silent_ms,
+        "lag": status.lag,
     })
 }
 
@@ -160,6 +158,7 @@ fn move_progress(status: &MoveProgress) -> Value {
         "bytes": status.bytes,
         "bytes_per_second": status.bytes_per_second,
         "retries": status.retries,
+        "failing_ms": status.failing_ms,
         "last_error": status.last_error,
         "pause_ms": status.pause_ms,
         "from": status.from,

@@ -1,56 +1,39 @@
-//! `flotilla status`: shows the state and health of a cluster.
+//! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_health`].
 
 pub mod backups;
-mod clock;
 mod disks;
-mod health;
 mod json;
-mod moves;
 mod text;
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
-use flotilla_proto::kv_v1::ShardPhase;
+use flotilla_health::{ClusterView, assess};
+use flotilla_proto::kv_v1::{MoveProgress, ShardPhase};
 
 use crate::GlobalArgs;
 use crate::{exit, output, probe};
 
-pub use health::{Health, active_groups, assess, group_name};
-pub use moves::{ActiveMove, active_moves, finished_moves};
-pub use text::state_name;
+pub use json::render as render_json;
+pub use text::render as render_text;
 
 /// Runs `flotilla status`. Fails with exit code 1 if the cluster is unhealthy.
 pub async fn run(global: &GlobalArgs) -> Result<()> {
-    let view = probe::cluster_view_with_scheduler(global).await?;
-    let (mut health, moving) = (assess(&view), active_moves(&view));
-    let (freezes, backup_state) = (backups::freezes(&view), probe::backups(&view, global).await);
-    health.problems.extend(backups::problems(&freezes, backup_state.as_ref()));
+    let view = probe::detailed_view(global).await?;
+    let health = assess(&view);
     if global.json {
-        let mut status = json::render(&view, &health, &moving);
-        status["freezes"] = serde_json::json!(freezes);
-        status["backups"] = backup_state.as_ref().map(backups::json).into();
-        output::json(&status)?;
+        output::json(&render_json(&view, &health))?;
     } else {
-        let backup_lines = backup_state.as_ref().map(backups::text).unwrap_or_default();
-        output::raw(&[text::render(&view, &health, &moving, &backup_lines).as_bytes()])?;
+        output::raw(&[render_text(&view, &health).as_bytes()])?;
     }
-    if health.problems.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+    if health.is_healthy() { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
-/// Returns the number of keys that the group leaders report. A moving shard is counted once.
-pub fn key_count(view: &probe::ClusterView) -> u64 {
-    let mut keys: BTreeMap<u32, u64> = BTreeMap::new();
-    for group in active_groups(view) {
-        let held = health::leader_shards(view, group.gid)
-            .iter()
-            .filter(|shard| shard.phase() != ShardPhase::Pulling);
-        for shard in held {
-            let count = keys.entry(shard.shard).or_default();
-            *count = shard.keys.max(*count);
-        }
-    }
-    keys.values().sum()
+/// Returns the recently finished moves that the nodes remember, each with its target group, oldest first.
+fn finished_moves(view: &ClusterView) -> Vec<(u64, &MoveProgress)> {
+    let replicas = view.statuses().flat_map(|status| &status.replicas);
+    let moves = replicas.flat_map(|replica| replica.moves.iter().map(|shard_move| (replica.gid, shard_move)));
+    let mut ended: Vec<_> = moves.filter(|(_, shard_move)| shard_move.finished).collect();
+    ended.sort_by_key(|(gid, shard_move)| (shard_move.started_ms, shard_move.config, *gid, shard_move.shard));
+    ended
 }
 
 /// Returns the name of `phase` as in `kv.proto`.

@@ -2,149 +2,145 @@
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
+use flotilla_health::{ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, format};
+use flotilla_proto::kv_v1::MoveProgress;
 
-use super::health::{Health, active_groups, group_name};
-use super::moves::ActiveMove;
+use super::backups;
 use crate::ctl::replicas::pending_group_change;
 use crate::ctl::show;
 use crate::duration;
-use crate::probe::{ClusterView, ProbedNode};
 use crate::table::{self, format_bytes, format_ranges, table};
 
 /// The number of finished moves to show. `--json` shows all that the nodes remember.
 const FINISHED_MOVES_SHOWN: usize = 5;
 
 /// Formats the whole status.
-pub fn render(view: &ClusterView, health: &Health, moving: &[ActiveMove], backup_lines: &str) -> String {
+pub fn render(view: &ClusterView, health: &Health) -> String {
     let mut text = format!("cluster {}\n\n{}", view.cluster, node_table(view));
     if !view.registry.groups.is_empty() {
-        text += &format!("\n{}", group_table(view, health));
+        text += &format!("\n{}", group_table(&health.groups));
     }
     text += &replica_change_lines(view);
-    text += &format!("\n{}", shard_line(view, health, moving));
-    text += backup_lines;
+    text += &format!("\n{}", shard_line(view, health));
+    text.extend(view.backups.iter().map(backups::text));
     text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
-    if !moving.is_empty() {
-        text += &format!("\n{}", active_moves_table(moving));
+    if !health.moves.is_empty() {
+        text += &format!("\n{}", active_moves_table(&health.moves));
     }
     text += &finished_moves_table(&super::finished_moves(view));
     text.push('\n');
-    text += &view.scheduler.as_ref().map(show::blockers_text).unwrap_or_default();
-    text += &super::disks::warning_lines(view);
-    for problem in &health.problems {
-        text += &format!("not healthy: {problem}\n");
-    }
-    if health.problems.is_empty() {
+    text.extend(health.problems.iter().map(|problem| problem_lines(problem, view.now_ms)));
+    if health.is_healthy() {
         text += "healthy\n";
     }
     text
 }
 
+fn problem_lines(problem: &Problem, now_ms: u64) -> String {
+    let label = if problem.kind.is_advisory() { "warning" } else { "not healthy" };
+    let since = problem.since_ms.map(|since_ms| {
+        let age = format::millis(now_ms.saturating_sub(since_ms));
+        format!("  since: {} ({age} ago)\n", backups::format_time(since_ms))
+    });
+    format!("{label}: {}\n{}  next step: {}\n", problem.message, since.unwrap_or_default(), problem.next_step)
+}
+
 fn node_table(view: &ClusterView) -> String {
     let mut nodes =
         table(["node", "address", "state", "uptime", ">memory", ">disk", ">free", "scrubbed", "version"]);
-    let state = |label: &str, node: u64| {
-        let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, node));
-        match liveness.map(show::health_text).filter(|health| health != "alive") {
-            Some(health) => format!("{label}, {health}"),
-            None => label.to_owned(),
-        }
-    };
     for ProbedNode { node, address, status } in &view.nodes {
         let id = if *node == 0 { "?".to_owned() } else { node.to_string() };
         match status {
             Ok(status) => {
                 let uptime = duration::format(Duration::from_millis(status.uptime_ms));
                 let (memory, disk) = (format_bytes(status.memory_bytes), format_bytes(status.storage_bytes));
-                let (state, version) = (state("up", *node), status.version.clone());
+                let (state, version) = (node_state(view, *node, true), status.version.clone());
                 let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
                 nodes.add_row([id, address.clone(), state, uptime, memory, disk, free, scrubbed, version]);
             }
             Err(_) => {
-                nodes.add_row([id, address.clone(), state("unreachable", *node)]);
+                nodes.add_row([id, address.clone(), node_state(view, *node, false)]);
             }
         }
     }
     table::render(&nodes)
 }
 
+/// Formats the state of a node: `up`, `up, draining` or `stopped, drained`.
+fn node_state(view: &ClusterView, node: u64, is_reachable: bool) -> String {
+    let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, node));
+    let label = if is_reachable { "up" } else { "unreachable" };
+    let state = match liveness.map(show::health_text).as_deref() {
+        None | Some("alive") => label.to_owned(),
+        // Its last heartbeat announced a shutdown.
+        Some("stopping") if !is_reachable => "stopped".to_owned(),
+        Some(health) => format!("{label}, {health}"),
+    };
+    if !view.registry.node(node).is_some_and(|record| record.drained) {
+        return state;
+    }
+    let mut replicas = view.active_groups().flat_map(|it| it.replicas.iter().chain(it.removing_replicas()));
+    format!("{state}, {}", if replicas.any(|it| it.node == node) { "draining" } else { "drained" })
+}
+
 /// Formats one line for each group with a replica change in progress.
 fn replica_change_lines(view: &ClusterView) -> String {
-    let changing = active_groups(view).filter_map(|group| {
-        let change = show::change_text(group.change.as_ref()?);
+    let changing = view.active_groups().filter_map(|group| {
+        let change = format::change(group.change.as_ref()?);
         let detail = pending_group_change(view, group.gid).unwrap_or_default();
-        Some(format!("\n{}: {change}: {detail}", group_name(group.gid)))
+        Some(format!("\n{}: {change}: {detail}", format::group(group.gid)))
     });
     let lines: String = changing.collect();
     if lines.is_empty() { lines } else { lines + "\n" }
 }
 
-fn group_table(view: &ClusterView, health: &Health) -> String {
+fn group_table(groups: &[GroupHealth]) -> String {
     let headings = ["group", "state", "leader", ">term", ">config", ">settled", ">shards", "replicas"];
     let mut rows = table(headings);
-    for group in active_groups(view) {
-        let leader = view.leader(group.gid);
-        let group_status = leader.and_then(|(_, replica)| replica.group.as_ref());
-        let dash = || "-".to_owned();
-        let number = |number: Option<u64>| number.map_or_else(dash, |number| number.to_string());
-        let serves = health.serving.get(&group.gid).map_or(0, Vec::len);
+    for group in groups {
+        let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+        let leader = match group.leader {
+            Some(node) => format!("node {node}"),
+            None if group.has_quorum => "unreachable".to_owned(),
+            None => "no quorum".to_owned(),
+        };
         rows.add_row([
             if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() },
-            state_name(group.state()).to_owned(),
-            leader.map_or_else(|| "none".to_owned(), |(node, _)| format!("node {node}")),
-            number(leader.map(|(_, replica)| replica.term)),
-            number(group_status.map(|group| group.config)),
-            number(group_status.map(|group| group.settled)),
-            if group.gid == 0 { dash() } else { serves.to_string() },
-            replica_summary(view, group),
+            format!("{}{}", group.state, if group.frozen { ", frozen" } else { "" }),
+            leader,
+            number(Some(group.term).filter(|term| *term > 0)),
+            number(group.config),
+            number(group.settled),
+            number((group.gid != 0).then_some(group.shards as u64)),
+            replica_summary(group),
         ]);
     }
     table::render(&rows)
 }
 
-/// Returns the name of `state` in text and JSON output.
-pub fn state_name(state: GroupState) -> &'static str {
-    match state {
-        GroupState::Live => "live",
-        GroupState::Leaving => "leaving",
-        GroupState::TornDown => "torn down",
-    }
+/// Formats the node, role and lag of each replica: `1 leader, 2 follower -12, 3 unreachable`.
+fn replica_summary(group: &GroupHealth) -> String {
+    let replicas = group.replicas.iter().map(|replica| match replica.lag {
+        Some(lag @ 1..) => format!("{} {} -{lag}", replica.node, replica.role),
+        _ => format!("{} {}", replica.node, replica.role),
+    });
+    replicas.collect::<Vec<_>>().join(", ")
 }
 
-/// Formats the node, role and apply lag of each replica: `1 leader, 2 follower -12, 3 absent`.
-fn replica_summary(view: &ClusterView, group: &GroupRecord) -> String {
-    let newest = view.leader(group.gid).map_or(0, |(_, leader)| leader.applied);
-    let describe = |node: u64, member: u64| {
-        let found = view
-            .replicas(group.gid)
-            .find(|(replica_node, replica)| *replica_node == node && replica.member == member);
-        match found {
-            Some((_, ReplicaStatus { role, applied, .. })) if newest > *applied => {
-                format!("{node} {role} -{}", newest - applied)
-            }
-            Some((_, replica)) => format!("{node} {}", replica.role),
-            None => format!("{node} absent"),
-        }
-    };
-    let all = group.replicas.iter().map(|replica| describe(replica.node, replica.member));
-    all.collect::<Vec<_>>().join(", ")
-}
-
-fn shard_line(view: &ClusterView, health: &Health, moving: &[ActiveMove]) -> String {
+fn shard_line(view: &ClusterView, health: &Health) -> String {
     let Some(config) = &view.config else { return "shards: unknown\n".to_owned() };
-    let (serving, total) = (health.serving_count(), config.shards.len());
-    let keys = super::key_count(view);
-    let mut text = format!("shards: {serving} of {total} served, {} moving, {keys} keys", moving.len());
-    if !health.sealed.is_empty() {
-        text += &format!(", in cutover: {}", format_ranges(&health.sealed));
+    let (served, total, moving) = (health.served_count(), health.shards.len(), health.moves.len());
+    let (at_least, keys) = (if health.is_key_count_partial() { "at least " } else { "" }, health.key_count());
+    let mut text = format!("shards: {served} of {total} served, {moving} moving, {at_least}{keys} keys");
+    let sealed: Vec<u32> = health.shards.iter().filter(|it| it.in_cutover).map(|it| it.shard).collect();
+    if !sealed.is_empty() {
+        text += &format!(", in cutover: {}", format_ranges(&sealed));
     }
     text + &format!("; config {}\n", config.num)
 }
 
 /// Formats the most recent finished moves as a table.
-fn finished_moves_table(history: &[(u64, MoveProgress)]) -> String {
+fn finished_moves_table(history: &[(u64, &MoveProgress)]) -> String {
     if history.is_empty() {
         return String::new();
     }
@@ -187,15 +183,35 @@ fn active_moves_table(moving: &[ActiveMove]) -> String {
             shard_move.step.clone(),
             format_bytes(shard_move.bytes_done),
             format_bytes(shard_move.bytes_done.saturating_add(shard_move.bytes_remaining)),
-            format!("{} %", shard_move.percent()),
+            format!("{} %", shard_move.percent.unwrap_or(0)),
             format!("{}/s", format_bytes(shard_move.bytes_per_second)),
-            if shard_move.eta_ms == 0 {
-                "-".to_owned()
-            } else {
-                duration::format(Duration::from_millis(shard_move.eta_ms))
-            },
+            shard_move.eta_ms.map_or_else(|| "-".to_owned(), format::millis),
             problem,
         ]);
     }
     table::render(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::ctrl_v1::get_scheduler_status_response::Node;
+    use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupRecord, NodeRecord, Replica};
+
+    use super::*;
+
+    #[test]
+    fn node_state_shows_a_drain_and_a_clean_stop() {
+        let mut view = ClusterView::default();
+        view.registry.nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
+        assert_eq!([true, false].map(|is_up| node_state(&view, 1, is_up)), ["up", "unreachable"]);
+        view.registry.nodes[0].drained = true;
+        let replicas = vec![Replica { node: 1, member: 1, disk: 1 }];
+        view.registry.groups = vec![GroupRecord { replicas, ..GroupRecord::default() }];
+        assert_eq!(node_state(&view, 1, true), "up, draining");
+        view.registry.groups.clear();
+        let nodes = vec![Node { node: 1, health: "alive".into(), stopping: true, ..Node::default() }];
+        view.scheduler = Some(GetSchedulerStatusResponse { nodes, ..Default::default() });
+        assert_eq!(node_state(&view, 1, true), "up, stopping, drained");
+        assert_eq!(node_state(&view, 1, false), "stopped, drained");
+    }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_client::{Client, ClientOptions};
+use flotilla_health::{Health, assess};
 use flotilla_proto::ctrl_v1::NewGroup;
 
 use super::log_tail::tail;
@@ -12,7 +13,6 @@ use super::node::{LocalNode, log_file};
 use crate::cluster_dir::{ClusterDir, ClusterRecord, CreationStage};
 use crate::probe::{self, ClusterView};
 use crate::progress::Progress;
-use crate::status::{Health, assess};
 use crate::{GlobalArgs, duration, exit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
@@ -200,17 +200,18 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
 }
 
 fn readiness(health: &Health, shards: u32) -> Readiness {
-    let served = health.serving_count();
-    if served + health.sealed.len() < shards as usize {
-        let reason = health.problems.first().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let (served, problem) = (health.served_count(), health.worst_problem().map(|it| it.message.clone()));
+    if served + health.shards.iter().filter(|shard| shard.in_cutover).count() < shards as usize {
+        let reason = problem.map(|reason| format!(" ({reason})")).unwrap_or_default();
         return Readiness::Waiting(format!("{served} of {shards} shards are served{reason}"));
     }
-    health.problems.first().map_or(Readiness::Healthy, |problem| Readiness::Degraded(problem.clone()))
+    problem.map_or(Readiness::Healthy, Readiness::Degraded)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use flotilla_health::{Problem, ProblemKind, ShardHealth};
     use flotilla_types::ClusterId;
 
     #[test]
@@ -226,8 +227,9 @@ mod tests {
 
     #[test]
     fn readiness_depends_on_serving_all_shards() {
-        let serving = [(1, vec![0, 1])].into();
-        let health = Health { problems: vec!["node 2 is unreachable".into()], serving, sealed: vec![] };
+        let shards = vec![ShardHealth { served: true, ..ShardHealth::default() }; 2];
+        let problems = vec![Problem::new(ProblemKind::NodeUnreachable, "node 2 is unreachable", "start it")];
+        let health = Health { problems, shards, ..Health::default() };
         assert_eq!(readiness(&health, 2), Readiness::Degraded("node 2 is unreachable".into()));
         assert_eq!(readiness(&Health { problems: vec![], ..health.clone() }, 2), Readiness::Healthy);
         assert!(matches!(readiness(&health, 3), Readiness::Waiting(_)));

@@ -29,14 +29,21 @@ pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detache
         ]);
     }
     output::line(format_args!(
-        "cluster {} is up: {} nodes, {} shards, in {}\n\n{}\ntry:\n{}",
+        "cluster {} is up: {} nodes, {} shards, in {}\n\n{}\ndashboard: {}\n\ntry:\n{}",
         record.cluster,
         record.nodes,
         record.shards,
         relative_path(dir.path()),
         table::render(&rows),
+        dashboard_url(dir, nodes).unwrap_or_default(),
         suggested_commands(dir, nodes, detached)
     ))
+}
+
+/// Returns the URL of the first node's dashboard. Every node serves the same one.
+fn dashboard_url(dir: &ClusterDir, nodes: &[LocalNode]) -> Option<String> {
+    let scheme = if dir.record.secure { "https" } else { "http" };
+    Some(format!("{scheme}://{}/", nodes.first()?.ports.http))
 }
 
 fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> String {
@@ -95,6 +102,7 @@ fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
         "dir": dir.path(),
         "shards": dir.record.shards,
         "endpoints": endpoints,
+        "dashboard": dashboard_url(dir, nodes),
         "client_env": dir.record.secure.then(|| dir.client_env()),
         "nodes": nodes.iter().map(node_json).collect::<Vec<_>>(),
     }))

@@ -5,6 +5,7 @@ mod cert;
 mod environment;
 mod help;
 mod import;
+mod packaged_files;
 mod reference;
 mod surroundings;
 mod tls;

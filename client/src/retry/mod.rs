@@ -11,6 +11,9 @@
 //!
 //! Once an attempt of a write gets no definite reply, the call can end only in success or in
 //! [`ClientError::Unknown`], because that attempt may be applied at any time.
+//!
+//! The last attempt before a timeout is often a redirect or a refused connection, which explains nothing. The
+//! error therefore prefers a report of a missing quorum, and then a recent reason that the group has given.
 
 mod replies;
 mod select;
@@ -99,6 +102,10 @@ pub(crate) struct RetryState<'a> {
     /// Whether a node has responded at its advertised address, as opposed to only at one of the endpoints.
     reached_node: bool,
     last_error: String,
+    /// The latest reason that a working group has given for not serving the call, and its round.
+    cause: Option<(u32, String)>,
+    /// The groups at which an attempt has failed.
+    tried_gids: Vec<u64>,
     endpoint_errors: BTreeMap<Arc<str>, EndpointError>,
 }
 
@@ -124,6 +131,8 @@ impl<'a> RetryState<'a> {
             got_response: false,
             reached_node: false,
             last_error: String::new(),
+            cause: None,
+            tried_gids: Vec::new(),
             endpoint_errors: BTreeMap::new(),
         }
     }
@@ -189,6 +198,7 @@ impl<'a> RetryState<'a> {
                     self.context.topology.clear_leader(target.gid, &target.address);
                 }
                 self.on_response(target, reason, true);
+                self.set_cause(self.last_error.clone());
                 self.end_round(after);
             }
             RetryDecision::Frozen { after, gid, message } => {
@@ -203,6 +213,11 @@ impl<'a> RetryState<'a> {
                 self.on_response(target, reason, false);
                 self.outcome_unknown |= self.options.is_write;
                 self.context.topology.clear_leader(target.gid, &target.address);
+            }
+            RetryDecision::NoQuorum { hint, is_outcome_unknown, reason } => {
+                self.outcome_unknown |= is_outcome_unknown && self.options.is_write;
+                self.context.topology.set_no_quorum(target.gid, reason.clone());
+                self.on_wrong_leader(target, &hint, reason);
             }
             RetryDecision::Failed(failure) => self.on_endpoint_error(target, failure),
         }
@@ -223,9 +238,17 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns the error for a call for which `next_target` returned `None`.
-    pub fn into_error(self, operation: String) -> ClientError {
+    pub fn into_error(mut self, operation: String) -> ClientError {
         let after = self.started.elapsed();
-        let answering = self.only_reachable_endpoint();
+        let mut gids = self.tried_gids.iter().copied().chain(self.target_gid());
+        let report = gids.find_map(|gid| self.context.topology.no_quorum(gid));
+        let no_quorum = report.is_some();
+        let answering = self.only_reachable_endpoint().filter(|_| !no_quorum);
+        // A cause is out of date if a whole round has passed without it.
+        let cause = self.cause.take().filter(|(round, _)| round + 1 >= self.rounds).map(|(_, cause)| cause);
+        if let Some(cause) = report.or(cause) {
+            self.last_error = cause;
+        }
         if self.outcome_unknown {
             let advice =
                 answering.as_ref().map(|_| format!("; {}", unreachable_advice(answering.as_deref())));
@@ -238,11 +261,12 @@ impl<'a> RetryState<'a> {
         if self.is_permanent_failure() {
             return self.into_permanent_error();
         }
-        match self.got_response && answering.is_none() {
-            true => ClientError::Timeout { operation, after, last_error: self.last_error },
+        match no_quorum || (self.got_response && answering.is_none()) {
+            true => ClientError::Timeout { operation, after, last_error: self.last_error, no_quorum },
             false => {
+                let gid = self.tried_gids.first().copied().filter(|gid| *gid != 0);
                 let tried = self.endpoint_errors.into_values().collect();
-                ClientError::Unreachable { after, tried, answering_endpoint: answering }
+                ClientError::Unreachable { after, tried, gid, answering_endpoint: answering }
             }
         }
     }

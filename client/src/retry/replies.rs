@@ -14,6 +14,7 @@ impl RetryState<'_> {
         let topology = &self.context.topology;
         if !self.options.any_replica {
             topology.set_leader(target.gid, &target.address);
+            topology.clear_no_quorum(target.gid);
         }
         match self.options.route {
             Route::Shard(shard) => topology.set_serving_group(shard, target.gid),
@@ -39,6 +40,9 @@ impl RetryState<'_> {
             self.reached_node || !topology.endpoints.contains(&target.address) || is_advertised();
         self.endpoint_errors.remove(&target.address);
         self.last_error = format!("{}: {reason}", target.address);
+        if knows_shard && !self.options.any_replica {
+            topology.clear_no_quorum(target.gid);
+        }
         self.record_attempt(target, knows_shard, None);
     }
 
@@ -79,6 +83,13 @@ impl RetryState<'_> {
             // The groups redirect to each other, or no shard owner is known. A move or config change is
             // probably in progress, so back off.
             None => {
+                if hint.gid != 0 {
+                    let (first, second) = (target.gid.min(hint.gid), target.gid.max(hint.gid));
+                    self.set_cause(format!(
+                        "shard {shard} is moving between groups {first} and {second}, and neither serves it \
+                         until the cutover ends; `flotilla status` shows why the move is stuck"
+                    ));
+                }
                 self.end_round(Duration::ZERO);
                 self.wake_on_topology_change = hint.gid == 0;
             }
@@ -97,12 +108,20 @@ impl RetryState<'_> {
         topology.refresh_needed.notify_one();
     }
 
+    /// Records why a working group cannot serve the call, for the error if the call times out.
+    pub(super) fn set_cause(&mut self, cause: String) {
+        self.cause = Some((self.rounds, cause));
+    }
+
     fn record_attempt(
         &mut self,
         target: &AttemptTarget,
         knows_shard: bool,
         error: Option<EndpointErrorKind>,
     ) {
+        if !self.tried_gids.contains(&target.gid) {
+            self.tried_gids.push(target.gid);
+        }
         self.attempts.push(Attempt { gid: target.gid, address: target.address.clone(), knows_shard, error });
     }
 

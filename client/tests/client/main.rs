@@ -4,6 +4,7 @@
 
 mod admin;
 mod backpressure;
+mod causes;
 mod endpoints;
 mod fake;
 mod public_api;

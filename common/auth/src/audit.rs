@@ -6,11 +6,13 @@
 
 use std::cell::RefCell;
 use std::fmt::{self, Write};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
+use tracing::field::display;
 
 use crate::Caller;
 use crate::credential::Credential;
@@ -42,6 +44,7 @@ impl Drop for Entry {
             target: TARGET,
             user = Some(self.caller.name()).filter(|name| !name.is_empty()).unwrap_or("anonymous"),
             credential = self.caller.credential().to_string(),
+            client = self.caller.address.map(display),
             action = self.action,
             detail = self.detail,
             outcome = self.outcome.as_deref().unwrap_or("unknown: the call was cancelled"),
@@ -109,7 +112,7 @@ struct DenialWindow {
 }
 
 impl DenialLog {
-    pub fn log(&self, credential: &Credential, action: &str, status: &Status) {
+    pub fn log(&self, credential: &Credential, client: Option<SocketAddr>, action: &str, status: &Status) {
         if !crate::is_denial(status) {
             return;
         }
@@ -124,7 +127,7 @@ impl DenialLog {
         window.logged += 1;
         let skipped = std::mem::take(&mut window.skipped);
         drop(window);
-        let credential = credential.to_string();
-        tracing::info!(target: TARGET, credential, action, reason = status.message(), skipped, "request denied");
+        let (credential, client, reason) = (credential.to_string(), client.map(display), status.message());
+        tracing::info!(target: TARGET, credential, client, action, reason, skipped, "request denied");
     }
 }

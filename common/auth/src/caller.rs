@@ -1,6 +1,7 @@
 //! The sender of a request, and the checks that handlers make for it.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_env::tls::Subject;
@@ -12,7 +13,7 @@ use http::{Extensions, HeaderMap};
 use tonic::Status;
 
 use crate::Access;
-use crate::credential::{Credential, ON_BEHALF_OF};
+use crate::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
 use crate::policy::{Policy, Rights, forbidden};
 use crate::table::Level;
 
@@ -28,6 +29,8 @@ pub struct Caller {
     /// `None` if the caller may do everything.
     session: Option<Arc<Session>>,
     is_node: bool,
+    /// The address from which the caller connected, to this node or to the one that relayed the call.
+    pub(crate) address: Option<SocketAddr>,
 }
 
 /// A caller on a node that enforces access control.
@@ -71,12 +74,12 @@ impl Session {
 impl Caller {
     /// Returns the caller for work that the node does on its own account. It may do everything.
     pub fn unrestricted() -> Self {
-        Self::open(true)
+        Self::open(true, None)
     }
 
     /// Returns a caller on a node that does not enforce access control.
-    pub(crate) fn open(is_node: bool) -> Self {
-        Self { session: None, is_node }
+    pub(crate) fn open(is_node: bool, address: Option<SocketAddr>) -> Self {
+        Self { session: None, is_node, address }
     }
 
     /// Returns the caller of a public route, who passes no check.
@@ -84,7 +87,7 @@ impl Caller {
         let (access, name) = (access.clone(), "anonymous".to_owned());
         let session =
             Session { access, name, credential: Credential::Anonymous, relay: None, level: Level::User };
-        Self { session: Some(Arc::new(session)), is_node: false }
+        Self { session: Some(Arc::new(session)), is_node: false, address: None }
     }
 
     /// Returns the holder of `credential`, if it may make a call of `level`. Logs a denial under `action`.
@@ -92,13 +95,14 @@ impl Caller {
         access: &Access,
         credential: Credential,
         relay: Option<Credential>,
+        address: Option<SocketAddr>,
         level: Level,
         action: &str,
     ) -> Result<Self, Status> {
         let mut session = Session { access: access.clone(), name: String::new(), credential, relay, level };
         let admitted = session.admit(&access.0.policy.borrow()).map(|rights| rights.name.clone());
-        let user =
-            admitted.inspect_err(|status| access.0.denials.log(&session.credential, action, status))?;
+        let user = admitted
+            .inspect_err(|status| access.0.denials.log(&session.credential, address, action, status))?;
         let node = match &session.credential {
             Credential::PeerPort => Some("node".to_owned()),
             Credential::Certificate { subject: Subject::Node(node), .. } => Some(format!("node-{node}")),
@@ -106,7 +110,7 @@ impl Caller {
         };
         let is_node = node.is_some();
         session.name = node.unwrap_or(user);
-        Ok(Self { session: Some(Arc::new(session)), is_node })
+        Ok(Self { session: Some(Arc::new(session)), is_node, address })
     }
 
     pub(crate) fn session(&self) -> Option<&Arc<Session>> {
@@ -163,6 +167,7 @@ impl Caller {
             // Keys are data, so only the caller gets to see them.
             shared.denials.log(
                 &session.credential,
+                self.address,
                 action,
                 &forbidden(format!("no role of user {name} allows it")),
             );
@@ -241,7 +246,7 @@ impl Caller {
                      own certificate",
                     session.name
                 ));
-                session.access.0.denials.log(credential, "speak for a node", &status);
+                session.access.0.denials.log(credential, self.address, "speak for a node", &status);
                 Err(status)
             }
         }
@@ -270,6 +275,11 @@ impl Caller {
         // hyper drops the headers that `Connection` names, and without the mark the call is the node's own.
         headers.remove(CONNECTION);
         headers.insert(ON_BEHALF_OF, self.credential().to_header());
+        // The caller may have sent this header itself.
+        match self.address.and_then(|address| address.to_string().try_into().ok()) {
+            Some(address) => headers.insert(CLIENT_ADDRESS, address),
+            None => headers.remove(CLIENT_ADDRESS),
+        };
     }
 }
 

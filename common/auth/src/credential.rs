@@ -10,6 +10,9 @@ use http::HeaderValue;
 /// ignore it.
 pub(crate) const ON_BEHALF_OF: &str = "flotilla-on-behalf-of";
 
+/// The header that accompanies [`ON_BEHALF_OF`] with the caller's address, for the audit log.
+pub(crate) const CLIENT_ADDRESS: &str = "flotilla-client-address";
+
 /// A proof of identity. Whether it is still good is up to the [`Policy`](crate::policy::Policy).
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Credential {

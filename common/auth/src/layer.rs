@@ -12,7 +12,7 @@ use serde_json::json;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use crate::credential::{Credential, ON_BEHALF_OF};
+use crate::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF};
 use crate::guarded_body::{BodyKind, guard};
 use crate::policy::forbidden;
 use crate::table::{Level, http_level, rpc_level};
@@ -30,12 +30,16 @@ impl Access {
         let token = request.headers_mut().remove(AUTHORIZATION);
         let on_behalf_of = request.headers_mut().remove(ON_BEHALF_OF).filter(|_| port == Port::Peer);
         let is_node = port == Port::Peer && on_behalf_of.is_none();
+        let address = match on_behalf_of {
+            Some(_) => request.headers().get(CLIENT_ADDRESS).and_then(|it| it.to_str().ok()?.parse().ok()),
+            None => request.extensions().get::<ClientQuota>().and_then(ClientQuota::address),
+        };
         let level = find_level(port, is_node, request)?;
         if port != Port::Http && is_from_web_page(request.headers()) {
             return Err(forbidden("a web page must not call a gRPC port; send the request from a server"));
         }
         if !self.0.enforce {
-            return Ok((Caller::open(is_node), level));
+            return Ok((Caller::open(is_node, address), level));
         }
         if level == Level::Public {
             return Ok((Caller::anonymous(self), level));
@@ -58,7 +62,7 @@ impl Access {
             let token = token.as_ref().map(Credential::from_authorization);
             (token.or(certificate.map(Credential::certificate)).unwrap_or(Credential::Anonymous), None)
         };
-        Ok((Caller::admit(self, credential, relay, level, action(request))?, level))
+        Ok((Caller::admit(self, credential, relay, address, level, action(request))?, level))
     }
 }
 

@@ -132,8 +132,8 @@ impl Access {
     /// no rules yet.
     pub fn authenticate_token(&self, token: &str) -> Result<Caller, Status> {
         if !self.0.enforce {
-            return Ok(Caller::open(false));
+            return Ok(Caller::open(false, None));
         }
-        Caller::admit(self, Credential::token(token.as_bytes()), None, Level::User, "authenticate")
+        Caller::admit(self, Credential::token(token.as_bytes()), None, None, Level::User, "authenticate")
     }
 }

@@ -86,6 +86,14 @@ pub const RPCS: &[(&str, Methods)] = &[
         "flotilla.bootstrap.v1.BootstrapService",
         &[(Admin, &["Init"]), (Node, &["AcceptPlan"]), (FormerNode, &["Identify"])],
     ),
+    (
+        "flotilla.monitor.v1.MonitorService",
+        &[
+            (User, &["GetActivity"]),
+            (AdminRead, &["GetDiagnostics", "GetLogFilter"]),
+            (Admin, &["SetLogFilter"]),
+        ],
+    ),
     ("grpc.health.v1.Health", &[(Public, &["Check"]), (User, &["Watch"])]),
     ("grpc.reflection.v1.ServerReflection", &[(User, &["ServerReflectionInfo"])]),
     ("grpc.reflection.v1alpha.ServerReflection", &[(User, &["ServerReflectionInfo"])]),
@@ -102,7 +110,11 @@ pub fn rpc_level(path: &str) -> Option<Level> {
 pub fn http_level(method: &Method, path: &str) -> Option<Level> {
     match path {
         "/healthz" | "/readyz" | "/v1/openapi.json" => Some(Public),
-        "/metrics" | "/v1" => Some(User),
+        _ if path == "/" || path.strip_prefix("/assets/").is_some_and(|name| !name.contains('/')) => {
+            Some(Public)
+        }
+        "/metrics" | "/v1" | "/api/overview" => Some(User),
+        "/api/move" | "/api/cancel-move" | "/api/transfer-leader" | "/api/drain" => Some(Admin),
         _ if path.starts_with("/v1/") => Some(User),
         "/api/cloud-migration" if matches!(*method, Method::GET | Method::HEAD) => Some(AdminRead),
         "/api/cloud-migration" | "/api/cloud-migration/cancel" => Some(Admin),

@@ -140,7 +140,8 @@ impl Acceptor {
         }
         // Nagle's algorithm would delay small responses by 40 ms.
         drop(stream.set_nodelay(true));
-        let permit = ConnectionPermit::acquire(&self.open, self.quota.connect(), self.needs_credentials);
+        let quota = self.quota.connect_from(stream.peer_addr().ok());
+        let permit = ConnectionPermit::acquire(&self.open, quota, self.needs_credentials);
         self.pending.push_back(Arc::downgrade(&permit));
         self.prune_pending();
         let limits = self.limits;

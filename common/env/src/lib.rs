@@ -10,6 +10,7 @@
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
 //! * [`quota`] shares a node's memory and CPU among its client connections.
+//! * [`histogram`] counts latencies for the metrics.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
 //!
 //! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
@@ -21,6 +22,7 @@ pub mod connections;
 mod credentials;
 pub mod duration;
 pub mod failpoints;
+pub mod histogram;
 pub mod http_server;
 pub mod leader;
 pub mod net;

@@ -23,6 +23,7 @@
 //! connection that reads large values at a high rate is told to take turns too
 //! ([`ClientQuota::reads_need_turn`]).
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -131,6 +132,7 @@ pub struct ClientQuota(Arc<Client>);
 
 struct Client {
     node: Arc<NodeQuota>,
+    address: Option<SocketAddr>,
     unsent: AtomicUsize,
     /// When the connection last made progress, and the bytes that it has received since.
     progress: Mutex<(Instant, usize)>,
@@ -174,10 +176,16 @@ impl NodeQuota {
         Self { soft_max: reply_bytes, ..Self::default() }
     }
 
-    /// Returns the quota of a new connection.
+    /// Returns the quota of a new connection that has no remote address.
     pub fn connect(self: &Arc<Self>) -> ClientQuota {
+        self.connect_from(None)
+    }
+
+    /// Returns the quota of a new connection from `address`.
+    pub fn connect_from(self: &Arc<Self>, address: Option<SocketAddr>) -> ClientQuota {
         let client = Arc::new(Client {
             node: self.clone(),
+            address,
             unsent: AtomicUsize::new(0),
             progress: Mutex::new((Instant::now(), 0)),
             memory_queue: tokio::sync::Mutex::new(()),
@@ -240,6 +248,7 @@ impl Client {
     fn evict(&self) {
         if !self.evicted.swap(true, Ordering::AcqRel) {
             tracing::warn!(
+                client = self.address.map(tracing::field::display),
                 unsent_bytes = self.unsent(),
                 "closing a connection whose client does not read its replies or finish its requests, because \
                  the node needs the memory"
@@ -254,6 +263,11 @@ impl ClientQuota {
     /// TCP, as in the simulator, gets a quota of its own.
     pub fn of<T>(request: &tonic::Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_else(Self::standalone)
+    }
+
+    /// Returns the remote address of the connection, if it is a TCP connection.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address
     }
 
     /// Returns a quota that shares its budgets with no other.

@@ -7,6 +7,7 @@ use http::{HeaderValue, StatusCode};
 use serde_json::json;
 
 use crate::error::{Error, Reason};
+use crate::metrics::Outcome;
 
 /// An error response. Its body is `{"error": message, "code": code, "retryable": bool}`.
 #[derive(Debug)]
@@ -21,6 +22,14 @@ impl ApiError {
     /// Creates an error that repeating the request does not cure.
     pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self { status, code, message: message.into(), retryable: false }
+    }
+
+    /// Classifies the error for the metrics. As in gRPC, a missing key or a failed condition is no error.
+    pub(super) fn outcome(&self) -> Outcome {
+        match self.status {
+            StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED => Outcome::Ok,
+            _ => Reason::from_str_name(self.code).map_or(Outcome::Rejected, Outcome::of_reason),
+        }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {

@@ -20,6 +20,7 @@ use http::header::{ALLOW, CONTENT_TYPE};
 pub use self::error::ApiError;
 use self::request::ApiRequest;
 use crate::gateway::Gateway;
+use crate::metrics::{Operation, Outcome, RequestTimer};
 
 /// Every path, with its methods. No other request reaches a handler.
 pub const ROUTES: &[(&str, &[&str])] = &[
@@ -70,9 +71,41 @@ async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiEr
         let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message);
         return Ok(([(ALLOW, methods)], error).into_response());
     }
-    let request = ApiRequest::new(parts, key)?;
+    let (method, metrics) = (method.as_str(), &*gateway.metrics().http);
+    let timer = operation(route, method).map(|operation| RequestTimer::start(metrics, operation));
+    let response = match ApiRequest::new(parts, key) {
+        Ok(request) => handle(gateway, route, method, request, body).await,
+        Err(error) => Err(error),
+    };
+    if let Some(timer) = timer {
+        timer.finish(response.as_ref().map_or_else(ApiError::outcome, |_| Outcome::Ok));
+    }
+    response
+}
+
+/// Returns the operation under which the metrics count a request.
+fn operation(route: &str, method: &str) -> Option<Operation> {
+    Some(match (route, method) {
+        ("/v1/kv", _) => Operation::Scan,
+        ("/v1/kv/{key}", "PUT") => Operation::Put,
+        ("/v1/kv/{key}", "DELETE") => Operation::Delete,
+        ("/v1/kv/{key}", _) => Operation::Get,
+        ("/v1/append/{key}", _) => Operation::Append,
+        ("/v1/increment/{key}", _) => Operation::Increment,
+        ("/v1/ttl/{key}", _) => Operation::Expire,
+        _ => return None,
+    })
+}
+
+async fn handle(
+    gateway: &Gateway,
+    route: &str,
+    method: &str,
+    request: ApiRequest,
+    body: axum::body::Body,
+) -> Result<Response, ApiError> {
     // The server removes the body from the response to a HEAD request.
-    match (route, method.as_str()) {
+    match (route, method) {
         ("/v1/kv", _) => Box::pin(list::list(gateway, request)).await,
         ("/v1/kv/{key}", "PUT") => Box::pin(keys::put(gateway, request, body)).await,
         ("/v1/kv/{key}", "DELETE") => Box::pin(keys::delete(gateway, request, body)).await,

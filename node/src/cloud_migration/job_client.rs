@@ -270,15 +270,20 @@ impl JobClient {
         let call = &call;
         let attempt = |address: String| async move {
             let response = self.call_node(&address, call).await;
-            let response = response.map_err(|status| FailedAttempt::new(status.message().to_owned()))?;
+            let response =
+                response.map_err(|status| FailedAttempt::new((false, status.message().to_owned())))?;
             let Some(leader) = response.redirect() else { return Ok(response) };
             let hint = self.topology.current().peer_address(NodeId(leader.node)).map(str::to_owned);
-            Err(FailedAttempt { error: "it has no leader at the moment".to_owned(), hint })
+            let error = match leader.no_quorum.as_str() {
+                "" => (false, "it has no leader at the moment".to_owned()),
+                no_quorum => (true, no_quorum.to_owned()),
+            };
+            Err(FailedAttempt { error, hint })
         };
-        find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|mut errors| {
-            JobRpcError::Unreachable(
-                errors.pop().unwrap_or_else(|| "no controller address is known".to_owned()),
-            )
+        find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|errors| {
+            // A missing quorum explains the other errors. Otherwise the last one is reported.
+            let error = errors.into_iter().max_by_key(|(is_no_quorum, _)| *is_no_quorum).map(|(_, it)| it);
+            JobRpcError::Unreachable(error.unwrap_or_else(|| "no controller address is known".to_owned()))
         })
     }
 

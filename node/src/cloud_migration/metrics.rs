@@ -1,4 +1,4 @@
-//! Migration metrics for `/metrics` and status: this process's counters, and gauges derived from the jobs.
+//! This process's migration counters, for the metrics and for the status of its worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,22 +8,21 @@ use flotilla_proto::migration_v1::GetWorkerStatusResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::job_cache::JobsSnapshot;
-
 /// This node's migration counters. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct MigrationMetrics(Arc<Inner>);
+pub struct MigrationMetrics(Arc<MigrationCounters>);
 
+/// The values that the methods of [`MigrationMetrics`] describe and update.
 #[derive(Debug, Default)]
-struct Inner {
-    bytes_dumped: AtomicU64,
-    bytes_sent: AtomicU64,
-    in_flight: AtomicU64,
-    retries: AtomicU64,
-    resumes: AtomicU64,
-    aborted: AtomicU64,
-    errors: AtomicU64,
-    last_duration_ms: AtomicU64,
+pub struct MigrationCounters {
+    pub bytes_dumped: AtomicU64,
+    pub bytes_sent: AtomicU64,
+    pub in_flight: AtomicU64,
+    pub retries: AtomicU64,
+    pub resumes: AtomicU64,
+    pub aborted: AtomicU64,
+    pub errors: AtomicU64,
+    pub last_duration_ms: AtomicU64,
     last_error: Mutex<String>,
     /// The byte counters at the start of the current window, and the throughput over the previous window.
     throughput: Mutex<Option<ThroughputSample>>,
@@ -42,6 +41,11 @@ struct ThroughputSample {
 const THROUGHPUT_WINDOW_SECONDS: f64 = 1.0;
 
 impl MigrationMetrics {
+    /// Returns the counters, for a scrape.
+    pub fn counters(&self) -> &MigrationCounters {
+        &self.0
+    }
+
     /// Counts uncompressed row bytes written to dump files.
     pub fn add_dumped_bytes(&self, bytes: u64) {
         self.0.bytes_dumped.fetch_add(bytes, Ordering::Relaxed);
@@ -120,101 +124,4 @@ impl MigrationMetrics {
         }
         sample.map_or((0, 0), |sample| (sample.dump_speed, sample.send_speed))
     }
-
-    /// Returns the name, Prometheus type, help text and `(labels, value)` samples of every metric.
-    pub fn samples(
-        &self,
-        cached: &JobsSnapshot,
-        now_ms: u64,
-    ) -> Vec<(&'static str, &'static str, &'static str, Vec<(String, u64)>)> {
-        let latest = cached.jobs.values().next_back();
-        let unlabeled = |value: u64| vec![(String::new(), value)];
-        let load = |counter: &AtomicU64| unlabeled(counter.load(Ordering::Relaxed));
-        let in_state = |state: JobState| {
-            let is_current = latest.is_some_and(|job| job.state() == state);
-            (format!("{{state=\"{state}\"}}"), u64::from(is_current))
-        };
-        let (dump_speed, send_speed) = self.speeds();
-        let read_only = latest.map_or(0, |job| read_only_ms(job, now_ms));
-        let progress = unlabeled(latest.map_or(0, |job| job.progress.into()));
-        vec![
-            ("migration_progress", "gauge", "Progress of the newest migration, in percent.", progress),
-            (
-                "migration_state",
-                "gauge",
-                "1 for the current state of the newest migration, 0 for the other states.",
-                JobState::ALL.map(in_state).to_vec(),
-            ),
-            (
-                "migration_cleanup_pending",
-                "gauge",
-                "Pending cleanup steps of all migrations: thawing groups, deleting objects, removing local \
-                 files.",
-                unlabeled(pending_cleanups(cached)),
-            ),
-            (
-                "migration_errors",
-                "counter",
-                "Migrations that ended in error while this node owned them.",
-                load(&self.0.errors),
-            ),
-            (
-                "migration_read_only_milliseconds",
-                "gauge",
-                "Time for which the newest migration has kept the cluster read-only.",
-                unlabeled(read_only),
-            ),
-            (
-                "backup_duration_milliseconds",
-                "gauge",
-                "Duration of the last migration that finished while this node owned it.",
-                load(&self.0.last_duration_ms),
-            ),
-            (
-                "dump_bytes",
-                "counter",
-                "Uncompressed row bytes dumped by this node.",
-                load(&self.0.bytes_dumped),
-            ),
-            ("dump_speed_bytes_per_second", "gauge", "Dump throughput of this node.", unlabeled(dump_speed)),
-            (
-                "upload_bytes",
-                "counter",
-                "Bytes that this node sent to object stores.",
-                load(&self.0.bytes_sent),
-            ),
-            (
-                "upload_speed_bytes_per_second",
-                "gauge",
-                "Upload throughput of this node.",
-                unlabeled(send_speed),
-            ),
-            ("upload_parts_in_flight", "gauge", "Upload requests in flight.", load(&self.0.in_flight)),
-            ("upload_part_retries", "counter", "Upload requests that were retried.", load(&self.0.retries)),
-            (
-                "upload_resumes",
-                "counter",
-                "Multipart uploads resumed from an earlier attempt.",
-                load(&self.0.resumes),
-            ),
-            (
-                "uploads_aborted",
-                "counter",
-                "Multipart uploads aborted in the object store.",
-                load(&self.0.aborted),
-            ),
-        ]
-    }
-}
-
-fn pending_cleanups(cached: &JobsSnapshot) -> u64 {
-    cached.jobs.values().map(|job| job.compensations.len() as u64).sum()
-}
-
-/// Returns the duration of the job's freeze. The value grows while the freeze lasts, so that an alert can
-/// fire on it.
-fn read_only_ms(job: &Job, now_ms: u64) -> u64 {
-    let Some(freeze) = job.freeze else { return 0 };
-    let end_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
-    end_ms.saturating_sub(freeze.started_ms)
 }

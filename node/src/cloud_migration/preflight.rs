@@ -130,13 +130,12 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
         ));
     }
     let has_leader = |gid: &u64| summaries.get(gid).is_some_and(|(_, has_leader)| *has_leader);
-    let leaderless: Vec<String> = live.iter().filter(|gid| !has_leader(gid)).map(u64::to_string).collect();
+    let leaderless: Vec<u64> = live.iter().copied().filter(|gid| !has_leader(gid)).collect();
     if leaderless.is_empty() {
         return Ok(());
     }
-    let leaderless = leaderless.join(", ");
-    let message =
-        format!("groups {leaderless} have no reachable leader; bring a quorum of their nodes back online");
+    let groups = flotilla_health::format::groups(leaderless);
+    let message = format!("no leader of {groups} is reachable; bring a quorum of the nodes back online");
     Err(init_failure("no_leader", true, message))
 }
 

@@ -118,10 +118,9 @@ impl MigrationHandler {
 
     fn leader_hint(&self) -> LeaderHint {
         let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
-        peer.map_or_else(LeaderHint::default, |peer| LeaderHint {
-            node: peer.node.get(),
-            address: self.topology.hint_address(peer.node.get()),
-        })
+        let (node, no_quorum) =
+            (peer.map_or(0, |peer| peer.node.get()), self.replicas.controller_no_quorum());
+        LeaderHint { node, address: self.topology.hint_address(node), no_quorum }
     }
 
     fn redirect_response(&self) -> ChangeResponse {
@@ -155,6 +154,8 @@ impl MigrationHandler {
         match result {
             Ok(result) => Ok(Some(result)),
             Err(ReadError::NotLeader { .. } | ReadError::Stopped) => Ok(None),
+            // The redirect names the missing nodes.
+            Err(ReadError::NoQuorum) if !self.replicas.controller_no_quorum().is_empty() => Ok(None),
             Err(error @ ReadError::Overloaded { .. }) => Err(Status::resource_exhausted(error.to_string())),
             Err(error) => Err(Status::unavailable(error.to_string())),
         }

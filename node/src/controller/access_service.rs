@@ -70,6 +70,8 @@ impl ControllerHandler {
         match group.read(Query::Status).await {
             Ok(_) => {}
             Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return Ok(redirect()),
+            // The redirect names the missing nodes.
+            Err(ReadError::NoQuorum) if !group.has_quorum() => return Ok(redirect()),
             Err(error) => return Err(Status::unavailable(format!("the controller cannot be read: {error}"))),
         }
         let rules = (**group.machine().access()).clone();

@@ -41,6 +41,7 @@ pub struct ControllerClient {
     topology: Topology,
     seeds: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
+    leader_answered_at: Arc<Mutex<Option<tokio::time::Instant>>>,
     cluster: ClusterId,
 }
 
@@ -55,12 +56,17 @@ impl ControllerClient {
         cluster: ClusterId,
     ) -> Self {
         let seeds = Arc::new(controllers.iter().map(|(_, address)| address.clone()).collect());
-        Self { env, topology, seeds, leader: Arc::default(), cluster }
+        Self { env, topology, seeds, leader: Arc::default(), leader_answered_at: Arc::default(), cluster }
     }
 
     /// Returns the address of the node that last replied as the controller's leader.
     pub fn leader(&self) -> Option<String> {
         self.leader.lock().clone()
+    }
+
+    /// Returns whether a controller leader with a quorum has answered a heartbeat within `time`.
+    pub fn has_leader_answered_within(&self, time: Duration) -> bool {
+        self.leader_answered_at.lock().is_some_and(|at| at.elapsed() <= time)
     }
 
     /// Returns the controller addresses to try, in order: the last known leader, the replicas in the
@@ -157,6 +163,7 @@ impl ControllerClient {
             Ok(response.leader.map_or(Ok(()), Err))
         })
         .await
+        .inspect(|()| *self.leader_answered_at.lock() = Some(tokio::time::Instant::now()))
     }
 
     /// Asks the node at `address` to transfer the leadership of a group that it leads.

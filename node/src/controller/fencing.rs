@@ -19,6 +19,7 @@ use tokio::time::sleep_until;
 use tracing::warn;
 
 use crate::controller::client::ControllerClient;
+use crate::controller::events::ReachabilityLog;
 use crate::controller::topology::Topology;
 use crate::error::NodeError;
 use crate::options::NodeIdentity;
@@ -69,8 +70,10 @@ impl FenceChecks {
     /// must stop. Returns the cause.
     pub async fn run(self) -> NodeError {
         let (mut reported, mut wrong_ports, mut round) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let mut log = ReachabilityLog::default();
         loop {
-            let checked = match self.check_controllers(&mut reported, &mut wrong_ports).await {
+            let checked = self.check_controllers(&mut reported, &mut wrong_ports, &mut log).await;
+            let checked = match checked.inspect(|has_quorum| log.on_majority(*has_quorum)) {
                 Ok(has_quorum) if has_quorum && round > 0 => Ok(()),
                 Ok(_) => self.ask_other_nodes(round).await,
                 Err(error) => Err(error),
@@ -114,11 +117,9 @@ impl FenceChecks {
         &self,
         reported: &mut BTreeSet<String>,
         wrong_ports: &mut BTreeSet<String>,
+        log: &mut ReachabilityLog,
     ) -> Result<bool, NodeError> {
         let (own, cached) = (self.topology.bootstrap().id(), self.topology.current());
-        if own == 0 {
-            return Ok(true);
-        }
         let replicas = cached.registry.group(0).map_or(&[][..], |group| &group.replicas);
         let registered: Vec<&str> =
             replicas.iter().filter_map(|replica| cached.peer_address(NodeId(replica.node))).collect();
@@ -136,6 +137,15 @@ impl FenceChecks {
             {
                 warn!("{}", status.message());
             }
+            // A registered node that does not answer is down, which is no mistake in `--controllers`.
+            let is_registered = || cached.registry.nodes.iter().any(|record| record.peer_address == address);
+            if !wrong_ports.contains(address) && (answer.is_ok() || !is_registered()) {
+                log.on_listed(address, answer.as_ref().err());
+            }
+            // A node that belongs to no cluster yet cannot be fenced.
+            if own == 0 {
+                continue;
+            }
             let peer = answer.ok();
             let is_controller =
                 |peer: &IdentifyResponse| replicas.iter().any(|replica| replica.disk == peer.disk);
@@ -148,6 +158,9 @@ impl FenceChecks {
                 }
                 _ => {}
             }
+        }
+        if own == 0 {
+            return Ok(true);
         }
         // Stray nodes must not stop a cluster. This node is the odd one if enough of its own controller's
         // nodes are foreign that no quorum remains, or if most of the nodes in `--controllers` are. That list

@@ -61,7 +61,8 @@ impl ControllerHandler {
             Some(record.address.clone())
         };
         let controllers = self.controller.addresses().iter().filter_map(client_address).collect();
-        LeaderHint { node, address: self.topology.hint_address(node), controllers, peer_address }
+        let (address, no_quorum) = (self.topology.hint_address(node), self.replicas.controller_no_quorum());
+        LeaderHint { node, address, controllers, peer_address, no_quorum }
     }
 
     /// Returns the local controller replica if it is the leader.
@@ -164,7 +165,12 @@ impl ControllerHandler {
             ReadError::NotLeader { .. } | ReadError::Stopped => {
                 Ok(QueryResponse { leader: Some(self.leader_hint()), ..QueryResponse::default() })
             }
-            ReadError::NoQuorum => Err(Status::unavailable("the controller's leader cannot reach a quorum")),
+            ReadError::NoQuorum => match self.leader_hint() {
+                hint if hint.no_quorum.is_empty() => {
+                    Err(Status::unavailable("the controller's leader cannot reach a quorum"))
+                }
+                hint => Ok(QueryResponse { leader: Some(hint), ..QueryResponse::default() }),
+            },
             ReadError::Overloaded { .. } => Err(Status::resource_exhausted(error.to_string())),
             ReadError::Failed(_) => Err(Status::internal(error.to_string())),
         }
@@ -449,7 +455,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
-        let Some(group) = self.leader_replica() else { return Ok(self.redirect()) };
+        let Some(group) = self.leader_replica().filter(Group::has_quorum) else { return Ok(self.redirect()) };
         audit::detail(format_args!("{:?}", request.get_ref()));
         Ok(admin_response(leader_transfer::handle_request(&self.scheduler, &group, request.get_ref()).await))
     }
@@ -468,9 +474,9 @@ impl ShardCtrlerService for ControllerHandler {
         if let Some(heartbeat) = &request.get_ref().heartbeat {
             Caller::of(&request)?.check_node(heartbeat.node)?;
         }
-        if self.leader_replica().is_none() {
+        let Some(group) = self.leader_replica() else {
             return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
-        }
+        };
         let heartbeat = request
             .into_inner()
             .heartbeat
@@ -480,7 +486,9 @@ impl ShardCtrlerService for ControllerHandler {
         if cached.registry.node(heartbeat.node).is_some_and(|record| record.disk == heartbeat.disk) {
             self.scheduler.liveness.record_heartbeat(heartbeat);
         }
-        Ok(Response::new(NodeHeartbeatResponse { leader: None }))
+        // The sender takes an answer to mean that it is in contact with a quorum.
+        let leader = (!group.has_quorum()).then(|| self.leader_hint());
+        Ok(Response::new(NodeHeartbeatResponse { leader }))
     }
 
     async fn get_scheduler_status(

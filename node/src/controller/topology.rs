@@ -25,6 +25,7 @@ use tracing::warn;
 
 use crate::controller::access_file::{AccessFile, FileState};
 use crate::controller::bootstrap_id::PinnedBootstrap;
+use crate::controller::change_ages::ChangeAges;
 use crate::error::NodeError;
 
 /// The latest config and registry that this node knows.
@@ -68,6 +69,7 @@ pub struct Topology {
     bootstrap: PinnedBootstrap,
     /// Why the node is not registered, while it is not.
     waiting_reason: Arc<Mutex<Option<String>>>,
+    change_ages: Arc<Mutex<ChangeAges>>,
     disk: Arc<dyn Disk>,
     save_lock: Arc<Mutex<()>>,
     file: PathBuf,
@@ -109,7 +111,10 @@ impl Topology {
         };
         let access_file = AccessFile::new(disk.clone(), dir);
         cached.access = access_file.load(bootstrap.id())?.map(Arc::new);
+        let mut change_ages = ChangeAges::default();
+        change_ages.observe(&cached.registry);
         Ok(Self {
+            change_ages: Arc::new(Mutex::new(change_ages)),
             access: Arc::new(Mutex::new(AccessStore { file: access_file, held_back: None })),
             sender: Arc::new(watch::Sender::new(cached)),
             access_file_state: Arc::default(),
@@ -162,6 +167,11 @@ impl Topology {
         *self.waiting_reason.lock() = reason;
     }
 
+    /// Returns for how many milliseconds this node has known of the replica change of group `gid`, if any.
+    pub fn change_ms(&self, gid: u64) -> Option<u64> {
+        self.change_ages.lock().age(gid).map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
+
     /// Returns the number of shards in the cluster, or 0 if it is not known yet.
     pub fn shard_count(&self) -> u32 {
         self.sender.borrow().registry.shards
@@ -202,6 +212,7 @@ impl Topology {
             }
             if let Some(registry) = registry {
                 self.enforcer.get().inspect(|access| access.set_registry(&registry));
+                self.change_ages.lock().observe(&registry);
                 cached.registry = Arc::new(registry);
             }
             is_newer

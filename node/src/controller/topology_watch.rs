@@ -49,7 +49,8 @@ pub struct TopologyWatcher {
 impl TopologyWatcher {
     /// Runs until the node stops.
     pub async fn run(self) {
-        tokio::join!(biased; self.fetch_first_access(), self.keep_access_saved(), self.watch());
+        let log_changes = super::events::log_changes(&self.topology, &self.replicas);
+        tokio::join!(biased; log_changes, self.fetch_first_access(), self.keep_access_saved(), self.watch());
     }
 
     /// Retries while the access rules cannot be saved, for example on a full disk.

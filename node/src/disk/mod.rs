@@ -41,6 +41,8 @@ const CLOSE_MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two warnings that space cannot be reclaimed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum time between two warnings about a slow disk.
+const SLOW_DISK_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs the upkeep of the disk, and reports on it. Cheap to clone.
 #[derive(Clone)]
@@ -76,8 +78,13 @@ impl DiskUpkeep {
             DiskPressure::Low => "low",
             DiskPressure::Full => "full",
         };
+        let latency = self.store.log_latency();
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         DiskStatus {
             state: state.to_owned(),
+            state_ms: millis(space.pressure_age()),
+            stalled_ms: millis(latency.in_flight),
+            write_median_ms: latency.median.map(millis),
             total_bytes: report.total_bytes,
             free_bytes: report.free_bytes,
             reserved_bytes: report.reserved_bytes,
@@ -164,9 +171,22 @@ async fn compact(hosted: &HostedReplica) -> Result<(), StoreError> {
     }
 }
 
-/// Keeps the store's measurement of the free space current until the node stops.
+/// Keeps the store's measurement of the free space current, and logs a slow disk, until the node stops.
 async fn measure(store: Arc<Store>) {
+    let mut warned_at: Option<Instant> = None;
     loop {
+        // The log writer reports only writes that take a second, which a steadily slow disk never reaches.
+        if warned_at.is_none_or(|at| at.elapsed() >= SLOW_DISK_WARNING_INTERVAL)
+            && let Some(median) = store.log_latency().median
+            && median >= Duration::from_millis(flotilla_health::SLOW_DISK_MS_MIN)
+        {
+            warn!(
+                event = "disk_slow",
+                "a write to the Raft log takes {} (median); check the disk and what else uses it",
+                flotilla_health::format::duration(median)
+            );
+            warned_at = Some(Instant::now());
+        }
         let space = store.space();
         let is_close =
             space.refresh().is_some_and(|report| report.headroom_bytes() < 4 * report.free_bytes_min);

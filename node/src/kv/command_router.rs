@@ -1,11 +1,13 @@
 //! Routes a client's command to the local replica of its group, and retries it if an election or a cutover is
 //! about to complete.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_auth::Caller;
 use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
+use flotilla_gateway::metrics::{Operation, Outcome, RequestMetrics};
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
@@ -35,6 +37,7 @@ pub struct CommandRouter {
     topology: Topology,
     parked: ParkedRequests,
     thaw_waiters: ThawWaiters,
+    metrics: Arc<RequestMetrics>,
     pub(super) loads: LoadTracker,
     pub(super) throttle: WriteThrottle,
     pub(super) cutovers: Cutovers,
@@ -60,6 +63,7 @@ pub(super) struct RoutedCommand {
     pub op: Op,
     pub consistency: Consistency,
     pub timeout_ms: u32,
+    pub received_at: Instant,
     pub deadline: Instant,
     /// The reply to the current attempt of a write, once it is known.
     pub reply: Option<Reply>,
@@ -101,6 +105,7 @@ impl CommandRouter {
             topology,
             parked,
             thaw_waiters: ThawWaiters::default(),
+            metrics: Arc::default(),
             loads,
             throttle,
             cutovers,
@@ -118,6 +123,11 @@ impl CommandRouter {
         Self { expiry, ..self }
     }
 
+    /// Returns a router that records its requests in `metrics`.
+    pub fn with_metrics(self, metrics: Arc<RequestMetrics>) -> Self {
+        Self { metrics, ..self }
+    }
+
     /// Returns a router that acts for the caller of `request`, and counts its work against the quota of that
     /// connection.
     pub(super) fn for_request<T>(&self, request: &tonic::Request<T>) -> Result<Self, tonic::Status> {
@@ -131,7 +141,7 @@ impl CommandRouter {
 
     /// Executes one command of a unary RPC. A write waits for a short freeze to end.
     pub async fn command(&self, request: CommandRequest) -> Reply {
-        let mut routed = match self.route(0, request) {
+        let mut routed = match self.route(0, request, Instant::now()) {
             Ok(routed) => routed,
             Err(refusal) => return refusal,
         };
@@ -140,14 +150,53 @@ impl CommandRouter {
             let should_wait = reply.code() == Code::ReadOnly && reply.retry_after_ms > 0;
             let bytes = || prost::Message::encoded_len(&routed.op);
             if !should_wait || !self.thaw_waiters.wait(&routed.group, bytes(), routed.deadline).await {
+                self.record_command(&routed, &reply, Instant::now());
                 return reply;
             }
         }
     }
 
+    /// Records the final reply to a command, which was ready at `now`.
+    pub(super) fn record_command(&self, routed: &RoutedCommand, reply: &Reply, now: Instant) {
+        if let Some(operation) = Operation::of(&routed.op) {
+            self.record(routed.group.id().gid, operation, Outcome::of_reply(reply), now - routed.received_at);
+        }
+    }
+
+    /// Records a request that has been answered. Every command and scan passes through here once.
+    pub(super) fn record(&self, gid: GroupId, operation: Operation, outcome: Outcome, elapsed: Duration) {
+        self.metrics.record(operation, outcome, elapsed);
+        if elapsed >= flotilla_gateway::metrics::SLOW_REQUEST {
+            let (gid, seconds) = (gid.get(), elapsed.as_secs_f64());
+            let (operation, outcome) = (operation.name(), outcome.name());
+            tracing::warn!(
+                event = "slow_request",
+                gid,
+                operation,
+                outcome,
+                seconds,
+                "a slow {operation} request to group {gid} took {seconds:.1} s, and its outcome is {outcome}"
+            );
+        }
+    }
+
     /// Authorises and validates a command, finds its replica and shard, and counts it towards the shard's
-    /// load.
-    pub(super) fn route(&self, tag: u64, request: CommandRequest) -> Result<RoutedCommand, Reply> {
+    /// load. The caller reads the clock, so that the commands of one message share a reading.
+    pub(super) fn route(
+        &self,
+        tag: u64,
+        request: CommandRequest,
+        now: Instant,
+    ) -> Result<RoutedCommand, Reply> {
+        let operation = request.op.as_ref().and_then(Operation::of);
+        self.try_route(tag, request, now).inspect_err(|refusal| {
+            if let Some(operation) = operation {
+                self.metrics.record(operation, Outcome::of_reply(refusal), Duration::ZERO);
+            }
+        })
+    }
+
+    fn try_route(&self, tag: u64, request: CommandRequest, now: Instant) -> Result<RoutedCommand, Reply> {
         let consistency = request.consistency();
         let CommandRequest { gid, id, op, timeout_ms, idempotency_key, .. } = request;
         let gid = GroupId(gid);
@@ -170,7 +219,7 @@ impl CommandRouter {
             0 => return Err(self.not_hosted(gid)),
             shards => shard_of_key(key, shards),
         };
-        let (deadline, reply, version_before) = (deadline(timeout_ms), None, None);
+        let (deadline, reply, version_before) = (now + timeout(timeout_ms), None, None);
         let routed = RoutedCommand {
             tag,
             group,
@@ -180,6 +229,7 @@ impl CommandRouter {
             op,
             consistency,
             timeout_ms,
+            received_at: now,
             deadline,
             reply,
             version_before,
@@ -201,11 +251,29 @@ impl CommandRouter {
     }
 
     fn not_hosted(&self, gid: GroupId) -> Reply {
+        if gid == GroupId::CONTROLLER {
+            let message = "the request names no group: set gid to the group that serves the key's shard, or \
+                           call flotilla.v1.Kv, which finds that group itself";
+            return invalid(gid, message);
+        }
         if let Some(leader) = self.replicas.last_leader(gid) {
             return wrong_leader(gid, Some(leader));
         }
-        let message =
-            format!("node {} hosts no replica of group {gid}: retry on one of the group's nodes", self.node);
+        let (node, registry) = (self.node, self.topology.current().registry);
+        let message = match registry.group(gid.get()) {
+            _ if self.topology.waiting_reason().is_some() => {
+                format!("node {node} is not part of the cluster yet: `flotilla status` shows why")
+            }
+            None => format!("node {node} knows no group {gid}: `flotilla status` lists the groups"),
+            Some(record) if record.has_replica_on(node.get()) => {
+                format!(
+                    "the replica of group {gid} on node {node} is not running: `flotilla status` shows why"
+                )
+            }
+            Some(_) => {
+                format!("node {node} hosts no replica of group {gid}: retry on one of the group's nodes")
+            }
+        };
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 
@@ -249,10 +317,10 @@ pub(super) fn is_transient(reply: &Reply) -> bool {
     matches!(reply.code(), Code::WrongGroup | Code::NotReady | Code::WrongLeader)
 }
 
-/// Returns the deadline of a request that arrives now. A `timeout_ms` of 0 selects the default.
-pub(super) fn deadline(timeout_ms: u32) -> Instant {
+/// Returns the time limit of a request. A `timeout_ms` of 0 selects the default.
+pub(super) fn timeout(timeout_ms: u32) -> Duration {
     let requested = Duration::from_millis(timeout_ms.into());
-    Instant::now() + if requested.is_zero() { TIMEOUT_DEFAULT } else { requested.min(TIMEOUT_MAX) }
+    if requested.is_zero() { TIMEOUT_DEFAULT } else { requested.min(TIMEOUT_MAX) }
 }
 
 fn is_batch(op: &Op) -> bool {

@@ -7,9 +7,8 @@ use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, ShardId};
-use tokio::time::timeout_at;
 
-use super::command_router::{CommandRouter, deadline};
+use super::command_router::{CommandRouter, timeout};
 use super::reply::{denied, propose_refusal, read_refusal};
 
 /// A validated request for one page of one shard.
@@ -67,7 +66,7 @@ impl CommandRouter {
             include_sealed: scan.include_sealed && consistency == Consistency::Stale,
             now_ms,
         };
-        match timeout_at(deadline(timeout_ms), read(self, &group, query, consistency)).await {
+        match tokio::time::timeout(timeout(timeout_ms), read(self, &group, query, consistency)).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
@@ -76,7 +75,10 @@ impl CommandRouter {
             }
             Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
             Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
-            Err(_) => Err(Reply::refused(Code::Timeout, format!("the scan of group {gid} timed out"))),
+            Err(_) => {
+                let message = format!("the scan of group {gid} timed out");
+                Err(Reply { gid: gid.get(), ..Reply::refused(Code::Timeout, message) })
+            }
         }
     }
 }

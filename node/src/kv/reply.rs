@@ -7,17 +7,26 @@ use flotilla_shardkv::api::Response;
 use flotilla_types::GroupId;
 
 use crate::controller::topology::Topology;
+use crate::replica::Replicas;
+use crate::replica::quorum::no_quorum_message;
 
 /// Builds the hint that points to a group's leader. An unknown leader is node 0. The hint has no address,
-/// because Raft knows only the peer address; see [`add_hint_address`].
+/// because Raft knows only the peer address; see [`complete_for_client`].
 pub fn leader_hint(gid: GroupId, leader: Option<LeaderInfo>) -> Hint {
     Hint { gid: gid.get(), node: leader.map_or(0, |(_, peer)| peer.node.get()), address: String::new() }
 }
 
-/// Adds the leader's client address to the hint of a reply that is about to be sent to a client.
-pub fn add_hint_address(reply: &mut Reply, topology: &Topology) {
+/// Completes a reply that is about to be sent to a client: adds the leader's client address to the hint, and
+/// names the real cause of a failure on a replica that has no quorum.
+pub fn complete_for_client(reply: &mut Reply, topology: &Topology, replicas: &Replicas) {
     if let Some(hint) = &mut reply.hint {
         hint.address = topology.hint_address(hint.node);
+    }
+    if matches!(reply.code(), Code::WrongLeader | Code::Timeout | Code::Overloaded)
+        && let Some(group) = replicas.shard_group(GroupId(reply.gid))
+        && let Some(message) = no_quorum_message(&group)
+    {
+        (reply.message, reply.no_quorum) = (message, true);
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_env::Spawner;
 use flotilla_env::quota::{ClientQuota, Work};
+use flotilla_gateway::metrics::{Operation, Outcome};
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
@@ -26,7 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::command_router::CommandRouter;
 use super::read::ScanParams;
-use super::reply::add_hint_address;
+use super::reply::complete_for_client;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
@@ -60,7 +61,7 @@ impl ShardKvService for KvHandler {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
         let mut reply = self.commands.for_request(&request)?.command(request.into_inner()).await;
-        add_hint_address(&mut reply, &self.status.topology);
+        complete_for_client(&mut reply, &self.status.topology, &self.replicas);
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
 
@@ -76,7 +77,9 @@ impl ShardKvService for KvHandler {
         let budget = ReadBudget::default();
         let replies = commands.into_iter().map(|command| execute_batch_item(&router, command, &budget));
         let mut replies = futures::future::join_all(replies).await;
-        replies.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
+        replies
+            .iter_mut()
+            .for_each(|reply| complete_for_client(reply, &self.status.topology, &self.replicas));
         Ok(Response::new(CommandBatchResponse { replies }))
     }
 
@@ -93,10 +96,10 @@ impl ShardKvService for KvHandler {
             request.into_inner(),
             self.stream_in_flight_max,
         );
-        let topology = self.status.topology.clone();
+        let (topology, replicas) = (self.status.topology.clone(), self.replicas.clone());
         let responses = responses.map_ok(move |mut response| {
             let replies = response.replies.iter_mut().filter_map(|tagged| tagged.reply.as_mut());
-            replies.for_each(|reply| add_hint_address(reply, &topology));
+            replies.for_each(|reply| complete_for_client(reply, &topology, &replicas));
             response
         });
         Ok(Response::new(Box::pin(responses)))
@@ -105,6 +108,7 @@ impl ShardKvService for KvHandler {
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
         let (router, request) = (self.commands.for_request(&request)?, request.into_inner());
+        let received_at = tokio::time::Instant::now();
         let mut response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
@@ -114,7 +118,12 @@ impl ShardKvService for KvHandler {
             }
             Err(reply) => refusal_response(reply),
         };
-        response.refusal.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
+        let outcome = response.refusal.as_ref().map_or(Outcome::Ok, Outcome::of_reply);
+        router.record(GroupId(request.gid), Operation::Scan, outcome, received_at.elapsed());
+        response
+            .refusal
+            .iter_mut()
+            .for_each(|reply| complete_for_client(reply, &self.status.topology, &self.replicas));
         Ok(Response::new(response))
     }
 
@@ -177,7 +186,10 @@ impl ShardKvService for KvHandler {
             Ok(group) => crate::clock::reset_shard(&group, request.into_inner()).await,
             Err(refusal) => ResetClockResponse { refusal: Some(refusal), ahead_ms: 0 },
         };
-        response.refusal.iter_mut().for_each(|reply| add_hint_address(reply, &self.status.topology));
+        response
+            .refusal
+            .iter_mut()
+            .for_each(|reply| complete_for_client(reply, &self.status.topology, &self.replicas));
         Ok(Response::new(response))
     }
 

@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -104,7 +105,11 @@ async fn run(
             }
         }
         let capacity = window.capacity().saturating_sub(in_flight.len() + batched).min(pending.len());
-        let routed = pending.drain(..capacity).map(|tagged| route(&commands, tagged));
+        if capacity == 0 {
+            continue;
+        }
+        let now = Instant::now();
+        let routed = pending.drain(..capacity).map(|tagged| route(&commands, tagged, now));
         let key = |routed: &Result<RoutedCommand, _>| commands.batch_key(routed.as_ref().ok()?);
         for batch in into_batches(routed, key, |single| in_flight.push(execute_one(&commands, single))) {
             let batch: Vec<RoutedCommand> = batch.into_iter().filter_map(Result::ok).collect();
@@ -141,10 +146,14 @@ impl FlowWindow {
     }
 }
 
-fn route(commands: &CommandRouter, tagged: TaggedCommand) -> Result<RoutedCommand, TaggedReply> {
+fn route(
+    commands: &CommandRouter,
+    tagged: TaggedCommand,
+    now: Instant,
+) -> Result<RoutedCommand, TaggedReply> {
     let TaggedCommand { tag, command } = tagged;
     let request = command.ok_or_else(|| invalid(GroupId(0), "the tagged command is empty"));
-    let routed = request.and_then(|request| commands.route(tag, request));
+    let routed = request.and_then(|request| commands.route(tag, request, now));
     routed.map_err(|refusal| TaggedReply { tag, reply: Some(refusal) })
 }
 
@@ -156,7 +165,9 @@ fn execute_one(
     async move {
         match routed {
             Ok(ref mut routed) => {
-                TaggedReply { tag: routed.tag, reply: Some(commands.execute(routed).await) }
+                let reply = commands.execute(routed).await;
+                commands.record_command(routed, &reply, Instant::now());
+                TaggedReply { tag: routed.tag, reply: Some(reply) }
             }
             Err(refusal) => refusal,
         }

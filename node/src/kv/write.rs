@@ -41,16 +41,17 @@ impl CommandRouter {
             let _ = timeout_at(deadline, self.write(&mut batch)).await;
         }
         let mut outcome = BatchOutcome { replies: Vec::with_capacity(batch.len()), retries: Vec::new() };
+        let now = Instant::now();
         for mut routed in batch {
             let reply = routed.take_reply();
             // The batch may be too large for one log entry although each of its writes fits.
             let retry = is_transient(&reply) || reply.code() == Code::TooLarge;
-            if retry && Instant::now() < routed.deadline {
+            if retry && now < routed.deadline {
                 outcome.retries.push(routed);
             } else {
-                outcome
-                    .replies
-                    .push(TaggedReply { tag: routed.tag, reply: Some(self.hooks.on_reply(reply)) });
+                let reply = self.hooks.on_reply(reply);
+                self.record_command(&routed, &reply, now);
+                outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(reply) });
             }
         }
         outcome

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use flotilla_auth::Access;
 use flotilla_env::Environment;
 use flotilla_env::quota::NodeQuota;
+use flotilla_gateway::metrics::RequestMetrics;
 use flotilla_raft_store::{RaftServer, Store};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -40,6 +41,7 @@ use crate::kv::command_router::CommandRouter;
 use crate::kv::expiry::ExpiryPacer;
 use crate::kv::service::KvHandler;
 use crate::limits::{self, Budgets};
+use crate::metrics::{Metrics, Sources};
 use crate::options::{NodeIdentity, NodeOptions};
 use crate::recovery::driver::RecoveryDriver;
 use crate::recovery::service::RecoveryHandler;
@@ -50,7 +52,9 @@ use crate::scheduler::heartbeat::HeartbeatSender;
 use crate::scheduler::load::{LoadTracker, report_loads};
 use crate::scheduler::{Scheduler, auto_rebalance};
 use crate::server::cross_site::AllowedHosts;
+use crate::server::dashboard::{DashboardHost, TrafficHistory};
 use crate::server::http::{self, HttpServer};
+use crate::server::monitor::MonitorHandler;
 use crate::server::status::NodeStatus;
 use crate::server::{Services, health};
 use crate::shard_move::{MoveLimits, MoveSource, MoveTarget, ShardKvExecutor, ShardMoves};
@@ -77,6 +81,8 @@ pub(super) struct Wiring {
     job_client: JobClient,
     staging: StagingArea,
     migration_metrics: MigrationMetrics,
+    request_metrics: Arc<RequestMetrics>,
+    traffic: TrafficHistory,
     recovery_blocker: Arc<parking_lot::Mutex<String>>,
 }
 
@@ -92,7 +98,8 @@ impl Wiring {
         let env = options.settings.with_backup_paths(env);
         let cluster = options.cluster;
         let (disk, process) = (store.identity().disk, env.random.next_u64());
-        let identity = NodeIdentity { cluster, node: options.node, disk, process, address, peer_address };
+        let NodeOptions { node, version, .. } = options;
+        let identity = NodeIdentity { cluster, node, disk, process, address, peer_address, version };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
         let access = Access::new(options.enforce_access);
@@ -119,10 +126,12 @@ impl Wiring {
         let status = NodeStatus {
             identity: identity.clone(),
             started: Instant::now(),
+            tls: env.tls.clone(),
             disk: DiskUpkeep::new(store.clone(), replicas.clone(), &options.settings),
             store: store.clone(),
             topology: topology.clone(),
             replicas: replicas.clone(),
+            controller: controller.clone(),
             moves: moves.progress.clone(),
             write_throttle: moves.write_throttle.clone(),
             setting_fallbacks: options.settings.cluster_fallbacks(),
@@ -143,6 +152,8 @@ impl Wiring {
                 replicas.clone(),
             ),
             migration_metrics: MigrationMetrics::default(),
+            request_metrics: Arc::default(),
+            traffic: TrafficHistory::default(),
             recovery_blocker: Arc::default(),
             access,
             options,
@@ -191,8 +202,9 @@ impl Wiring {
             },
             preflights: Semaphore::new(PREFLIGHTS_MAX),
         };
+        let metrics = self.metrics();
         Services {
-            standard: health::services(&self.replicas, &self.topology, &self.store, &self.env.spawner),
+            standard: health::services(self.status.clone(), &self.env.spawner),
             kv,
             controller,
             freeze: FreezeHandler {
@@ -203,6 +215,12 @@ impl Wiring {
             restore: RestoreHandler::new(self.restorer()),
             recovery: RecoveryHandler::new(self.identity.clone(), self.store.clone(), self.recovery_driver()),
             migration,
+            monitor: MonitorHandler {
+                options: self.options.clone(),
+                traffic: self.traffic.clone(),
+                loads: self.loads.clone(),
+                metrics: Box::new(move || metrics.render()),
+            },
             raft: self.raft.clone(),
             relay: crate::server::gateway::relay(&self.identity, &self.topology, &self.replicas, &self.env),
             access: self.access.clone(),
@@ -226,8 +244,7 @@ impl Wiring {
             let server = HttpServer {
                 env: self.env.clone(),
                 status: self.status.clone(),
-                jobs: self.jobs.clone(),
-                migration_metrics: self.migration_metrics.clone(),
+                metrics: self.metrics(),
                 access: self.access.clone(),
                 hosts: match self.env.tls {
                     Some(_) => AllowedHosts::any(),
@@ -235,18 +252,26 @@ impl Wiring {
                 },
                 quota,
             };
+            let host = Arc::new(DashboardHost { status: self.status.clone(), jobs: self.jobs.clone() });
             let api = rest::routes(self.job_client.clone(), self.env.random.clone())
+                .merge(flotilla_dashboard::routes(self.identity.node.get(), self.gateway.clone(), host))
                 .merge(flotilla_gateway::http::routes(self.gateway.clone()));
             self.spawn_essential("the HTTP server", &fatal, http::bind(address, server, api).await?);
         }
         self.spawn_essential("the replica manager", &fatal, manager.run());
         let clock_watch = crate::clock::watch(self.replicas.clone(), self.store.clone());
         self.spawn_essential("the clock check", &fatal, clock_watch);
+        let quorum_watch =
+            crate::replica::watcher::watch(self.replicas.clone(), self.topology.clone(), self.store.clone());
+        self.spawn_essential("the quorum watcher", &fatal, quorum_watch);
+        let sampler = self.traffic.clone().record(self.metrics(), self.store.clone());
+        self.spawn_essential("the traffic sampler", &fatal, sampler);
         self.start_scheduler_tasks(&fatal);
         self.start_migration_tasks(&fatal);
         self.start_controller_tasks(fatal);
-        let NodeIdentity { node, address, peer_address, cluster, .. } = self.identity;
-        info!(%node, address, peer_address, %cluster, "node started");
+        let NodeIdentity { node, address, peer_address, cluster, version, .. } = self.identity;
+        let node = node.get();
+        info!(event = "node_started", node, peer_address, %cluster, version, "node {node} has started at {address}");
         Ok(())
     }
 
@@ -407,6 +432,17 @@ impl Wiring {
             &self.env,
         )
         .with_expiry(self.expiry.clone())
+        .with_metrics(self.request_metrics.clone())
+    }
+
+    fn metrics(&self) -> Metrics {
+        Metrics::new(Sources {
+            status: self.status.clone(),
+            requests: self.request_metrics.clone(),
+            gateway: self.gateway.metrics().clone(),
+            jobs: self.jobs.clone(),
+            migrations: self.migration_metrics.clone(),
+        })
     }
 
     pub fn restorer(&self) -> Restorer {

@@ -221,8 +221,16 @@ impl ReplicaManager {
             return;
         }
         if let Err(error) = self.try_open(replica).await {
-            error!(%replica, error = %error_chain(&error), "failed to open replica; will retry");
-            self.replicas.set_error(replica.gid, error_chain(&error));
+            let (gid, reason) = (replica.gid.get(), error_chain(&error));
+            // The manager retries for as long as the error lasts, so only a new error is logged.
+            if self.replicas.errors.borrow().get(&replica.gid) != Some(&reason) {
+                let group = flotilla_health::format::group(gid);
+                error!(
+                    event = "replica_open_failed",
+                    gid, "this node cannot open its replica of {group}, and will retry: {reason}"
+                );
+            }
+            self.replicas.set_error(replica.gid, reason);
         }
     }
 
@@ -326,7 +334,8 @@ impl ReplicaManager {
         let (replicas, watched) = (self.replicas.clone(), group.clone());
         tasks.spawn(async move {
             let reason = watched.stopped().await;
-            error!(%replica, reason, "replica stopped");
+            let (gid, group) = (replica.gid.get(), flotilla_health::format::group(replica.gid.get()));
+            error!(event = "replica_stopped", gid, "this node's replica of {group} has stopped: {reason}");
             replicas.set_error(replica.gid, reason);
         });
         let open_seq = self.replicas.open_count.fetch_add(1, Ordering::Relaxed) + 1;

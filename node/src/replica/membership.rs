@@ -143,7 +143,7 @@ async fn change_voters<M: StateMachine>(
     let is_member = |member| current.voters.contains_key(member) || current.learners.contains_key(member);
     let missing: Vec<_> = desired.iter().filter(|(member, _)| !is_member(member)).collect();
     for (member, peer) in &missing {
-        info!(replica = %group.id(), %member, %peer, "adding learner");
+        info!(replica = %group.id(), %member, peer = peer.node.get(), "adding learner");
         log_member_error(group, group.add_learner(**member, (*peer).clone()).await);
     }
     if !missing.is_empty() {

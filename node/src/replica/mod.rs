@@ -7,6 +7,7 @@
 //! * `reconciler` runs for each replica. On the leader it performs the I/O that the state machine asks for.
 //! * `membership` runs for each replica. On the leader it changes the Raft membership to match the registry.
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
+//! * `watcher` logs changes of leaders, quorums and reachability, and `quorum` explains a missing quorum.
 //! * `group_client` is the client by which one group calls another.
 //!
 //! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
@@ -16,8 +17,10 @@
 pub mod group_client;
 pub mod manager;
 mod membership;
+pub mod quorum;
 pub mod reconciler;
 mod shutdown;
+pub mod watcher;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -96,6 +96,9 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
         let _ = action;
     }
 
+    /// Called on leaders and followers soon after the state has changed. It must be cheap.
+    fn on_polled(&self) {}
+
     /// Called when an attempt has failed, for status reporting. `failures` counts the consecutive failures.
     fn on_failed(&self, action: &M::Action, failures: u32, failure: &ActionError) {
         let _ = (action, failures, failure);
@@ -176,6 +179,7 @@ impl<M: StateMachine> Reconciler<M> {
 
     // Starts the actions that the state machine lists. Returns the latest time for the next poll.
     fn poll(&mut self, now: Instant) -> Instant {
+        self.executor.on_polled();
         let jitter = Duration::from_millis(self.env.random.below(250));
         if !self.group.is_leader() {
             self.reset();
@@ -227,7 +231,7 @@ impl<M: StateMachine> Reconciler<M> {
         let Some(failure) = failure else { return };
         let failures = before.map_or(0, |delayed| delayed.failures).saturating_add(1);
         debug!(
-            gid = %self.group.id().gid,
+            gid = self.group.id().gid.get(),
             ?action,
             failures,
             %failure,

@@ -182,7 +182,8 @@ async fn transfer_to_member<M: StateMachine>(group: &Group<M>, member: u64) -> T
     let redirect_to = |leader: Option<flotilla_raft_store::LeaderInfo>| {
         redirect_response(leader.map(|(_, peer)| peer.node.get()))
     };
-    if !group.is_leader() {
+    // A leader without a quorum must not report that it leads. Another replica may have taken over.
+    if !group.is_leader() || !group.has_quorum() {
         let done = group.leader().is_some_and(|(leader, _)| leader.get() == member);
         return TransferLocalLeaderResponse { done, ..redirect_to(group.leader()) };
     }

@@ -1,6 +1,6 @@
 //! Measures the request rate of each shard that this node leads, and reports it to the controller's leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -125,6 +125,12 @@ impl LoadTracker {
     pub fn rate(&self, shard: ShardId) -> Option<f64> {
         let rate = self.shard_rate(shard);
         rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
+    }
+
+    /// Returns the [rate](Self::rate) of each shard that has one.
+    pub fn rates(&self) -> BTreeMap<u32, f64> {
+        let shards = (0..).take(self.0.used.load(Ordering::Acquire));
+        shards.filter_map(|shard| Some((shard, self.rate(ShardId(shard))?))).collect()
     }
 
     /// Returns the shard's writes per second: the latest sample or the average, whichever is higher.

@@ -220,7 +220,7 @@ impl SchedulerLoop {
         let mut plan = placement::plan(registry, &health, &stopped, policy.replica_changes_max, blocker);
         plan.blockers.extend(unreachable);
         if self.scheduler.liveness.set_blockers(&plan.blockers) {
-            plan.blockers.iter().for_each(|blocker| warn!("{blocker}"));
+            plan.blockers.iter().for_each(|blocker| warn!(event = "scheduler_blocked", "{blocker}"));
         }
         let balance = self.balance_replicas(machine, &health, &stopped, policy.balance_replicas_after);
         let balance = balance.filter(|_| plan.changes.is_empty() && plan.changes_available > 0);
@@ -255,7 +255,7 @@ impl SchedulerLoop {
 
     async fn propose(&self, change: ChangeReplicas) {
         let ChangeReplicas { gid, add, remove, .. } = change;
-        info!(gid, add, remove, cause = ?change.cause(), "proposing a replica change");
+        tracing::debug!(gid, add, remove, cause = ?change.cause(), "proposing a replica change");
         let command = Command { request_id: 0, now_ms: 0, kind: Some(Kind::ChangeReplicas(change)) };
         match self.group.propose(command).await {
             Ok(response) if response.code() == Code::Ok => {}

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flotilla_gateway::http::ApiError;
@@ -51,13 +51,15 @@ impl AllowedHosts {
 
 /// The middleware that refuses both attacks.
 pub async fn guard(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
-    match check(&hosts, request.headers()) {
+    // Other sites may link to the dashboard. Loading it changes nothing, and they cannot read or frame it.
+    let is_link = request.uri().path() == "/" && request.method() == Method::GET;
+    match check(&hosts, request.headers(), is_link) {
         Err(error) if !EXEMPT_PATHS.contains(&request.uri().path()) => error.into_response(),
         _ => next.run(request).await,
     }
 }
 
-fn check(hosts: &AllowedHosts, headers: &HeaderMap) -> Result<(), ApiError> {
+fn check(hosts: &AllowedHosts, headers: &HeaderMap, is_link: bool) -> Result<(), ApiError> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("(not text)"));
     let host = header(HOST.as_str());
     if let Some(host) = host.filter(|host| !hosts.allows(host)) {
@@ -73,7 +75,7 @@ fn check(hosts: &AllowedHosts, headers: &HeaderMap) -> Result<(), ApiError> {
         (None, Some(origin)) => origin.split_once("://").is_none_or(|(_, authority)| Some(authority) != host),
         (None, None) => false,
     };
-    if is_cross_site {
+    if is_cross_site && !is_link {
         let message =
             "a web page from another origin must not call this node: send the request from a server";
         return Err(ApiError::new(StatusCode::FORBIDDEN, "CROSS_SITE_REQUEST", message));

@@ -1,29 +1,27 @@
-//! Readiness, and the standard gRPC health and reflection services for load balancers and grpcurl.
+//! `/readyz`, and the standard gRPC health and reflection services for load balancers and grpcurl.
 //!
-//! A node is `SERVING` while every replica that it hosts knows a leader and keeps up with it.
+//! [`super::readiness`] makes the decisions.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use axum::http::StatusCode;
+use flotilla_auth::Caller;
 use flotilla_env::Spawner;
-use flotilla_raft_store::{Group, Store};
-use flotilla_types::StateMachine;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
 use tracing::error;
 
-use crate::controller::topology::Topology;
-use crate::replica::{HostedReplica, Replicas};
+use super::status::NodeStatus;
 
-/// The maximum number of committed but unapplied entries at which a replica counts as ready. A busy group
-/// always has some.
-pub const READY_LAG_MAX: u64 = 1000;
 /// The maximum size of a health check. It holds a service name, and anyone may send one.
 const HEALTH_REQUEST_BYTES_MAX: usize = 1024;
-/// The services whose health can be checked. The empty name stands for the node.
-const HEALTH_SERVICES: [&str; 4] =
-    ["", "flotilla.v1.Kv", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"];
+/// The services that are healthy while the node is ready. The empty name stands for the node.
+const READY_SERVICES: [&str; 3] =
+    ["", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"];
+/// The service that is healthy while the node can take client requests.
+const GATEWAY_SERVICE: &str = "flotilla.v1.Kv";
 /// How often the gRPC health status is updated.
 const POLL_INTERVAL: Duration = Duration::from_millis(600);
 
@@ -50,31 +48,49 @@ static REFLECTION: LazyLock<RoutesBuilder> = LazyLock::new(|| {
 
 /// Returns the routes of the health and reflection services, and spawns the task that updates the health
 /// status.
-pub fn services(
-    replicas: &Replicas,
-    topology: &Topology,
-    store: &Arc<Store>,
-    spawner: &Spawner,
-) -> RoutesBuilder {
+pub fn services(node: NodeStatus, spawner: &Spawner) -> RoutesBuilder {
     let mut routes = REFLECTION.clone();
     let (reporter, health) = tonic_health::server::health_reporter();
     routes.add_service(health.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX));
-    let (replicas, topology, store) = (replicas.clone(), topology.clone(), store.clone());
     spawner.spawn(async move {
-        let mut last_ready = None;
+        let status = |is_up| if is_up { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let (mut was_ready, mut was_serving) = (None, None);
         loop {
-            let ready = not_ready_reason(&replicas, &topology).is_none();
-            // Set the status only when it changes, because every call wakes the health watchers.
-            if last_ready.replace(ready) != Some(ready) {
-                let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-                for service in HEALTH_SERVICES {
-                    reporter.set_service_status(service, status).await;
+            let is_ready = node.not_ready_reason().is_none();
+            let is_serving = is_ready || node.not_serving_reason().is_none();
+            // Set a status only when it changes, because every call wakes the health watchers.
+            if was_ready.replace(is_ready) != Some(is_ready) {
+                for service in READY_SERVICES {
+                    reporter.set_service_status(service, status(is_ready)).await;
                 }
             }
-            sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
+            if was_serving.replace(is_serving) != Some(is_serving) {
+                reporter.set_service_status(GATEWAY_SERVICE, status(is_serving)).await;
+            }
+            sleep_until(node.store.aligned_deadline(POLL_INTERVAL)).await;
         }
     });
     routes
+}
+
+/// Answers `/readyz` with the query string `query`. The route takes no credentials, so only a node without
+/// access control gives the reason, which may name nodes, addresses and paths.
+pub fn readyz(node: &NodeStatus, caller: &Caller, query: Option<&str>) -> (StatusCode, String) {
+    let check = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("check="));
+    let reason = match check {
+        None => node.not_ready_reason(),
+        Some("serving") => node.not_serving_reason(),
+        Some(_) => {
+            let message = "there is no such check: use /readyz or /readyz?check=serving\n";
+            return (StatusCode::BAD_REQUEST, message.to_owned());
+        }
+    };
+    let page = match reason {
+        None => return (StatusCode::OK, "ready\n".to_owned()),
+        Some(reason) if caller.is_admin() => format!("not ready: {reason}\n"),
+        Some(_) => "not ready; see flotilla status\n".to_owned(),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, page)
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
@@ -82,32 +98,4 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_file_descriptor_set(flotilla_auth::client_descriptors())
         .register_encoded_file_descriptor_set(flotilla_gateway::ERROR_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-}
-
-/// Returns why the node is not ready, or `None` if it is. A rolling restart should wait for readiness before
-/// it stops the next node.
-pub fn not_ready_reason(replicas: &Replicas, topology: &Topology) -> Option<String> {
-    if let Some(reason) = topology.waiting_reason() {
-        return Some(reason);
-    }
-    if topology.current().registry.revision == 0 {
-        return Some("the node has not received the cluster topology yet".to_owned());
-    }
-    let stopped = replicas.errors().into_keys().map(|gid| (gid, "has stopped".to_owned()));
-    let running = replicas.all().into_iter().filter_map(|(id, hosted)| {
-        let reason = match hosted {
-            HostedReplica::Controller(group) => replica_not_ready_reason(&group),
-            HostedReplica::Shards(group) => replica_not_ready_reason(&group),
-        };
-        Some((id.gid, reason?))
-    });
-    stopped.chain(running).next().map(|(gid, reason)| format!("the replica of group {gid} {reason}"))
-}
-
-fn replica_not_ready_reason<M: StateMachine>(group: &Group<M>) -> Option<String> {
-    match group.apply_lag() {
-        None => Some("is receiving a snapshot".to_owned()),
-        Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),
-        Some(lag) => (lag > READY_LAG_MAX).then(|| format!("is {lag} entries behind")),
-    }
 }

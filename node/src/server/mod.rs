@@ -4,9 +4,12 @@
 //! Each feature implements its own gRPC service. This module only puts them behind the ports.
 
 pub mod cross_site;
+pub mod dashboard;
 pub mod gateway;
 pub mod health;
 pub mod http;
+pub mod monitor;
+mod readiness;
 mod recipient;
 pub mod redact;
 pub mod status;
@@ -23,6 +26,7 @@ use flotilla_proto::identity::{
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
+use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
 use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::RaftServer;
@@ -50,6 +54,7 @@ pub struct Services {
     pub restore: RestoreHandler,
     pub recovery: crate::recovery::service::RecoveryHandler,
     pub migration: MigrationHandler,
+    pub monitor: monitor::MonitorHandler,
     pub raft: RaftServer,
     pub bootstrap: BootstrapHandler,
     pub gateway: flotilla_gateway::Gateway,
@@ -86,6 +91,7 @@ impl Services {
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))
             .add_service(guarded!(RecoveryServiceServer::new(self.recovery)))
             .add_service(guarded!(MigrationServiceServer::new(self.migration)))
+            .add_service(InterceptedService::new(MonitorServiceServer::new(self.monitor), check.clone()))
             .add_service(BootstrapServiceServer::with_interceptor(self.bootstrap, check_for(Callers::Any)))
             .add_service(InterceptedService::new(self.raft.service(), check_for(Callers::Own)));
         let routes = routes.routes();

@@ -1,6 +1,7 @@
 //! The status of the node and its replicas, for `GetStatus`, `ListLeaders`, `GetDigest` and `/metrics`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::ClusterSettings;
 use flotilla_proto::ctrl_v1::settings::SETTINGS;
@@ -24,10 +25,12 @@ use crate::shard_move::{MoveTracker, WriteThrottle};
 pub struct NodeStatus {
     pub identity: NodeIdentity,
     pub started: Instant,
+    pub tls: Option<flotilla_env::tls::Tls>,
     pub store: Arc<Store>,
     pub disk: crate::disk::DiskUpkeep,
     pub topology: Topology,
     pub replicas: Replicas,
+    pub controller: crate::controller::client::ControllerClient,
     pub moves: MoveTracker,
     pub write_throttle: WriteThrottle,
     /// The node settings that apply where the cluster settings are unset.
@@ -76,12 +79,13 @@ impl NodeStatus {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),
             address: self.identity.address.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: self.identity.version.to_owned(),
             disk: self.identity.disk.get(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             clock_ms: self.store.clock_ms(),
             replicas: statuses,
             disk_status: Some(self.disk.status()),
+            certificate_expires_ms: self.tls.as_ref().and_then(|tls| Some(tls.certificate()?.not_after_ms)),
             config: cached.config.num,
             revision: cached.registry.revision,
             bootstrap: self.topology.bootstrap().id(),
@@ -141,6 +145,7 @@ impl NodeStatus {
                 ReplicaStatus { group: group_status, moves, ..raft_status(group, id) }
             }
         };
+        status.change_ms = self.topology.change_ms(id.gid.get());
         if !error.is_empty() {
             "stopped".clone_into(&mut status.role);
             status.last_error = error;
@@ -190,23 +195,36 @@ fn move_progress(
 
 fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
     let raft = group.status();
+    let (quorum_missing_for, contacts, lags) = (group.quorum_missing_for(), group.contacts(), group.lag());
+    let (contacts, lags) = (&contacts, &lags);
+    let to_ms = |time: Option<Duration>| time.map_or(0, |it| it.as_millis().try_into().unwrap_or(u64::MAX));
     let member = |voter: bool| {
         move |(member, peer): (&flotilla_types::MemberId, &flotilla_raft_store::Peer)| MemberStatus {
             member: member.get(),
             node: peer.node.get(),
             address: peer.address.clone(),
             voter,
+            silent_ms: to_ms(contacts.iter().find(|it| it.member == *member).and_then(|it| it.silent_for)),
+            lag: lags.get(member).copied().flatten(),
         }
     };
     let voters = raft.members.voters.iter().map(member(true));
     let learners = raft.members.learners.iter().map(member(false));
+    let has_quorum = quorum_missing_for.is_none();
+    let leader = raft.raft_state.leader.as_ref().filter(|_| has_quorum);
     let (leader_member, leader_node) =
-        raft.raft_state.leader.as_ref().map_or((0, 0), |(member, peer)| (member.get(), peer.node.get()));
+        leader.map_or((0, 0), |(member, peer)| (member.get(), peer.node.get()));
+    let role = match raft.raft_state.role {
+        Role::Leader if !has_quorum => "isolated",
+        role => role_name(role),
+    };
     ReplicaStatus {
         gid: id.gid.get(),
         incarnation: id.incarnation.get(),
         member: id.member.get(),
-        role: role_name(raft.raft_state.role).to_owned(),
+        role: role.to_owned(),
+        has_quorum,
+        quorum_missing_ms: to_ms(quorum_missing_for),
         term: raft.raft_state.term,
         leader_member,
         leader_node,

@@ -2,6 +2,7 @@
 //! to delete them, and reports to the controller.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_cloud_migration::{RestoreRecord, restore};
@@ -13,6 +14,7 @@ use flotilla_shardkv::{Action, Outcome, ShardKv};
 use flotilla_types::ConfigNum;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout, timeout_at};
+use tracing::{info, warn};
 
 use super::MoveTarget;
 use crate::cloud_migration::job_cache::JobCache;
@@ -44,6 +46,8 @@ struct Inner {
     jobs: JobCache,
     target: MoveTarget,
     expiry: ExpiryPacer,
+    /// Whether the group was frozen when the reconciler last polled it.
+    was_frozen: AtomicBool,
 }
 
 impl ShardKvExecutor {
@@ -56,7 +60,8 @@ impl ShardKvExecutor {
         target: MoveTarget,
         expiry: ExpiryPacer,
     ) -> Self {
-        Self(Arc::new(Inner { replica: group.id(), group, topology, controller, jobs, target, expiry }))
+        let (replica, was_frozen) = (group.id(), AtomicBool::new(group.machine().is_frozen()));
+        Self(Arc::new(Inner { replica, group, topology, controller, jobs, target, expiry, was_frozen }))
     }
 }
 
@@ -74,8 +79,9 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                 }
                 Action::Report { settled } => inner.report(settled).await,
                 Action::Expire { shard } => inner.expiry.expire(&inner.group, shard).await,
-                Action::AwaitFreezeExpiry { lease_ms, .. } => {
+                Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
                     sleep(Duration::from_millis(lease_ms)).await;
+                    inner.log_freeze_expiry(freeze, renewals);
                     Ok(Outcome::LeaseExpired)
                 }
                 Action::AwaitRestore { restore } => inner.await_restore(restore).await,
@@ -135,6 +141,23 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
         }
     }
 
+    // Followers track the state too, so that a new leader logs the end of a freeze that it did not begin.
+    fn on_polled(&self) {
+        let Inner { group, replica, was_frozen, .. } = &*self.0;
+        let (gid, machine) = (replica.gid.get(), group.machine());
+        let is_frozen = machine.is_frozen();
+        if was_frozen.swap(is_frozen, Ordering::Relaxed) == is_frozen || !group.is_leader() {
+            return;
+        }
+        match machine.active_freezes().first().map(|proof| proof.migration) {
+            Some(migration) => info!(
+                event = "group_frozen",
+                gid, migration, "group {gid} is frozen for migration {migration} and accepts no writes"
+            ),
+            None => info!(event = "group_thawed", gid, "group {gid} is thawed and accepts writes again"),
+        }
+    }
+
     fn on_failed(&self, action: &Action, _failures: u32, failure: &ActionError) {
         match *action {
             Action::Pull { shard, config, .. } => self.0.target.chunk_failed(shard, config, failure),
@@ -157,6 +180,17 @@ fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
 }
 
 impl Inner {
+    // The timer of a lease also ends if the freeze has been renewed or thawed meanwhile.
+    fn log_freeze_expiry(&self, freeze: u64, renewals: u64) {
+        if let Some(proof) = self.group.machine().freeze_proof(freeze).filter(|it| it.renewals == renewals) {
+            let (gid, migration) = (self.replica.gid.get(), proof.migration);
+            warn!(
+                event = "freeze_expired",
+                gid, migration, "migration {migration} did not renew its freeze of group {gid}, so it ends"
+            );
+        }
+    }
+
     // Whether the controller has recorded this group as initialised, and this member has not been superseded.
     // Until then the group applies no config and so serves nothing: a member that starts with an empty
     // disk could still initialise the group again, which would lose any data in it.

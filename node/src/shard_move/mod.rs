@@ -39,7 +39,7 @@ mod write_throttle;
 pub use cutover::Cutovers;
 pub use executor::ShardKvExecutor;
 pub use limiter::{MoveLimiter, MoveLimits};
-pub use progress::{MOVE_STEPS, MoveKey, MoveTracker, STEP_DELETING};
+pub use progress::{MoveKey, MoveTracker, STEP_DELETING};
 pub use source::MoveSource;
 pub use target::MoveTarget;
 pub use write_throttle::WriteThrottle;

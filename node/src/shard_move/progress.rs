@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_env::histogram::Histogram;
 use flotilla_proto::kv_v1::{Chunk, MoveProgress, ShardPhase, TransferPhase};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
@@ -19,6 +21,12 @@ const TRACKED_MOVES_MAX: usize = 1024;
 const HISTORY_MAX: usize = 64;
 /// The time constant of the moving average of the speed.
 const SPEED_WINDOW: Duration = Duration::from_secs(3);
+/// A move whose latest failure is older is not retrying, but waiting for its turn.
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The number of consecutive failures at which a move is logged as failing. With the backoff that takes
+/// several seconds, which is longer than an election in the source group.
+const FAILURES_LOGGED: u32 = 15;
 
 const STEP_ROWS: &str = "rows";
 const STEP_SESSIONS: &str = "sessions";
@@ -26,8 +34,8 @@ const STEP_DELTA: &str = "delta";
 const STEP_SEALING: &str = "sealing";
 /// The shard has arrived, but the attempts to delete it at the source have failed so far.
 pub const STEP_DELETING: &str = "deleting";
-/// The steps of a move in progress, in their order.
-pub const MOVE_STEPS: [&str; 5] = [STEP_ROWS, STEP_SESSIONS, STEP_DELTA, STEP_SEALING, STEP_DELETING];
+/// The final step of a move that succeeded.
+const STEP_ARRIVED: &str = "arrived";
 
 /// Identifies a move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,6 +59,8 @@ struct MoveEntry {
     complete: bool,
     /// The number of failed attempts since the last chunk arrived.
     failures: u32,
+    /// The times of the first and the latest failure in a row.
+    failed_at: Option<(Instant, Instant)>,
 }
 
 impl MoveEntry {
@@ -65,7 +75,12 @@ impl MoveEntry {
             seal_requested_at: None,
             complete: false,
             failures: 0,
+            failed_at: None,
         }
+    }
+
+    fn recent_failures(&self) -> Option<(Instant, Instant)> {
+        self.failed_at.filter(|(_, latest)| latest.elapsed() <= FAILURE_AGE_MAX)
     }
 
     fn phase(&self) -> ShardPhase {
@@ -78,7 +93,8 @@ impl MoveEntry {
         let remaining = self.progress.bytes_remaining;
         let eta_ms = remaining.saturating_mul(1000).checked_div(bytes_per_second).unwrap_or(0);
         let elapsed_ms = millis(self.started.elapsed());
-        MoveProgress { bytes_per_second, eta_ms, elapsed_ms, ..self.progress.clone() }
+        let failing_ms = self.recent_failures().map_or(0, |(first, latest)| millis(latest - first));
+        MoveProgress { bytes_per_second, eta_ms, elapsed_ms, failing_ms, ..self.progress.clone() }
     }
 
     // Updates the exponentially weighted moving average. The first chunk only starts the clock.
@@ -92,11 +108,23 @@ impl MoveEntry {
     }
 }
 
+/// The totals of all moves that this node has run since it started.
+#[derive(Default)]
+pub struct MoveTotals {
+    pub arrived: AtomicU64,
+    pub rolled_back: AtomicU64,
+    pub received_bytes: AtomicU64,
+    pub retries: AtomicU64,
+    /// The cutover pauses of the moves that arrived.
+    pub pauses: Histogram,
+}
+
 /// The statistics of this node's current and recent moves. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct MoveTracker {
     entries: Arc<Mutex<BTreeMap<MoveKey, MoveEntry>>>,
     history: Arc<Mutex<VecDeque<(MoveKey, MoveProgress)>>>,
+    pub totals: Arc<MoveTotals>,
 }
 
 impl MoveTracker {
@@ -104,6 +132,16 @@ impl MoveTracker {
     pub fn on_chunk_requested(&self, key: MoveKey, from: GroupId, seal: bool, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
+        if entry.progress.from == 0 {
+            let (shard, from, gid) = (key.shard.get(), from.get(), key.gid.get());
+            tracing::info!(
+                event = "shard_move_started",
+                shard,
+                from,
+                gid,
+                "shard {shard} is moving from group {from} to group {gid}"
+            );
+        }
         entry.progress.from = from.get();
         if seal {
             entry.seal_requested_at.get_or_insert_with(Instant::now);
@@ -113,13 +151,14 @@ impl MoveTracker {
 
     /// Records that a chunk of `bytes` bytes has arrived.
     pub fn on_chunk_received(&self, key: MoveKey, chunk: &Chunk, bytes: usize) {
+        self.totals.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&key) else { return };
         entry.progress.bytes += bytes as u64;
         entry.progress.bytes_remaining = chunk.remaining_bytes;
         entry.update_speed(bytes);
         entry.progress.last_error.clear();
-        entry.failures = 0;
+        (entry.failures, entry.failed_at) = (0, None);
         entry.complete = chunk.last.is_some();
         // The source may have declined to seal because too many changes remain.
         entry.seal_requested_at = entry.seal_requested_at.filter(|_| chunk.is_sealed());
@@ -133,7 +172,7 @@ impl MoveTracker {
     pub fn on_chunk_committed(&self, key: MoveKey) {
         let complete = self.entries.lock().get(&key).is_some_and(|entry| entry.complete);
         if complete {
-            self.finish(key, "arrived");
+            self.finish(key, STEP_ARRIVED);
         }
     }
 
@@ -141,15 +180,23 @@ impl MoveTracker {
     pub fn finish(&self, key: MoveKey, final_step: &str) {
         let Some(entry) = self.entries.lock().remove(&key) else { return };
         let pause_ms = entry.seal_requested_at.map_or(0, |sealing| millis(sealing.elapsed()).max(1));
+        if final_step == STEP_ARRIVED {
+            self.totals.arrived.fetch_add(1, Ordering::Relaxed);
+            self.totals.pauses.observe(Duration::from_millis(pause_ms));
+        } else {
+            self.totals.rolled_back.fetch_add(1, Ordering::Relaxed);
+        }
         let ended = MoveProgress {
             pause_ms,
             step: final_step.to_owned(),
             finished: true,
+            failing_ms: 0,
             bytes_remaining: 0,
             eta_ms: 0,
             bytes_per_second: average_speed(entry.progress.bytes, entry.started.elapsed()),
             ..entry.to_progress()
         };
+        log_end(key, &ended, entry.complete);
         let mut history = self.history.lock();
         history.push_back((key, ended));
         if history.len() > HISTORY_MAX {
@@ -161,9 +208,21 @@ impl MoveTracker {
     pub fn on_failure(&self, key: MoveKey, error: &str, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = get_or_insert_entry(&mut entries, key, now_ms);
+        self.totals.retries.fetch_add(1, Ordering::Relaxed);
         entry.progress.retries = entry.progress.retries.saturating_add(1);
         entry.failures = entry.failures.saturating_add(1);
+        let now = Instant::now();
+        entry.failed_at = Some((entry.recent_failures().map_or(now, |(first, _)| first), now));
         error.clone_into(&mut entry.progress.last_error);
+        if entry.failures == FAILURES_LOGGED {
+            let (shard, gid) = (key.shard.get(), key.gid.get());
+            tracing::warn!(
+                event = "shard_move_failing",
+                shard,
+                gid,
+                "the move of shard {shard} to group {gid} keeps failing, and is retried: {error}"
+            );
+        }
     }
 
     /// Records a failed attempt to delete an arrived shard at the source. The move is reported as `deleting`
@@ -225,6 +284,30 @@ fn get_or_insert_entry(
         entries.remove(&oldest);
     }
     entries.entry(key).or_insert_with(|| MoveEntry::new(key, now_ms))
+}
+
+fn log_end(key: MoveKey, ended: &MoveProgress, has_arrived: bool) {
+    let (shard, gid, MoveProgress { from, bytes, pause_ms, .. }) = (key.shard.get(), key.gid.get(), ended);
+    if has_arrived {
+        let size = flotilla_health::format::bytes(*bytes);
+        let seconds = Duration::from_millis(ended.elapsed_ms).as_secs_f64();
+        tracing::info!(
+            event = "shard_move_finished",
+            shard,
+            from,
+            gid,
+            bytes,
+            pause_ms,
+            "shard {shard} has moved from group {from} to group {gid}: {size} in {seconds:.1} s"
+        );
+    } else {
+        tracing::info!(
+            event = "shard_move_cancelled",
+            shard,
+            gid,
+            "the move of shard {shard} to group {gid} was cancelled"
+        );
+    }
 }
 
 fn step_name(chunk: &Chunk) -> &'static str {

@@ -47,7 +47,10 @@ struct ShardThrottle {
 
 /// The throttled shards of this node. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct WriteThrottle(Arc<Mutex<BTreeMap<(GroupId, ShardId), ShardThrottle>>>);
+pub struct WriteThrottle {
+    shards: Arc<Mutex<BTreeMap<(GroupId, ShardId), ShardThrottle>>>,
+    total_delay: Arc<Mutex<Duration>>,
+}
 
 impl WriteThrottle {
     /// Records that the target requested changes after `rounds` non-shrinking rounds, and throttles
@@ -59,7 +62,7 @@ impl WriteThrottle {
             return;
         }
         let now = Instant::now();
-        let mut throttles = self.0.lock();
+        let mut throttles = self.shards.lock();
         let fresh = || ShardThrottle {
             config,
             unthrottled_rate: rate,
@@ -82,7 +85,7 @@ impl WriteThrottle {
 
     /// Lifts the throttle of a sealed shard, so that its writers are redirected without delay.
     pub fn release(&self, gid: GroupId, shard: ShardId) {
-        if let Some(throttle) = self.0.lock().get_mut(&(gid, shard)) {
+        if let Some(throttle) = self.shards.lock().get_mut(&(gid, shard)) {
             throttle.expires_at = Instant::now();
             std::mem::take(&mut throttle.sealed).cancel();
         }
@@ -90,13 +93,13 @@ impl WriteThrottle {
 
     /// Returns whether writes to the shard are throttled.
     pub fn is_throttled(&self, gid: GroupId, shard: ShardId) -> bool {
-        self.0.lock().get(&(gid, shard)).is_some_and(|throttle| throttle.expires_at > Instant::now())
+        self.shards.lock().get(&(gid, shard)).is_some_and(|throttle| throttle.expires_at > Instant::now())
     }
 
     /// Delays a write if its shard is throttled, by at most half of the time until `deadline`.
     pub async fn wait(&self, gid: GroupId, shard: ShardId, deadline: Instant) {
         let (wake_at, sealed) = {
-            let mut throttles = self.0.lock();
+            let mut throttles = self.shards.lock();
             let Some(throttle) = throttles.get_mut(&(gid, shard)) else { return };
             let now = Instant::now();
             if throttle.expires_at <= now {
@@ -115,24 +118,30 @@ impl WriteThrottle {
             throttle.waited += wake_at - now;
             (wake_at, throttle.sealed.clone())
         };
-        if timeout_at(wake_at, sealed.cancelled()).await.is_ok()
-            && let Some(throttle) = self.0.lock().get_mut(&(gid, shard))
-        {
+        let started = Instant::now();
+        let is_sealed = timeout_at(wake_at, sealed.cancelled()).await.is_ok();
+        *self.total_delay.lock() += started.elapsed();
+        if is_sealed && let Some(throttle) = self.shards.lock().get_mut(&(gid, shard)) {
             throttle.waited =
                 throttle.waited.saturating_sub(wake_at.saturating_duration_since(Instant::now()));
         }
     }
 
+    /// Returns the delay of all writes that this node has ever throttled.
+    pub fn total_delay(&self) -> Duration {
+        *self.total_delay.lock()
+    }
+
     /// Returns the total delay of writes for each of the group's shards, with the config of its move.
     pub fn delays(&self, gid: GroupId) -> Vec<(ShardId, ConfigNum, Duration)> {
-        let throttles = self.0.lock();
+        let throttles = self.shards.lock();
         let in_group = throttles.range((gid, ShardId(0))..).take_while(|((other, _), _)| *other == gid);
         in_group.map(|((_, shard), throttle)| (*shard, throttle.config, throttle.waited)).collect()
     }
 
     /// Drops the state of the group's shards for which `moving` is false.
     pub fn retain_moving(&self, gid: GroupId, moving: impl Fn(ShardId) -> bool) {
-        self.0.lock().retain(|(other, shard), _| *other != gid || moving(*shard));
+        self.shards.lock().retain(|(other, shard), _| *other != gid || moving(*shard));
     }
 }
 

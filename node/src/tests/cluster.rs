@@ -65,6 +65,8 @@ async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
             controllers: controllers.clone(),
             zone: String::new(),
             enforce_access: false,
+            version: env!("CARGO_PKG_VERSION"),
+            log: None,
             settings: settings(),
         };
         start_node(options)

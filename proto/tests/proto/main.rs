@@ -111,6 +111,7 @@ fn replies_match_proto() {
         migration: 6,
         ttl_ms: 7,
         created: true,
+        no_quorum: true,
     };
     assert_matches_proto("flotilla.kv.v1.Reply", &reply);
     assert_matches_proto(

@@ -68,7 +68,7 @@ pub(crate) async fn run(
             continue;
         }
         tracing::info!(
-            replica = %peers.local, %leader, rank,
+            replica = %peers.local, leader = peer.node.get(), rank,
             "the leader refuses connections and is presumed dead; starting an election"
         );
         if raft.handle_transfer_leader(TransferLeaderRequest::new(vote, local_id, None)).await.is_err() {

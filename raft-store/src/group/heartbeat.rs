@@ -39,6 +39,8 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             deadline = next_tick(origin, interval, Instant::now());
         }
         sleep_until(deadline).await;
+        // The heartbeats tell the followers whether this leader has a quorum.
+        peers.quorum.refresh(&raft);
         let start_sequence = peers.read_index_acks.next_sequence();
         // openraft ignores the trigger if this replica has lost leadership in the meantime.
         if raft.trigger().heartbeat().await.is_err() {

@@ -16,7 +16,8 @@
 //! [`Group::shutdown`] or [`Group::crash`], one of which the holder of the `Group` must call.
 //!
 //! * Startup: [`options`], [`open`].
-//! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`].
+//! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`],
+//!   [`quorum`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`ticks`], [`fast_failover`].
 //! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`]. From a lost quorum: [`force`].
@@ -57,6 +58,7 @@ pub mod members;
 mod open;
 pub mod options;
 mod propose;
+pub mod quorum;
 mod read;
 mod retention;
 mod sideload;
@@ -278,9 +280,11 @@ impl<M: StateMachine> Group<M> {
         let status = self.inner.clocks.skew_status(voters, self.id().member, now_ms);
         if self.inner.clocks.should_warn(status) {
             tracing::warn!(
-                replica = %self.id(),
-                "this leader's clock is not within 10 s of a quorum of its group; nothing expires until the \
-                 clocks agree. Correct the clock of this node or of its peers"
+                event = "clock_skew",
+                gid = self.id().gid.get(),
+                "this leader's clock is not within 10 s of a quorum of group {}; nothing expires until the \
+                 clocks agree. Correct the clock of this node or of its peers",
+                self.id().gid
             );
         }
         status
@@ -291,7 +295,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// In contrast, [`RaftState::leader`] keeps the last known leader indefinitely on a partitioned replica.
     pub fn leader(&self) -> Option<LeaderInfo> {
-        let timeout = Duration::from_millis(2 * self.inner.timings.election_ms_max);
+        let timeout = self.inner.timings.quorum_timeout();
         let is_live = match self.is_leader() {
             true => self.has_recent_quorum_ack(timeout),
             false => self.inner.handler.leader_contact.is_within(timeout),
@@ -354,6 +358,12 @@ impl<M: StateMachine> Group<M> {
             members: Members::from_metrics(&metrics),
             data_bytes,
         }
+    }
+
+    /// Returns the state of the replica's data database. May block on the disk.
+    pub fn database_stats(&self) -> crate::DatabaseStats {
+        let db = self.inner.replica.view.read().db.clone();
+        blocking(move || db.engine.stats())
     }
 
     /// Builds a snapshot if any entry was applied since the last one, then purges the log according to the

@@ -15,6 +15,7 @@ use super::disk_space::DeadDataEstimator;
 use super::log_compaction::{LogCompactor, stagger_phase};
 use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::propose::ProposalQueue;
+use super::quorum::QuorumTracker;
 use super::read::{LeadershipCheck, ReadQueue};
 use super::status::{RaftState, publish_raft_state};
 use super::{Group, GroupInner, corrupt_snapshot, fast_failover, heartbeat, log_reversion, ticks};
@@ -63,7 +64,7 @@ impl<M: StateMachine> Group<M> {
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
-        let (raft_state, stop_reason) = spawn_status_tasks(env, &raft, &replica);
+        let (raft_state, stop_reason) = spawn_status_tasks(env, &raft, &replica, peers.quorum.clone());
         let spawner = env.spawner.child();
         let writer = store.writer.clone();
         let (proposals, proposal_task) =
@@ -95,6 +96,7 @@ impl<M: StateMachine> Group<M> {
             snapshot_permit: tokio::sync::Semaphore::new(1),
             chunk_timeout: Duration::from_millis(timings.snapshot_chunk_ms_max),
             leader_contact: LastContact::default(),
+            quorum: peers.quorum.clone(),
             vote_requested: LastContact::default(),
             closed_streams: watch::Sender::new(0),
         });
@@ -154,6 +156,7 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
         clocks: Arc::default(),
         disks: Arc::default(),
         read_index_acks: Arc::default(),
+        quorum: Arc::new(QuorumTracker::new(timings)),
         snapshot_progress: Arc::default(),
         faults: env.failpoints.clone(),
     }
@@ -190,11 +193,14 @@ fn spawn_status_tasks<M: StateMachine>(
     env: &Environment,
     raft: &Raft,
     replica: &Arc<Replica<M>>,
+    quorum: Arc<QuorumTracker>,
 ) -> StatusWatchers {
     let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
     let (stopped_sender, stopped) = watch::channel(None);
     let (failure, faults) = (replica.failure.subscribe(), env.failpoints.clone());
-    env.spawner.spawn(publish_raft_state(raft.clone(), raft_state_sender, stopped_sender, failure, faults));
+    let publish =
+        publish_raft_state(raft.clone(), raft_state_sender, stopped_sender, failure, quorum, faults);
+    env.spawner.spawn(publish);
     env.spawner.spawn(stop_on_storage_failure(raft.clone(), replica.clone()));
     (raft_state, stopped)
 }

@@ -87,6 +87,16 @@ impl RaftTimings {
         self.idle_heartbeat_ms() + 3 * self.heartbeat_ms / 2
     }
 
+    /// Returns for how long contact with a quorum or with the leader counts as recent.
+    pub(crate) fn quorum_timeout(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(2 * self.election_ms_max)
+    }
+
+    /// Returns for how long a leader without a quorum alternately suspends and sends its heartbeats.
+    pub(crate) fn quorum_probe_ms(&self) -> u64 {
+        (4 * self.election_ms_max).max(2_000)
+    }
+
     /// Returns openraft's timeout for a heartbeat reply.
     pub(crate) fn heartbeat_reply_ms_max(&self) -> u64 {
         (5 * self.heartbeat_ms / 2).min(self.election_ms_min.saturating_sub(1))
@@ -200,7 +210,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         enable_leader_restore: Some(false),
         // A leader that has lost its quorum but still reaches some members must not keep renewing its lease
         // there, which would prevent a connected quorum from electing a new leader.
-        quorum_loss_probe_interval: Some((4 * timings.election_ms_max).max(2_000)),
+        quorum_loss_probe_interval: Some(timings.quorum_probe_ms()),
         // A member that lost its disk rejoins with a new id, so a follower's log must never shrink.
         // `group::log_reversion` handles a disk restored from an old copy.
         allow_log_reversion: Some(false),

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,7 @@ use super::options::{GroupLimits, RaftTimings};
 use super::status::{RaftState, Role};
 use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
+use crate::metrics::StoreMetrics;
 use crate::raft_types::{C, Commands, Raft};
 
 /// The retry delay suggested in [`ProposeError::Overloaded`].
@@ -73,12 +75,12 @@ impl<M: StateMachine> ProposalQueue<M> {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
         let byte_permits = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
         let timeout = Duration::from_millis(timings.propose_ms_max);
-        let limits = limits.clone();
+        let (limits, metrics) = (limits.clone(), writer.metrics.clone());
         let proposals =
             Self { queue, byte_permits, raft_state, limits: limits.clone(), writer, faults: faults.clone() };
         let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, faults };
         let linger = Linger::new(Duration::from_millis(timings.linger_ms_max), Instant::now());
-        (proposals, batcher.run(linger))
+        (proposals, batcher.run(linger, metrics))
     }
 
     /// Proposes `commands` in one entry and waits for their responses.
@@ -173,7 +175,7 @@ struct ProposalBatcher<M: StateMachine> {
 }
 
 impl<M: StateMachine> ProposalBatcher<M> {
-    async fn run(mut self, mut linger: Linger) {
+    async fn run(mut self, mut linger: Linger, metrics: Arc<StoreMetrics>) {
         let mut in_flight = FuturesUnordered::new();
         let in_flight_max = self.limits.entries_in_flight_max.max(1);
         loop {
@@ -182,7 +184,14 @@ impl<M: StateMachine> ProposalBatcher<M> {
             let can_propose = has_capacity && deadline.is_none() && !self.pending.is_empty();
             tokio::select! {
                 biased;
-                Some((commands, elapsed)) = in_flight.next() => linger.on_completed(commands, elapsed),
+                Some((commands, elapsed, is_applied)) = in_flight.next() => {
+                    linger.on_completed(commands, elapsed);
+                    if is_applied {
+                        metrics.commit.observe(elapsed);
+                    } else {
+                        metrics.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
                 () = std::future::ready(()), if can_propose => {
                     // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
@@ -191,7 +200,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         let (commands, now) = (count_commands(&entry), Instant::now());
                         linger.on_sent(commands, now);
                         let written = propose_entry(self.raft.clone(), entry, self.timeout);
-                        in_flight.push(written.map(move |()| (commands, now.elapsed())));
+                        in_flight.push(written.map(move |is_applied| (commands, now.elapsed(), is_applied)));
                     }
                 }
                 proposal = self.receiver.recv(), if has_capacity => match proposal {
@@ -250,8 +259,9 @@ fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p P
     proposals.into_iter().map(|proposal| proposal.commands.len()).sum()
 }
 
-/// Proposes one entry, waits until it is applied, and sends each proposal its result.
-async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, timeout: Duration) {
+/// Proposes one entry, waits until it is applied, and sends each proposal its result. Returns whether it is
+/// known to have been applied.
+async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, timeout: Duration) -> bool {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
@@ -260,6 +270,7 @@ async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>,
     let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
     let written = tokio::time::timeout(timeout, write_to_raft::<M>(raft, batch, sst)).await;
     let timed_out = || Err(ProposeError::Unknown("timed out waiting for the commit".to_owned()));
+    let is_applied = matches!(written, Ok(Ok(_)));
     match written.unwrap_or_else(|_| timed_out()) {
         Ok(responses) => send_responses(entry, responses),
         Err(error) => {
@@ -268,6 +279,7 @@ async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>,
             }
         }
     }
+    is_applied
 }
 
 async fn write_to_raft<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, sst: Bytes) -> ProposeResult<M> {

@@ -1,5 +1,7 @@
 //! Publishes this replica's role, leader and indexes on a watch channel.
 
+use std::sync::Arc;
+
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_types::MemberId;
 use openraft::ServerState;
@@ -7,6 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
+use super::quorum::QuorumTracker;
 use crate::error::LeaderInfo;
 use crate::raft_types::{C, LogId, Raft};
 use crate::state::view::StorageFailure;
@@ -44,6 +47,8 @@ pub struct RaftState {
     pub applied: Option<u64>,
     /// The commit index, or `None` if no entry is known to be committed.
     pub committed: Option<u64>,
+    /// The number of terms whose leader this replica has seen since it was opened, without the first.
+    pub leader_changes: u64,
 }
 
 pub(crate) fn role(state: ServerState) -> Role {
@@ -79,6 +84,7 @@ fn raft_state(
         voted_for: is_election_pending.then(|| with_peer(voted_for)).flatten(),
         applied: applied.map(|id| id.index),
         committed: committed.map(|id| id.index),
+        leader_changes: 0,
     }
 }
 
@@ -91,17 +97,25 @@ pub(crate) async fn publish_raft_state(
     sender: watch::Sender<RaftState>,
     stopped: watch::Sender<Option<String>>,
     failure: watch::Receiver<Option<StorageFailure>>,
+    quorum: Arc<QuorumTracker>,
     faults: Failpoints,
 ) {
     let (mut server_metrics, metrics) = (raft.server_metrics(), raft.metrics());
     let (mut applied, mut committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
     // Do not keep Raft alive: this task ends when Raft's channels close.
     drop(raft);
+    let (mut last_term_with_leader, mut leader_changes) = (None, 0);
     loop {
-        let current = raft_state(&server_metrics.borrow_watched(), applied.get(), committed.get());
+        let mut current = raft_state(&server_metrics.borrow_watched(), applied.get(), committed.get());
+        if current.leader.is_some() {
+            let last_term = last_term_with_leader.replace(current.term);
+            leader_changes += u64::from(last_term.is_some_and(|term| term != current.term));
+        }
+        current.leader_changes = leader_changes;
         sender.send_if_modified(|previous| {
             let changed = *previous != current;
             if current.role == Role::Leader && previous.role != Role::Leader {
+                quorum.on_elected();
                 faults.hit(probe::ELECTION_WON);
             }
             *previous = current;

@@ -34,6 +34,11 @@ pub trait LogEngine: Send + Sync + 'static {
     /// Returns the approximate size on disk.
     fn size_bytes(&self) -> u64;
 
+    /// Returns the state of the database, for the metrics. May block on the disk.
+    fn stats(&self) -> crate::DatabaseStats {
+        crate::DatabaseStats::default()
+    }
+
     /// Gives back the space of deleted keys: with `force` always, and otherwise if it is worthwhile.
     /// `can_write` returns whether that many more bytes may be written. Blocks on the disk, and must not run
     /// concurrently with itself.

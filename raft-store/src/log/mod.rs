@@ -39,6 +39,7 @@
 pub(crate) mod engine;
 mod entry_cache;
 pub(crate) mod keys;
+pub(crate) mod latency;
 pub(crate) mod record;
 mod removal;
 pub(crate) mod replica_log;

@@ -47,7 +47,7 @@ const SST_BYTES_DIVISOR: usize = 32;
 pub(crate) struct ReplicaLog {
     id: ReplicaId,
     engine: Arc<dyn LogEngine>,
-    writer: Arc<LogWriter>,
+    pub writer: Arc<LogWriter>,
     entry_cache_bytes_max: usize,
     state: Mutex<ReplicaLogState>,
     /// The sequence number of this replica's last durable operation. Set by the log writer.

@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use super::wal_corruption;
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::open_files::OpenFilesShare;
 use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
+use crate::rocks_counters::RocksCounters;
 
 /// The mean memtable size, if the memory budget allows it. It is small because RocksDB recycles a WAL file
 /// only after a memtable switch, and an fsync is twice as fast when overwriting a recycled file as when
@@ -56,6 +58,7 @@ pub(crate) struct RocksLog {
     writing: Mutex<()>,
     /// Whether entries may have been purged since the last [`LogEngine::compact`].
     has_purged: AtomicBool,
+    counters: Arc<RocksCounters>,
     _open_files: OpenFilesShare,
 }
 
@@ -66,6 +69,7 @@ impl RocksLog {
         dir: &Path,
         fsync: bool,
         sideload_dir: &SideloadDir,
+        counters: Arc<RocksCounters>,
         memtable_bytes: usize,
         open_files: OpenFilesShare,
     ) -> io::Result<Self> {
@@ -89,7 +93,7 @@ impl RocksLog {
         let ssts = SideloadedSsts::open(dir, fsync, sideload_dir, has_entry)?;
         let removal = Mutex::new(RemovalCheck::new(dir)?);
         let (writing, has_purged) = (Mutex::default(), AtomicBool::new(true));
-        Ok(Self { ssts, db, removal, fsync, writing, has_purged, _open_files: open_files })
+        Ok(Self { ssts, db, removal, fsync, writing, has_purged, counters, _open_files: open_files })
     }
 
     fn property(&self, name: &str) -> u64 {
@@ -173,7 +177,8 @@ impl LogEngine for RocksLog {
         let mut options = WriteOptions::default();
         options.set_sync(self.fsync);
         let writing = self.writing.lock();
-        self.db.write_opt(to_rocks_batch(&batch), &options).map_err(rocks_error_to_io)?;
+        let written = self.counters.count_write(|| self.db.write_opt(to_rocks_batch(&batch), &options));
+        written.map_err(rocks_error_to_io)?;
         drop(writing);
         self.has_purged.fetch_or(purges, Ordering::Relaxed);
         self.removal.lock().check()?;
@@ -183,6 +188,10 @@ impl LogEngine for RocksLog {
 
     fn size_bytes(&self) -> u64 {
         crate::rocks::size_bytes(&self.db) + self.ssts.bytes()
+    }
+
+    fn stats(&self) -> crate::DatabaseStats {
+        crate::rocks::database_stats(&self.db)
     }
 
     fn compact(&self, force: bool, can_write: &dyn Fn(u64) -> bool) -> io::Result<()> {

@@ -31,11 +31,15 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::engine::LogEngine;
 use super::keys::LogKey;
+use super::latency::LogLatency;
 use super::record::{BatchSequence, encode_record};
 use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
+use crate::metrics::StoreMetrics;
 use crate::raft_types::C;
 
+/// The duration from which a write of the log is logged as slow. It is above the default election timeout.
+const SLOW_FSYNC: std::time::Duration = std::time::Duration::from_secs(1);
 /// A batch takes no more operations once it has reached this size.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Leaders refuse new proposals while the queue holds more than this, unless the node sets a lower limit.
@@ -95,6 +99,8 @@ impl LogOp {
 pub(crate) struct LogWriter {
     shared: Arc<WriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The node's measurements. They are kept here because every replica has a handle to the writer.
+    pub metrics: Arc<StoreMetrics>,
     queue_bytes_max: AtomicUsize,
     /// The node's limit on each replica's entry cache. It changes with the number of replicas.
     entry_cache_bytes_max: AtomicUsize,
@@ -132,6 +138,7 @@ struct BatchWriter {
     poison: Option<(io::ErrorKind, String)>,
     /// Operations whose write has finished but whose callbacks have not run yet.
     unacknowledged: Vec<(LogOp, WriteResult)>,
+    metrics: Arc<StoreMetrics>,
 }
 
 type WriteResult = Result<(), (io::ErrorKind, String)>;
@@ -149,8 +156,15 @@ impl LogWriter {
         disk: &Arc<dyn Disk>,
         env: &Environment,
     ) -> io::Result<Self> {
-        let batch_writer =
-            Mutex::new(BatchWriter { engine, marker, sequence, poison: None, unacknowledged: Vec::new() });
+        let metrics = Arc::<StoreMetrics>::default();
+        let batch_writer = Mutex::new(BatchWriter {
+            engine,
+            marker,
+            sequence,
+            poison: None,
+            unacknowledged: Vec::new(),
+            metrics: metrics.clone(),
+        });
         let shared = Arc::new(WriterShared {
             queue: Mutex::default(),
             queued_bytes: AtomicUsize::new(0),
@@ -175,7 +189,7 @@ impl LogWriter {
             }
         };
         let (queue_bytes_max, entry_cache_bytes_max) = (QUEUE_BYTES_MAX.into(), usize::MAX.into());
-        Ok(Self { shared, thread: Mutex::new(thread), queue_bytes_max, entry_cache_bytes_max })
+        Ok(Self { shared, thread: Mutex::new(thread), metrics, queue_bytes_max, entry_cache_bytes_max })
     }
 
     /// See [`crate::Store::set_log_memory_limits`].
@@ -227,6 +241,11 @@ impl LogWriter {
     pub fn write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
         let steps = self.shared.write_steps.clone();
         move || Some(steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+    }
+
+    /// Returns how long the latest writes took.
+    pub fn latency(&self) -> LogLatency {
+        self.metrics.recent_writes.latency()
     }
 
     /// Returns whether a write has failed, after which all writes fail.
@@ -379,6 +398,8 @@ impl WriterShared {
 
 impl BatchWriter {
     fn write(&mut self, mut ops: Vec<LogOp>) {
+        let bytes = ops.iter().map(LogOp::bytes).sum::<usize>();
+        self.metrics.log_written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let writes = ops.iter_mut().flat_map(|op| std::mem::take(&mut op.writes)).collect::<Vec<_>>();
         let result = match &self.poison {
             Some(poison) => Err(poison.clone()),
@@ -389,7 +410,11 @@ impl BatchWriter {
         if let Err(poison) = &result
             && self.poison.is_none()
         {
-            tracing::error!(error = %poison.1, "Raft log write failed; stopping all replicas on this node");
+            tracing::error!(
+                event = "log_failed",
+                "Raft log write failed: {}; stopping all replicas on this node",
+                poison.1
+            );
             self.poison = Some(poison.clone());
         }
         self.unacknowledged.extend(ops.into_iter().map(|op| (op, result.clone())));
@@ -401,9 +426,20 @@ impl BatchWriter {
         let key = LogKey::BatchSequence.encode();
         let value = encode_record(&key, &BatchSequence { number: sequence });
         batch.put(key, value);
-        self.engine.write(batch)?;
-        self.sequence = sequence;
-        self.marker.as_ref().map_or(Ok(()), |marker| marker.write(sequence))
+        let (written, elapsed) = self.metrics.time_log_write(|| {
+            self.engine.write(batch)?;
+            self.sequence = sequence;
+            self.marker.as_ref().map_or(Ok(()), |marker| marker.write(sequence))
+        });
+        if elapsed >= SLOW_FSYNC {
+            let seconds = elapsed.as_secs_f64();
+            tracing::warn!(
+                event = "slow_fsync",
+                seconds,
+                "writing and fsyncing the Raft log took {seconds:.1} s; check the disk and what else uses it"
+            );
+        }
+        written
     }
 }
 

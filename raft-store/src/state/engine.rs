@@ -55,6 +55,11 @@ pub trait DataEngine: EngineHints {
 
     /// Returns the approximate size on disk. May block on the disk.
     fn size_bytes(&self) -> u64;
+
+    /// Returns the state of the database, for the metrics. May block on the disk.
+    fn stats(&self) -> crate::DatabaseStats {
+        crate::DatabaseStats::default()
+    }
 }
 
 /// Performance hooks of a [`DataEngine`]. Every default is correct, so `impl EngineHints for E {}` will do.

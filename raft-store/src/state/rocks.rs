@@ -28,6 +28,7 @@ use crate::blocking::blocking;
 use crate::log::sideload::SideloadDir;
 use crate::open_files::OpenFilesShare;
 use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
+use crate::rocks_counters::RocksCounters;
 
 /// The write cache limit during a bulk load. Bulk-loaded keys are not overwritten soon, so caching more of
 /// them would only use memory.
@@ -60,6 +61,7 @@ struct CachedDb {
     /// Whether scans of read snapshots fill the block cache. False for a checkpoint, which is scanned only
     /// once.
     fill_cache: bool,
+    counters: Arc<RocksCounters>,
 }
 
 impl RocksDataEngine {
@@ -98,7 +100,8 @@ impl RocksDataEngine {
         let compactor = ManualCompactor::new(db.clone(), shared);
         let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
         let (cache, writeback_lock) = Default::default();
-        let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache: is_live });
+        let (fill_cache, counters) = (is_live, shared.counters.clone());
+        let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache, counters });
         let bulk_loading = AtomicBool::new(false);
         Self {
             cached_db,
@@ -194,7 +197,8 @@ impl CachedDb {
     fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(rocks_error_context("write to the data database"))
+        let written = self.counters.count_write(|| self.db.write_opt(batch, &options));
+        written.map_err(rocks_error_context("write to the data database"))
     }
 
     /// Ingests queued SSTs, then writes the immutable generation to RocksDB. The caller must hold
@@ -221,7 +225,8 @@ impl CachedDb {
         if self.ingest_queue.may_contain(key) {
             blocking(|| self.ingest_queue.ingest())?;
         }
-        Ok(self.db.get(key).map_err(rocks_error_context("read a key"))?.map(Bytes::from))
+        let value = self.counters.count_read(|| self.db.get(key));
+        Ok(value.map_err(rocks_error_context("read a key"))?.map(Bytes::from))
     }
 
     /// Ingests all queued SSTs and writes all cached writes to RocksDB's memtable.
@@ -326,6 +331,10 @@ impl DataEngine for RocksDataEngine {
         let cache = self.cached_db.cache.read().active.bytes();
         size_bytes(&self.cached_db.db) + cache as u64 + self.cached_db.ingest_queue.bytes()
     }
+
+    fn stats(&self) -> crate::DatabaseStats {
+        crate::rocks::database_stats(&self.cached_db.db)
+    }
 }
 
 impl EngineHints for RocksDataEngine {
@@ -358,6 +367,7 @@ impl EngineHints for RocksDataEngine {
             blocking(|| {
                 while tuning::is_write_stopped(&self.cached_db.db, bulk_loading) && !is_closed() {
                     std::thread::sleep(WRITE_STALL_POLL_INTERVAL);
+                    self.shared.counters.add_stall(WRITE_STALL_POLL_INTERVAL);
                 }
                 if reaches_db && !is_closed() {
                     let _writeback = self.cached_db.writeback_lock.lock();

@@ -8,12 +8,14 @@ use rocksdb::{Cache, WriteBufferManager};
 
 use super::tuning;
 use crate::open_files::OpenFiles;
+use crate::rocks_counters::RocksCounters;
 
 /// The resources shared by all data databases of a node. Clones refer to the same resources.
 #[derive(Clone)]
 pub(crate) struct SharedResources {
     block_cache: Cache,
     write_buffer_manager: WriteBufferManager,
+    pub counters: Arc<RocksCounters>,
     /// The total budget of all write caches.
     write_cache_bytes: usize,
     /// The size of one memtable.
@@ -43,6 +45,7 @@ impl SharedResources {
         let memtable_bytes = tuning::WRITE_BUFFER_BYTES.min(buffer_bytes / 2);
         let open_files = OpenFiles::new(u32::MAX);
         Self {
+            counters: Arc::default(),
             block_cache,
             write_buffer_manager,
             write_cache_bytes,
@@ -56,6 +59,11 @@ impl SharedResources {
     /// Returns the same resources with a new block cache, which is just large enough for a few index blocks.
     pub fn with_own_block_cache(&self) -> Self {
         Self { block_cache: Cache::new_lru_cache(4 * 1024 * 1024), ..self.clone() }
+    }
+
+    /// Returns the memory that the block cache uses.
+    pub fn block_cache_bytes(&self) -> u64 {
+        self.block_cache.get_usage() as u64
     }
 
     pub(super) fn options(&self) -> rocksdb::Options {

@@ -51,8 +51,9 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             if let Some(index) = batch.sst_index() {
                 self.log.wait_durable(index).await?;
             }
-            let is_full = batch.is_full();
+            let (is_full, started) = (batch.is_full(), tokio::time::Instant::now());
             self.replica.apply(batch).map_err(engine_error_to_io)?;
+            self.log.writer.metrics.apply.observe(started.elapsed());
             // While a replica catches up, the next batch is always ready.
             if is_full {
                 tokio::task::yield_now().await;

@@ -83,6 +83,7 @@ where
     // `HELLO_TIMEOUT`.
     let hello = pb::AppendRequest { route: Some(peer_client.route().into()), ..pb::AppendRequest::default() };
     let read_index_acks = peer_client.peers.read_index_acks.clone();
+    let quorum = peer_client.peers.quorum.clone();
     let input = defer_commit_only_requests(
         input.inspect(move |request| stall_detector.observe(request)),
         sent.clone(),
@@ -95,7 +96,8 @@ where
             term,
             sequence,
         });
-        convert::append_request_to_pb(&request, None)
+        let no_quorum = quorum.missing_for().is_some();
+        pb::AppendRequest { no_quorum, ..convert::append_request_to_pb(&request, None) }
     }));
     // Stop taking requests once the reply stream is dropped. HTTP/2 would keep sending them, and all streams
     // to a member take entries from the same source, so entries taken by an abandoned stream would never be
@@ -281,6 +283,7 @@ impl ReplyStream<'_> {
             Ok(Some(reply)) => {
                 *self.backoff = Duration::ZERO;
                 let clock_ms = reply.clock_ms;
+                self.peers.quorum.on_answer(self.member);
                 self.peers.disks.record(self.member, reply.disk_pressure());
                 let valid = super::validate::check_append_reply(&reply, &*self.peers.clock);
                 let result = valid.and_then(|()| convert::append_reply_from_pb(reply)).map_err(network_error);

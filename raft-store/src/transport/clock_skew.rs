@@ -87,6 +87,12 @@ impl PeerClocks {
         }
     }
 
+    /// Returns the difference between the clock of `member` and `local_ms`, if they are known to disagree.
+    pub fn skew_of(&self, member: MemberId, local_ms: u64) -> Option<Duration> {
+        let skew_ms = self.samples.lock().get(&member)?.estimated_now_ms()?.abs_diff(local_ms);
+        (skew_ms > SKEW_MS_MAX).then(|| Duration::from_millis(skew_ms))
+    }
+
     /// Returns whether the last `InSync` result was for this same millisecond. This is a lock-free fast path,
     /// since commands and reads check the clock dozens of times per millisecond.
     pub fn was_in_sync_at(&self, local_ms: u64) -> bool {

@@ -19,6 +19,7 @@ use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
+use crate::group::quorum::QuorumTracker;
 use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Commands, Payload, Raft, Runtime};
 use crate::space::DiskSpace;
@@ -49,6 +50,7 @@ pub(crate) struct GroupHandler {
     pub chunk_timeout: Duration,
     /// When this replica last accepted an append or a heartbeat from a leader.
     pub leader_contact: LastContact,
+    pub quorum: Arc<QuorumTracker>,
     /// When a candidate last requested a vote. Pre-votes do not count.
     pub vote_requested: LastContact,
     /// The number of incoming streams that have closed. Fast failover watches it, because a leader's streams
@@ -86,9 +88,11 @@ impl LastContact {
     }
 
     /// Records a contact, unless the append was rejected because its leader is stale.
-    fn record_append(&self, result: &StreamAppendResult<C>) {
+    fn record_append(&self, result: &StreamAppendResult<C>, quorum: &QuorumTracker) {
         if accepts_leader(result) {
-            self.record();
+            let now = Instant::now();
+            *self.0.lock() = Some(now);
+            quorum.on_leader_accepted(now);
         }
     }
 }
@@ -137,11 +141,11 @@ impl GroupHandler {
         let replies = stream::once(Runtime::scope(self.random.next_u64(), open)).flatten();
         let (leader_contact, clock, close_guard) =
             (self.leader_contact.clone(), self.clock.clone(), StreamCloseGuard(self.closed_streams.clone()));
-        let space = self.space.clone();
+        let (space, quorum) = (self.space.clone(), self.quorum.clone());
         let replies = replies.map(move |reply| {
             let _close_guard = &close_guard;
             let result = reply.map_err(stopped_status)?;
-            leader_contact.record_append(&result);
+            leader_contact.record_append(&result, &quorum);
             let disk_pressure = space.pressure().into();
             Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, clock.now_ms()) })
         });
@@ -164,7 +168,7 @@ impl GroupHandler {
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let response = self.raft.append_entries(request).await.map_err(stopped_status)?;
         let result = response.into_stream_result(previous, last);
-        self.leader_contact.record_append(&result);
+        self.leader_contact.record_append(&result, &self.quorum);
         let disk_pressure = self.space.pressure().into();
         Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, self.clock.now_ms()) })
     }
@@ -244,6 +248,16 @@ impl GroupHandler {
         })?;
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;
+        // The snapshot of a deposed leader is ignored.
+        if response.vote == vote {
+            let gid = self.replica.id().gid.get();
+            tracing::info!(
+                event = "snapshot_received",
+                gid,
+                bytes,
+                "this node has received a snapshot of group {gid} with {bytes} bytes"
+            );
+        }
         Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) })
     }
 }

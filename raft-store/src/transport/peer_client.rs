@@ -33,6 +33,7 @@ use super::validate;
 use crate::convert::{self, Route};
 use crate::group::disk_space::PeerDisks;
 use crate::group::options::RaftTimings;
+use crate::group::quorum::QuorumTracker;
 use crate::ids::{Peer, ReplicaId};
 use crate::raft_types::{C, LogId, Vote};
 use crate::state::snapshot::SnapshotHandle;
@@ -71,6 +72,7 @@ pub(crate) struct PeerClients {
     pub clocks: Arc<PeerClocks>,
     pub disks: Arc<PeerDisks>,
     pub read_index_acks: Arc<ReadIndexAcks>,
+    pub quorum: Arc<QuorumTracker>,
     pub snapshot_progress: Arc<SnapshotProgress>,
     pub faults: Failpoints,
 }
@@ -189,11 +191,13 @@ impl PeerClient {
         pre_vote: bool,
     ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
         let request = self.vote_request(&rpc, pre_vote);
+        let sent_at = Instant::now();
+        self.peers.quorum.on_request(self.target, sent_at);
         let mut client = self.client(ConnectionClass::Heartbeat)?;
         let timeout = Duration::from_millis(self.peers.timings.election_ms_max);
-        let sent_at = Instant::now();
         let reply =
             self.call(RPCTypes::Vote, timeout, Box::pin(async move { client.vote(request).await })).await?;
+        self.peers.quorum.on_answer(self.target);
         // Sample clocks during the election, so that the new leader can timestamp its first commands without
         // waiting for append replies.
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
@@ -236,11 +240,14 @@ impl RaftNetworkV2<C> for PeerClient {
         let timeout_error = self.timeout_error(RPCTypes::AppendEntries, timeout);
         let (term, sequence) = (rpc.vote.leader_id.term, self.peers.read_index_acks.next_sequence());
         let sent_at = Instant::now();
-        let request = convert::append_request_to_pb(&rpc, Some(self.route()));
+        let mut request = convert::append_request_to_pb(&rpc, Some(self.route()));
+        request.no_quorum = self.peers.quorum.missing_for().is_some();
+        self.peers.quorum.on_request(self.target, sent_at);
         let reply = Box::pin(crate::transport::coalesced_heartbeat::sender::send_heartbeat(self, &request));
         let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| timeout_error)?;
         let reply = reply.map_err(|status| rpc_error(&status))?;
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
+        self.peers.quorum.on_answer(self.target);
         self.peers.disks.record(self.target, reply.disk_pressure());
         validate::check_append_reply(&reply, &*self.peers.clock).map_err(network_error)?;
         let result = convert::append_reply_from_pb(reply).map_err(network_error)?;

@@ -43,6 +43,7 @@ fn append(node: &Node, payload: pb::entry::Payload) -> pb::AppendRequest {
         prev_log_id: Some(pb::LogId { term, index }),
         entries: vec![pb::Entry { log_id, payload: Some(payload), ..pb::Entry::default() }],
         leader_commit: log_id,
+        no_quorum: false,
     }
 }
 

@@ -132,6 +132,9 @@ pub struct Reply {
     /// Whether the operation created its key, which was missing or had expired.
     #[prost(bool, tag = "13")]
     pub created: bool,
+    /// Whether the request failed on a replica that has no quorum. The node sets it, never the state machine.
+    #[prost(bool, tag = "14")]
+    pub no_quorum: bool,
 }
 
 impl Reply {

@@ -21,6 +21,8 @@
 //! 4. Check the history for linearizability, the nodes' status reports against the invariants, and the node
 //!    logs for panics.
 //!
+//! [`ObservedCluster`] injects the same faults one at a time, for tests of what an operator sees.
+//!
 //! # Guarantees
 //!
 //! * A run cannot pass vacuously. It fails if a fault leaves no evidence that it took effect, or if the
@@ -56,6 +58,7 @@ pub use host::capabilities::{Capability, HostCapabilities};
 pub use host::cleanup::{RunTag, clean_up_stale_runs};
 pub use run::availability::AvailabilityStats;
 pub use run::migrations::ObjectStoreOptions;
+pub use run::observed::ObservedCluster;
 
 /// Receives progress messages during a run.
 pub type ProgressCallback = Arc<dyn Fn(&str) + Send + Sync>;

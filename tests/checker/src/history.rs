@@ -206,6 +206,9 @@ pub struct ReplicaView {
     pub member: u64,
     /// `leader`, `follower`, `candidate`, `learner`, `starting` or `stopped`.
     pub role: String,
+    /// Whether the replica reports that it is in contact with a quorum.
+    #[serde(default)]
+    pub has_quorum: bool,
     /// Changes when the node reopens the replica after a failure, which resets it to its durable state.
     #[serde(default)]
     pub open_id: u64,

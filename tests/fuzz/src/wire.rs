@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use flotilla_proto::{
-    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, raft_v1, recovery_v1, restore_v1, v1,
+    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, raft_v1, recovery_v1, restore_v1, v1,
 };
 use flotilla_types::{ShardConfig, Wire};
 
@@ -138,6 +138,13 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<recovery_v1::StepRequest>(),
     message_kind::<recovery_v1::StepResponse>(),
     message_kind::<recovery_v1::CommitResponse>(),
+    message_kind::<monitor_v1::GetActivityRequest>(),
+    message_kind::<monitor_v1::GetActivityResponse>(),
+    message_kind::<monitor_v1::GetDiagnosticsRequest>(),
+    message_kind::<monitor_v1::GetDiagnosticsResponse>(),
+    message_kind::<monitor_v1::GetLogFilterRequest>(),
+    message_kind::<monitor_v1::SetLogFilterRequest>(),
+    message_kind::<monitor_v1::LogFilter>(),
     message_kind::<kv_v1::CompactRequest>(),
     message_kind::<kv_v1::CompactResponse>(),
     message_kind::<v1::GetRequest>(),

@@ -38,19 +38,20 @@ pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
     job.or_else(frozen)
 }
 
-/// Describes a replica of the group whose voters differ from the registry or whose digest is missing.
+/// Describes a replica of the group whose voters differ from the registry, whose digest is missing, or that
+/// reports no quorum.
 fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<String> {
     let gid = record.gid;
     let members: BTreeSet<u64> = record.replicas.iter().map(|replica| replica.member).collect();
     let all = views.iter().flat_map(|view| replicas(view, gid).map(|replica| (view.node, replica)));
     all.filter_map(|(node, replica)| {
         let voters: BTreeSet<u64> = replica.voters.iter().copied().collect();
-        let ok = voters == members && replica.digest.is_some();
+        let ok = voters == members && replica.digest.is_some() && replica.has_quorum;
         (!ok).then(|| {
-            let digest = replica.digest;
+            let (digest, has_quorum) = (replica.digest, replica.has_quorum);
             format!(
-                "group {gid} on node {node} has voters {voters:?} (expected {members:?}) \
-                 and digest {digest:x?}"
+                "group {gid} on node {node} has voters {voters:?} (expected {members:?}), \
+                 digest {digest:x?} and has_quorum {has_quorum}"
             )
         })
     })

@@ -455,6 +455,8 @@ impl World {
             controllers: controllers.map(|node| (NodeId(node), peer_address(node))).collect(),
             zone: String::new(),
             enforce_access: self.plan.users,
+            version: env!("CARGO_PKG_VERSION"),
+            log: None,
             settings: self.plan.settings.clone(),
         }
     }

@@ -13,6 +13,7 @@ use flotilla_sim::runner::{self, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSu
 use flotilla_sim::{fault_matrix, shrink};
 
 mod disk_space;
+mod quorum;
 mod relay;
 mod users;
 

@@ -15,6 +15,45 @@ pub fn python_with_grpc() -> Option<PathBuf> {
     find("python-grpc")
 }
 
+/// Returns the path of a Python that has PyYAML. If it is unavailable, reports the test as skipped and
+/// returns `None`.
+pub fn python_with_yaml() -> Option<PathBuf> {
+    find("python-yaml")
+}
+
+/// Returns the path of `helm`. If it is unavailable, reports the test as skipped and returns `None`.
+pub fn helm() -> Option<PathBuf> {
+    find("helm")
+}
+
+/// Returns the path of `docker-compose`. If it is unavailable, reports the test as skipped and returns
+/// `None`.
+pub fn docker_compose() -> Option<PathBuf> {
+    find("docker-compose")
+}
+
+/// Returns the path of a Python that has Playwright. If it is unavailable, reports the test as skipped and
+/// returns `None`.
+pub fn python_with_playwright() -> Option<PathBuf> {
+    find("python-playwright")
+}
+
+/// Returns the path of Chromium, which `scripts/bootstrap.sh --tests` installs. If it is unavailable, reports
+/// the test as skipped and returns `None`.
+pub fn chromium() -> Option<PathBuf> {
+    find("chromium")
+}
+
+/// Returns the path of `prometheus`. If it is unavailable, reports the test as skipped and returns `None`.
+pub fn prometheus() -> Option<PathBuf> {
+    find("prometheus")
+}
+
+/// Returns the path of `promtool`. If it is unavailable, reports the test as skipped and returns `None`.
+pub fn promtool() -> Option<PathBuf> {
+    find("promtool")
+}
+
 fn find(tool: &str) -> Option<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/tool.sh");
     let run = Command::new("bash").arg(script).arg(tool).stderr(Stdio::inherit()).output().unwrap();

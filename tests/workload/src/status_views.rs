@@ -15,7 +15,9 @@ pub fn replica_view(status: &ReplicaStatus, known_config: u64) -> ReplicaView {
         gid: status.gid,
         incarnation: status.incarnation,
         member: status.member,
-        role: status.role.clone(),
+        // The invariants are about Raft's roles, in which a leader without a quorum is still a leader.
+        role: if status.role == "isolated" { "leader".to_owned() } else { status.role.clone() },
+        has_quorum: status.has_quorum,
         term: status.term,
         applied: status.applied,
         committed: status.committed,

@@ -6,6 +6,23 @@ use flotilla_proto::kv_v1::{Append, Batch, CompareAndSet, Delete, Expire, Get, I
 
 use super::*;
 
+#[tokio::test]
+async fn client_address_survives_a_relay_and_cannot_be_forged() {
+    let (access, path) = (secure(), "/flotilla.ctrl.v1.ShardCtrlerService/Drain");
+    let quota = std::sync::Arc::new(flotilla_env::quota::NodeQuota::default());
+    let from = |sender: As, address: &str| {
+        let mut request = sender.request(path);
+        request.extensions_mut().insert(quota.connect_from(address.parse().ok()));
+        request.headers_mut().insert(crate::credential::CLIENT_ADDRESS, "6.6.6.6:6".parse().unwrap());
+        request
+    };
+    let direct = call(&access, Port::Client, from(As::Token("admin"), "10.0.0.9:1")).await.unwrap();
+    let mut relayed = from(As::Node(2), "10.0.0.2:2");
+    direct.delegate(relayed.headers_mut());
+    let relayed = call(&access, Port::Peer, relayed).await.unwrap();
+    assert_eq!([direct.address, relayed.address], ["10.0.0.9:1".parse().ok(); 2]);
+}
+
 /// Returns all strings of up to `len` bytes from an alphabet with neighbours and both extremes.
 fn strings(len: usize) -> Vec<Vec<u8>> {
     let shorter = len.checked_sub(1).map(strings).unwrap_or_default();

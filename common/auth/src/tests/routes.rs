@@ -48,7 +48,7 @@ const CALLERS: [(As, Rank); 15] = [
 const FOR_USERS: &str = "ShardKvService/Command ShardKvService/CommandBatch ShardKvService/CommandStream \
     ShardKvService/Scan ShardKvService/GetStatus ShardKvService/ListLeaders ShardCtrlerService/Query \
     ShardCtrlerService/WatchConfig ShardCtrlerService/Lock ShardCtrlerService/Unlock \
-    ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus";
+    ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity";
 
 /// Returns the comment of each method by its path.
 fn comments(descriptors: FileDescriptorSet) -> BTreeMap<String, String> {
@@ -145,7 +145,9 @@ async fn every_rpc_admits_exactly_the_callers_that_it_should() {
 #[tokio::test]
 async fn every_http_route_admits_exactly_the_callers_that_it_should() {
     let routes = [
-        ("/healthz /readyz /v1/openapi.json", Rank::Unauthenticated),
+        ("/healthz /readyz /v1/openapi.json / /assets/main.js", Rank::Unauthenticated),
+        ("/api/overview", Rank::User),
+        ("/api/move /api/cancel-move /api/transfer-leader /api/drain", Rank::Admin),
         ("/metrics /v1/kv /v1/kv/key /v1/ttl/key /v1/kv/healthz /v1/openapi.json/x", Rank::User),
         ("/v1/kv/../../healthz /v1/kv?/healthz /v1/%6fpenapi.json", Rank::User),
         ("/api/cloud-migration /api/cloud-migration/cancel /api/cloud-migration?/healthz", Rank::Admin),
@@ -176,7 +178,7 @@ async fn path_without_a_rule_is_not_served_even_to_root_or_on_an_open_node() {
         "/healthz/../api/cloud-migration",
         "/api/cloud-migration/",
         "/API/cloud-migration",
-        "/",
+        "/assets/../api/move",
     ];
     for access in [secure(), Access::new(false)] {
         let send = async |port, path| call(&access, port, As::User("root").request(path)).await.map(drop);

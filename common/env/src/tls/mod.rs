@@ -172,6 +172,16 @@ impl Tls {
         self.loaded().identity.as_ref().map(|(_, certificate)| certificate.clone())
     }
 
+    /// Returns the Unix time in milliseconds at which the last of the trusted CA certificates expires.
+    pub fn ca_not_after_ms(&self) -> Option<u64> {
+        let bundle = parse_certificates(self.ca_cert(), &self.loaded().contents.ca_cert).ok()?;
+        let not_after = |der: &CertificateDer<'_>| {
+            let (_, x509) = x509_parser::parse_x509_certificate(der).ok()?;
+            u64::try_from(x509.validity().not_after.timestamp()).ok()
+        };
+        bundle.iter().filter_map(not_after).max().map(|seconds| seconds.saturating_mul(1000))
+    }
+
     /// Returns why nodes refuse the own certificate, if this process knows of a reason.
     pub fn problem(&self) -> Option<String> {
         let own = self.certificate()?;
@@ -227,7 +237,10 @@ impl Tls {
             {
                 warned_at = Some(Instant::now());
                 let (subject, end) = (own.subject, failure::format_time(own.not_after_ms / 1000));
-                tracing::warn!("the certificate of {subject} is valid only until {end}; renew it");
+                tracing::warn!(
+                    event = "certificate_expiring",
+                    "the certificate of {subject} is valid only until {end}; renew it"
+                );
             }
         }
     }

@@ -92,20 +92,28 @@ impl JobOwner {
 
     /// Logs the job's new state, and updates the metrics if the state is terminal.
     pub fn on_state_entered(&self, job: &Job) {
-        let (state, progress) = (job.state(), job.progress);
-        info!(migration = job.id, epoch = self.epoch, %state, progress, "migration entered a new state");
-        if let Some(error) = job.error.as_ref().filter(|_| state == JobState::Error) {
-            warn!(
-                migration = job.id,
+        let (migration, state) = (job.id, job.state());
+        let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
+        match job.error.as_ref().filter(|_| state == JobState::Error) {
+            Some(error) => warn!(
+                event = "migration_failed",
+                migration,
                 code = error.code,
-                phase = %error.phase(),
-                message = error.message,
-                "migration failed"
-            );
+                "migration {migration} has failed in state {}: {}",
+                error.phase(),
+                error.message
+            ),
+            None if state.is_terminal() => info!(
+                event = "migration_ended",
+                migration,
+                %state,
+                "migration {migration} has ended in state {state} after {seconds:.1} s"
+            ),
+            None => {
+                info!(event = "migration_state", migration, %state, "migration {migration} is in state {state}");
+            }
         }
         if state.is_terminal() {
-            let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
-            info!(migration = job.id, %state, seconds, "migration ended");
             self.metrics.record_finished_job(job);
         }
     }
@@ -401,7 +409,7 @@ impl JobOwner {
                 if let Err(reason) =
                     freeze::renew(&peers, gid, ConfigNum(job_freeze.config), job_freeze.id).await
                 {
-                    tracing::debug!(%gid, %reason, "cannot renew the freeze; will retry");
+                    tracing::debug!(gid = gid.get(), %reason, "cannot renew the freeze; will retry");
                 }
             });
         }

@@ -36,7 +36,7 @@ pub fn start(
         let result =
             if request.abandon { abandon(&restorer).await } else { run(&restorer, request, &reporter).await };
         let last = result.unwrap_or_else(|error| {
-            tracing::warn!(code = error.code(), %error, "restore failed");
+            tracing::warn!(event = "restore_failed", code = error.code(), "the restore failed: {error}");
             let (failure_code, failure) = (error.code().to_owned(), error.to_string());
             RestoreProgress { failure_code, failure, retryable: error.is_retryable(), ..reporter.current() }
         });
@@ -128,11 +128,8 @@ async fn import_and_publish(
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("restore").await;
-    tracing::info!(
-        cluster = restore.manifest().cluster,
-        files = restore.manifest().files.len(),
-        "restore started"
-    );
+    let (cluster, files) = (&restore.manifest().cluster, restore.manifest().files.len());
+    tracing::info!(event = "restore_started", files, "a restore started from a backup of cluster {cluster}");
     import_all_files(restore, readers, reporter).await?;
     reporter.enter_phase("count").await;
     let keys = restore.verify().await?;
@@ -141,8 +138,12 @@ async fn import_and_publish(
     }
     reporter.enter_phase("publish").await;
     restore.publish().await?;
-    let (cluster, files_read_by_leaders) = (&restore.manifest().cluster, readers.delegated_files());
-    tracing::info!(keys, cluster, files_read_by_leaders, "restore published");
+    let files_read_by_leaders = readers.delegated_files();
+    tracing::info!(
+        event = "restore_finished",
+        files_read_by_leaders,
+        "the restore has published {keys} keys"
+    );
     Ok(RestoreProgress { phase: "done".to_owned(), keys, done: true, ..reporter.current() })
 }
 

@@ -35,11 +35,41 @@ const VERIFY_BYTES_PER_SECOND: u64 = 5_000_000;
 const FAILPOINT_CHUNK_BYTES: u64 = 100;
 const FAILPOINT_CHUNK_DELAY: Duration = Duration::from_millis(700);
 
-/// Sends the snapshot and waits until the peer has installed it.
+/// Sends the snapshot, waits until the peer has installed it, and logs the outcome.
 pub(crate) async fn send(
     peer_client: &PeerClient,
     vote: Vote,
     snapshot: SnapshotHandle,
+) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+    let (started, progress) = (Instant::now(), Arc::new(TransferProgress::default()));
+    let result = send_frames(peer_client, vote, snapshot, progress.clone()).await;
+    let (gid, peer) = (peer_client.peers.local.gid.get(), peer_client.peer.node.get());
+    let seconds = started.elapsed().as_secs_f64();
+    match &result {
+        Ok(response) if response.vote == vote => tracing::info!(
+            event = "snapshot_sent",
+            gid,
+            peer,
+            "this node has sent a snapshot of group {gid} to node {peer} in {seconds:.1} s"
+        ),
+        Ok(_) => {}
+        // A peer that is down has been logged as unreachable, and is tried again many times.
+        Err(StreamingError::Unreachable(_)) if progress.last_frame_at.lock().is_none() => {}
+        Err(error) => tracing::warn!(
+            event = "snapshot_failed",
+            gid,
+            peer,
+            "cannot send a snapshot of group {gid} to node {peer}, and will retry: {error}"
+        ),
+    }
+    result
+}
+
+async fn send_frames(
+    peer_client: &PeerClient,
+    vote: Vote,
+    snapshot: SnapshotHandle,
+    progress: Arc<TransferProgress>,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let storage_error = |error: io::Error| StorageError::read_snapshot(None, C::err_from_error(&error));
     let files = snapshot.files().map_err(storage_error)?;
@@ -52,7 +82,6 @@ pub(crate) async fn send(
             .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
             .collect(),
     };
-    let progress = Arc::new(TransferProgress::default());
     let (faults, snapshot_progress) =
         (peer_client.peers.faults.clone(), &peer_client.peers.snapshot_progress);
     let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);

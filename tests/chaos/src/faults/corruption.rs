@@ -45,7 +45,7 @@ pub(super) async fn inject(
 
 async fn wipe_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
     let kill_evidence = ctx.nodes.kill(&[node])?;
-    sleep(hold).await;
+    ctx.hold(hold).await;
     let files = remove_data_dir(ctx, node)?;
     ctx.start_node(node)?;
     ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} restarted with an empty disk")).await;
@@ -54,7 +54,9 @@ async fn wipe_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
 
 async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Result<Option<InjectedFault>> {
     let kill_evidence = ctx.nodes.kill(&[node])?;
-    let Some(damage) = corrupt_random_file(&ctx.nodes.node(node)?.process.spec().data, rng)? else {
+    let data = &ctx.nodes.node(node)?.process.spec().data;
+    let damage = if ctx.is_observed() { corrupt_replica(data)? } else { corrupt_random_file(data, rng)? };
+    let Some(damage) = damage else {
         ctx.start_node(node)?;
         return Ok(None);
     };
@@ -63,7 +65,12 @@ async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Resu
     // only a wrong response is not.
     ctx.start_node(node)?;
     ctx.nodes.allow_exit(node);
-    let kept_serving = ctx.wait_healthy(CORRUPT_RESTART_TIMEOUT).await && ctx.can_compute_digests(node).await;
+    let kept_serving = if ctx.is_observed() {
+        ctx.hold(hold).await;
+        false
+    } else {
+        ctx.wait_healthy(CORRUPT_RESTART_TIMEOUT).await && ctx.can_compute_digests(node).await
+    };
     // Replace the disk even if the node kept serving. Corruption that has not been read yet would stop the
     // node later in the run, and again after every restart.
     if ctx.is_running(node) {
@@ -131,6 +138,20 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
     }
     found.sort();
     found
+}
+
+/// Truncates the SSTs of group 1's database under `data`, which RocksDB notices when it opens the database.
+/// Returns a description of the damage, or `None` if there is no SST yet.
+fn corrupt_replica(data: &Path) -> Result<Option<String>> {
+    let mut files = list_files(data);
+    files.retain(|path| {
+        let name = path_string(path);
+        name.contains("/data/g1-") && name.contains("/db-") && name.ends_with(".sst")
+    });
+    for path in &files {
+        File::options().write(true).open(path)?.set_len(1)?;
+    }
+    Ok((!files.is_empty()).then(|| format!("{} SSTs of group 1 were truncated", files.len())))
 }
 
 /// Truncates a random file under `data` or flips one of its bits. Returns a description of the damage, or

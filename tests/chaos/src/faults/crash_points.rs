@@ -39,14 +39,14 @@ pub(super) async fn kill_at_syscall(
     let inject_spec = format!("signal=KILL:when={}", rng.within(1..calls_max + 1));
     ctx.nodes.allow_exit(node);
     let tracer = Tracer::attach(pid, calls, &inject_spec, process.spec().dir.join("strace")).await?;
-    let hits = ctx.hold_fault(Duration::ZERO, async || Ok(tracer.injected_count())).await;
+    let hits = RunContext::wait_for_hits(async || Ok(tracer.injected_count())).await;
     let last_syscall = tracer.killed_syscall();
     if tracer.detach().await?.max(hits?) == 0 {
         // No thread made enough calls before the timeout.
         ctx.nodes.forbid_exit(node);
         return Ok(None);
     }
-    sleep(hold).await;
+    ctx.hold(hold).await;
     ctx.force_restart(node).await?;
     Ok(InjectedFault::new(
         [node],
@@ -75,7 +75,7 @@ pub(super) async fn kill_during_snapshot_install(
         sleep(rng.duration(KILL_DELAY)).await;
         evidence = ctx.nodes.kill(&[node])?;
         installed = replicas_installing_snapshot(data);
-        sleep(hold).await;
+        ctx.hold(hold).await;
         ctx.start_node(node)?;
     }
     // If no install started, or it finished before the kill, the fault counts as an ordinary kill.

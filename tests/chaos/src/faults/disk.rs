@@ -15,6 +15,7 @@ use crate::run::context::RunContext;
 /// A disk with less free space than this counts as full.
 const FULL_DISK_FREE_BYTES_MAX: u64 = 64 * 1024;
 const CANARY: &str = "canary";
+const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits how long all nodes are powered off together. Nothing runs during that time, so a longer outage
 /// tests nothing more.
 const FULL_OUTAGE_DURATION_MAX: Duration = Duration::from_millis(500);
@@ -58,7 +59,7 @@ async fn power_loss(ctx: &RunContext, nodes: &[u64], hold: Duration) -> Result<O
         disk(ctx, *node)?.cut_power()?;
     }
     let kill_evidence = ctx.nodes.kill(nodes)?;
-    sleep(hold).await;
+    ctx.hold(hold).await;
     let mut lost = Vec::new();
     for node in nodes {
         disk(ctx, *node)?.remount().await?;
@@ -80,7 +81,11 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
     // A node may exit on ENOSPC or stay up without serving, so it is restarted below in either case.
     ctx.nodes.allow_exit(node);
     let free_bytes = disk(ctx, node)?.fill().await?;
-    sleep(hold).await;
+    tokio::select! {
+        () = ctx.hold(hold) => {}
+        // Otherwise timing would decide whether the observer sees a full disk or a node that is down.
+        error = supervise(ctx, node), if ctx.is_observed() => return Err(error),
+    }
     disk(ctx, node)?.remove_ballast();
     let log = ctx.nodes.node(node)?.process.log_text();
     let enospc_count = log.get(before..).unwrap_or_default().matches("No space left").count();
@@ -93,6 +98,18 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
         "",
         if free_bytes < FULL_DISK_FREE_BYTES_MAX || has_released { evidence } else { String::new() },
     ))
+}
+
+/// Starts `node` again whenever it exits, as a service manager does. Returns only if that fails.
+async fn supervise(ctx: &RunContext, node: u64) -> anyhow::Error {
+    loop {
+        sleep(SUPERVISOR_INTERVAL).await;
+        if !ctx.is_running(node)
+            && let Err(error) = ctx.start_node(node)
+        {
+            return error;
+        }
+    }
 }
 
 /// Applies the strace injection `inject_spec` to the node's fsync calls. If `fatal` is set, the node is

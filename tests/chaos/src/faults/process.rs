@@ -46,7 +46,7 @@ pub(super) async fn inject(
 async fn kill(ctx: &RunContext, nodes: Vec<u64>, hold: Duration) -> Result<Option<InjectedFault>> {
     let Some(_claim) = ctx.claim(&nodes) else { return Ok(None) };
     let evidence = ctx.nodes.kill(&nodes)?;
-    sleep(hold).await;
+    ctx.hold(hold).await;
     for node in &nodes {
         ctx.start_node(*node)?;
     }
@@ -63,7 +63,7 @@ async fn pause(ctx: &RunContext, node: u64, duration: Duration) -> Result<Option
         waited += POLL_INTERVAL;
         sleep(POLL_INTERVAL).await;
     }
-    sleep(duration).await;
+    ctx.hold(duration).await;
     let state = process.state();
     process.signal(Signal::CONT)?;
     let evidence = format!("state {} after {} ms", state.unwrap_or('-'), duration.as_millis());

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener as StdListener, TcpStre
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
+use flotilla_test_support::ports;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::netns::{NetNamespace, Subnet, create_bridge};
@@ -93,7 +94,9 @@ impl Network {
     pub async fn bind_proxy(&self, node: u64, port: NodePort) -> Result<(NodeAddresses, TcpListener)> {
         let Some((subnet, namespaces)) = &self.namespaces else {
             let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("no free port")?;
-            let addresses = NodeAddresses { listen: free_port()?, proxy: proxy.local_addr()? };
+            // An ephemeral port could be taken by another socket while the node is down.
+            let listen = (Ipv4Addr::LOCALHOST, ports::allocate()).into();
+            let addresses = NodeAddresses { listen, proxy: proxy.local_addr()? };
             return Ok((addresses, proxy));
         };
         let netns = namespaces.get(&node).with_context(|| format!("node {node} has no namespace"))?;
@@ -116,11 +119,4 @@ impl Network {
         stream.set_nonblocking(true)?;
         Ok(TcpStream::from_std(stream)?)
     }
-}
-
-/// Returns a loopback address that is currently free. If another process binds it first, the node fails to
-/// start and the run ends with an error.
-fn free_port() -> Result<SocketAddr> {
-    let listener = StdListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free port")?;
-    Ok(listener.local_addr()?)
 }

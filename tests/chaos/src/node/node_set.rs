@@ -35,6 +35,8 @@ pub(crate) struct NodeSetOptions {
     pub shards: u32,
     /// Node settings for all nodes, as names and TOML values.
     pub settings: Vec<(String, String)>,
+    /// The addresses of the nodes that serve HTTP.
+    pub http_addresses: BTreeMap<u64, String>,
     /// Whether each node gets a dedicated loop disk.
     pub disks: bool,
     /// The cluster id, as 32 hexadecimal digits.
@@ -278,5 +280,6 @@ fn arguments(
         // In a network namespace, a node does not listen on loopback.
         ("--insecure", true.to_string()),
     ];
-    pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+    let http = options.http_addresses.get(&node).map(|address| ("--http", address.clone()));
+    pairs.into_iter().chain(http).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

@@ -10,9 +10,10 @@ use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_types::{GroupId, ShardId};
 use flotilla_workload::{Stopwatch, WorkloadContext};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::observed::{Observer, VICTIM};
 use super::recorder::HistoryRecorder;
 use crate::host::cleanup::RunTag;
 use crate::node::node_set::{EnvVars, NodeSet};
@@ -42,6 +43,8 @@ pub(crate) struct RunContext {
     pub claimed: Arc<Mutex<BTreeSet<u64>>>,
     /// The keys that the `overload` fault has used. They are read back at the end of the run.
     pub keys: Mutex<Vec<String>>,
+    /// Set in an [`ObservedCluster`](crate::ObservedCluster), where it decides how long a fault lasts.
+    pub observer: Option<Observer>,
 }
 
 /// Reserves nodes for one fault. No other fault can claim them until this value is dropped.
@@ -76,8 +79,11 @@ impl RunContext {
     }
 
     /// Picks a node to inject a fault into: with 60% probability the leader of a random group, otherwise any
-    /// node that hosts a replica.
+    /// node that hosts a replica. An observed fault always hits the same node.
     pub fn pick_node(&self, rng: &Rng) -> u64 {
+        if self.is_observed() {
+            return VICTIM;
+        }
         let status = self.cluster_status();
         let mut groups = status.groups();
         groups.push(0);
@@ -141,10 +147,27 @@ impl RunContext {
         self.nodes.wait_until_listening(node).await
     }
 
-    /// Waits for `hold`, and then for up to [`HOLD_EXTENSION_MAX`] longer until `count_hits` is nonzero.
-    /// Returns the number of hits.
+    /// Returns whether a test observes the faults.
+    pub fn is_observed(&self) -> bool {
+        self.observer.is_some()
+    }
+
+    /// Waits while a fault is in effect: for `duration`, or until the observer has finished.
+    pub async fn hold(&self, duration: Duration) {
+        let Some(observer) = &self.observer else { return sleep(duration).await };
+        let (active, finished) = oneshot::channel();
+        drop(observer.send(active).await);
+        let _ = finished.await;
+    }
+
+    /// Calls [`Self::hold`] and then [`Self::wait_for_hits`].
     pub async fn hold_fault(&self, hold: Duration, count_hits: impl AsyncFn() -> Result<u64>) -> Result<u64> {
-        sleep(hold).await;
+        self.hold(hold).await;
+        Self::wait_for_hits(count_hits).await
+    }
+
+    /// Waits for up to [`HOLD_EXTENSION_MAX`] until `count_hits` is nonzero. Returns the number of hits.
+    pub async fn wait_for_hits(count_hits: impl AsyncFn() -> Result<u64>) -> Result<u64> {
         let deadline = Instant::now() + HOLD_EXTENSION_MAX;
         loop {
             let hits = count_hits().await?;

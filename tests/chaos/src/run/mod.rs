@@ -14,6 +14,7 @@ mod dumps;
 mod final_checks;
 pub(crate) mod migrations;
 mod nemesis;
+pub(crate) mod observed;
 pub(crate) mod recorder;
 mod setup;
 mod verdict;

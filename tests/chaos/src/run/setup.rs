@@ -41,7 +41,9 @@ pub(crate) struct RunParams {
     /// Each group's id and nodes. All but the last group join at the start; the admin workload may join the
     /// last one later.
     groups: Vec<(u64, Vec<u64>)>,
-    settings: Vec<(String, String)>,
+    pub settings: Vec<(String, String)>,
+    /// The HTTP address of each node, in the order of their ids. If it is empty, no node serves HTTP.
+    pub http_addresses: Vec<String>,
     /// The maximum size of a value.
     value_bytes: u64,
     use_namespaces: bool,
@@ -88,6 +90,7 @@ impl RunParams {
             shards: u32::try_from(rng.within(4..24)).unwrap_or(8),
             groups,
             settings,
+            http_addresses: Vec::new(),
             value_bytes,
             use_namespaces,
             use_packet_filters: use_namespaces && capabilities.has(Capability::PacketFilters),
@@ -207,6 +210,7 @@ pub(crate) async fn start_cluster(
         recovery_timeout: options.recovery_timeout,
         claimed: Arc::default(),
         keys: Mutex::default(),
+        observer: None,
     };
     if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
         let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
@@ -230,6 +234,7 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
         nodes: options.nodes,
         shards: params.shards,
         settings,
+        http_addresses: (1..).zip(params.http_addresses.clone()).collect(),
         disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }

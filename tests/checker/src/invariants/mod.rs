@@ -15,6 +15,7 @@
 //! | `replica-consistency` | [`ReplicaConsistency`]               | every view              |
 //! | `terms`               | [`TermMonotonicity`]                 | every view              |
 //! | `leaders`             | [`ElectionSafety`]                   | every view              |
+//! | `reported-quorum`     | [`ReportedQuorum`]                   | every view              |
 //! | `commit_monotonicity` | [`CommitMonotonicity`]               | every view              |
 //! | `jobs`                | [`JobStateOrder`]                    | every view              |
 //! | `dump-consistency`    | [`FreezeSafety`]                     | every view              |
@@ -41,6 +42,7 @@ pub mod key_space;
 pub mod leaks;
 pub mod non_vacuity;
 mod replica_consistency;
+mod reported_quorum;
 pub mod resource_bounds;
 mod single_owner;
 mod terms;
@@ -51,6 +53,7 @@ pub use election_safety::ElectionSafety;
 pub use freezes::FreezeSafety;
 pub use jobs::JobStateOrder;
 pub use replica_consistency::ReplicaConsistency;
+pub use reported_quorum::ReportedQuorum;
 pub use single_owner::SingleOwner;
 pub use terms::TermMonotonicity;
 
@@ -81,6 +84,7 @@ impl Default for Invariants {
             Box::new(ReplicaConsistency::default()),
             Box::new(TermMonotonicity::default()),
             Box::new(ElectionSafety::default()),
+            Box::new(ReportedQuorum::default()),
             Box::new(CommitMonotonicity::default()),
             Box::new(FreezeSafety::default()),
             Box::new(JobStateOrder::default()),

@@ -14,8 +14,16 @@ use crate::{append, porcupine, version, wgl};
 pub const CHECKED_PREFIX: &str = "checked_";
 
 /// The checks that run on every view, by their name in [`Violation::check`].
-const VIEW_CHECKS: [&str; 7] =
-    ["single-owner", "config-order", "replica-consistency", "terms", "leaders", "commits", "jobs"];
+const VIEW_CHECKS: [&str; 8] = [
+    "single-owner",
+    "config-order",
+    "replica-consistency",
+    "terms",
+    "leaders",
+    "reported-quorum",
+    "commits",
+    "jobs",
+];
 
 /// Returns the `checked_*` counters for a history's `end` line, omitting those that are zero.
 ///

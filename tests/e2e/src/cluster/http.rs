@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     /// Returns the value of one metric. `name` includes the labels but not the `flotilla_` prefix.
-    pub async fn metric(&self, node: u64, name: &str) -> u64 {
+    pub async fn metric(&self, node: u64, name: &str) -> f64 {
         let (_, page) = self.http(node, "GET /metrics", "").await;
         let value = |line: &str| line.strip_prefix(&format!("flotilla_{name} "))?.parse().ok();
         page.lines().find_map(value).unwrap_or_else(|| panic!("node {node} has no {name}: {page}"))

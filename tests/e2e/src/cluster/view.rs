@@ -59,9 +59,10 @@ impl ClusterView {
     }
 
     /// Returns the leader of a group. If several replicas claim to lead, returns the one with the highest
-    /// group incarnation and term.
+    /// group incarnation and term. It may have lost its quorum.
     pub fn leader(&self, gid: u64) -> Option<NodeReplica<'_>> {
-        let leaders = self.replicas(gid).filter(|entry| entry.replica.role == "leader");
+        let leaders =
+            self.replicas(gid).filter(|entry| matches!(&*entry.replica.role, "leader" | "isolated"));
         leaders.max_by_key(|entry| (entry.replica.incarnation, entry.replica.term))
     }
 

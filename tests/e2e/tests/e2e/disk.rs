@@ -213,7 +213,7 @@ async fn scrub_stops_a_corrupt_replica_unless_its_group_needs_it() {
     };
 
     corrupt_sst(&cluster, 3);
-    status_shows("group 1 on node 3 (stopped)").await;
+    status_shows("group 1 on node 3 has stopped").await;
     status_shows("the scrub found corrupt data").await;
     cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--wait"]).await.expect(0, &[]);
 

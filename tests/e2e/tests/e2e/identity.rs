@@ -82,8 +82,16 @@ async fn nodes_wait_for_init_which_needs_all_controllers_and_works_once() {
     cluster.flotilla(&["init", "--cluster", &"f".repeat(32)]).await.expect(1, &["wrong cluster"]);
     cluster.flotilla(&["init", "--shards", "0"]).await.expect(2, &["--shards"]);
     cluster.flotilla(&["init", "--shards", "4"]).await.expect(0, &["4 shards", "nodes 1,2,3"]);
-    cluster.flotilla(&["ctl", "join", "1=1,2,3", "--wait"]).await.expect(0, &[]);
+    // `--if-needed` finishes a command that was interrupted before its groups joined, and then does nothing.
+    let repeated = ["init", "--if-needed", "--shards", "9", "--join"];
+    let bad_group = cluster.flotilla(&[&repeated[..], &["0=1,2,3"]].concat()).await;
+    bad_group.expect(2, &["reserved for the controller", "repeat the command"]);
+    cluster
+        .flotilla(&[&repeated[..], &["1=1,2,3"]].concat())
+        .await
+        .expect(0, &["4 shards", "created group 1"]);
     cluster.flotilla(&["put", "key", "kept"]).await.expect(0, &[]);
+    cluster.flotilla(&[&repeated[..], &["2=1,2,3"]].concat()).await.expect(0, &["nothing was changed"]);
     cluster.flotilla(&["init", "--shards", "4"]).await.expect(1, &["already initialised"]);
     cluster.flotilla(&["get", "key"]).await.expect(0, &["kept"]);
     cluster.finish().await;

@@ -138,6 +138,7 @@ async fn stalled_move_reports_unreachable_source() {
     // After a timeout the target backs off, and reports that instead of the connection error.
     let errors = ["retries: group 1", "retries: a recent request to group 1"];
     assert!(errors.iter().any(|error| status.contains(error)), "{status}");
+    assert!(status.contains("is stuck: group 1 has no quorum"), "{status}");
     fixture.cluster.restart(SOURCE_NODES);
     fixture.assert_resumes_from(bytes_copied).await;
     fixture.finish().await;
@@ -160,6 +161,7 @@ async fn corrupt_chunk_is_rejected_and_refetched() {
         found.then_some(()).ok_or_else(|| view.describe())
     };
     fixture.cluster.wait_view("the chunk is rejected", refused).await;
+    crate::status::wait_for_problem(&fixture.cluster, "move_stuck", "failed its checksum").await;
     for_source_proxies(&fixture, Proxy::heal);
     fixture.finish().await;
 }

@@ -5,12 +5,16 @@
 //! the working directory, must take its ports from `cluster::ports`, and must hold a permit of
 //! `cluster::limiter` while it runs a cluster.
 
+mod alerts;
 mod authorization;
 mod bad_input;
 mod bench;
+mod browser;
 mod chaos;
 mod clock_excursion;
 mod controller;
+mod dashboard_api;
+mod deploy;
 mod disk;
 mod documentation;
 mod gateway;
@@ -20,16 +24,21 @@ mod identity;
 mod import_export;
 mod interrupted_moves;
 mod locks;
+mod logs;
+mod metrics;
 mod migration;
 mod moves;
+mod package;
 mod peer_port;
 mod peer_reports;
+mod quorum;
 mod recovery;
 mod relay;
 mod replicas;
 mod restart;
 mod settings;
 mod shards;
+mod status;
 mod surroundings;
 mod tls;
 mod users;

@@ -171,14 +171,14 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
     assert!(running.bytes_remaining > 10_000 && running.bytes_per_second < 100_000, "{running:?}");
     fixture.cluster.flotilla(&["status"]).await.expect(0, &["copying rows"]);
     let leader = fixture.cluster.wait_leader(2).await;
-    let (_, metrics) = fixture.cluster.http(leader, "GET /metrics", "").await;
-    let sample = |name: &str| format!("flotilla_move_{name}{{gid=\"2\",shard=\"{shard}\"}} ");
-    for name in ["received_bytes", "remaining_bytes", "bytes_per_second", "eta_milliseconds", "retries"] {
-        assert!(metrics.contains(&sample(name)), "no {name} in {metrics}");
-    }
-    for line in [sample("step") + "1\n", sample("failing") + "0\n"] {
-        assert!(metrics.contains(&line), "no {line} in {metrics}");
-    }
+    let metric = async |name: &str| fixture.cluster.metric(leader, name).await;
+    assert_eq!(metric("moves_active{gid=\"2\"}").await, 1.0);
+    assert_eq!(metric("moves_failing{gid=\"2\"}").await, 0.0);
+    assert!(metric("move_remaining_bytes{gid=\"2\"}").await > 0.0);
+    assert!(metric("move_received_bytes_total").await > 0.0);
+    let arrived = "moves_finished_total{outcome=\"arrived\"}";
+    let (moves_before, pauses_before) =
+        (metric(arrived).await, metric("move_pause_duration_seconds_sum").await);
     // At the old rate, the rest of the move would take more than ten seconds.
     let started = std::time::Instant::now();
     fixture.set_move_rate(0).await;
@@ -194,9 +194,10 @@ async fn move_reports_progress_and_applies_rate_limit_changes() {
         finished.finished && finished.step == "arrived" && finished.pause_ms > 0 && finished.elapsed_ms > 0,
         "{finished:?}"
     );
-    let pause = format!("{}{}\n", sample("pause_milliseconds"), finished.pause_ms);
-    let (_, metrics) = fixture.cluster.http(leader, "GET /metrics", "").await;
-    assert!(metrics.contains(&pause) && !metrics.contains(&sample("step")), "{pause} in {metrics}");
+    let pause = metric("move_pause_duration_seconds_sum").await - pauses_before;
+    assert_eq!((pause * 1000.0).round(), finished.pause_ms as f64);
+    assert_eq!(metric(arrived).await, moves_before + 1.0);
+    assert_eq!(metric("moves_active{gid=\"2\"}").await, 0.0);
     fixture.cluster.flotilla(&["status"]).await.expect(0, &["recent moves", "arrived"]);
     fixture.cluster.flotilla(&["ctl", "settings", "moves-max=0"]).await.expect(2, &["from 1 to 1024"]);
     fixture.finish(2).await;

@@ -117,7 +117,9 @@ async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_node
     cluster.restart(&[2, 3]);
     eventually("status reports the empty data directories", Duration::from_secs(60), async || {
         let status = cluster.flotilla(&["status"]).await.stdout;
-        status.contains("another data directory; mount").then_some(()).ok_or(status)
+        (status.contains("nodes 2, 3 run with another data directory") && status.contains("mount the disk"))
+            .then_some(())
+            .ok_or(status)
     })
     .await;
     recover(&cluster, "apply", &["--yes"]).await.expect(1, &["already carried out"]);

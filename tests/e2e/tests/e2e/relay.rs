@@ -96,7 +96,7 @@ async fn one_forwarded_port_is_enough_whatever_is_at_the_advertised_addresses() 
         assert_ne!(binary::run(&forbidden).await.exit_code, 0, "{elsewhere}");
         flotilla(&endpoint, &["put", "key", &elsewhere]).await.expect(0, &[]);
         flotilla(&endpoint, &["scan"]).await.expect(0, &[&elsewhere]);
-        wait_for_exit(&endpoint, &["status"], 0).await;
+        wait_for_exit(&endpoint, &["status"], 0).await.expect(0, &["node 2 responds only through a relay"]);
     }
     // These commands name no cluster in their calls, and still must not reach the other one.
     wait_for_exit(&endpoint, &["check"], 0).await;

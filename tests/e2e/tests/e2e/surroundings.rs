@@ -70,7 +70,7 @@ async fn node_serves_and_stops_although_its_output_is_closed_full_or_stalled() {
         .await;
         client.put("key", gid.to_string()).await.unwrap();
         if fails {
-            assert!(cluster.metric(1, "node_dropped_log_lines").await > 0);
+            assert!(cluster.metric(1, "node_dropped_log_lines_total").await > 0.0);
         }
         assert_stops_gracefully(node).await;
     }

@@ -72,7 +72,7 @@ async fn up_secure_gives_the_cli_the_lab_curl_and_openssl_all_that_they_need() {
 
     let curl = r#"curl -sS --noproxy '*' --cacert "$FLOTILLA_CA_CERT""#;
     let as_root = format!(r#"{curl} --cert "$FLOTILLA_CERT" --key "$FLOTILLA_KEY" https://{http}/metrics"#);
-    shell(&dir, &as_root).await.expect(0, &["flotilla_node_certificate_ttl_milliseconds"]);
+    shell(&dir, &as_root).await.expect(0, &["flotilla_certificate_expiry_timestamp_seconds{"]);
     shell(&dir, &format!("{curl} -i https://{http}/metrics")).await.expect(0, &["HTTP/1.1 401"]);
     shell(&dir, &format!("{curl} -i http://{http}/healthz"))
         .await
@@ -222,4 +222,6 @@ async fn leader_whose_certificate_expires_is_replaced_and_returns_after_a_renewa
         (checked.exit_code == 0).then_some(()).ok_or(checked.stderr)
     })
     .await;
+    let problem = crate::status::wait_for_problem(&cluster, "certificate_expiring", "expires in 23 h").await;
+    assert_eq!(problem["nodes"], serde_json::json!([leader]));
 }

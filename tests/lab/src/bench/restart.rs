@@ -217,7 +217,7 @@ impl RestartBench<'_> {
         let started = Instant::now();
         loop {
             let view = probe::cluster_view(self.global).await;
-            let healthy = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
+            let healthy = view.is_ok_and(|view| cluster_health(&view).is_healthy());
             if healthy {
                 return Ok(());
             }

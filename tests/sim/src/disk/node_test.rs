@@ -62,6 +62,8 @@ fn options() -> NodeOptions {
         controllers: vec![(NodeId(1), "10.0.0.1:301".to_owned())],
         zone: String::new(),
         enforce_access: false,
+        version: env!("CARGO_PKG_VERSION"),
+        log: None,
         settings: NodeSettings { snapshot_log_entries: 5, ..NodeSettings::default() },
     }
 }

@@ -196,6 +196,8 @@ fn options(node: u64, rng: &Rng) -> NodeOptions {
         controllers: (1..=NODES).map(|node| (NodeId(node), peer_address(node))).collect(),
         zone: String::new(),
         enforce_access: false,
+        version: env!("CARGO_PKG_VERSION"),
+        log: None,
         settings,
     }
 }

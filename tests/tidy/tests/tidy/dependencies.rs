@@ -12,7 +12,7 @@ use crate::repo::{members, read, root};
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
 /// tests.
-const PRODUCT: [(&str, &str); 17] = [
+const PRODUCT: [(&str, &str); 19] = [
     ("types", ""),
     ("env", ""),
     ("shardkv-api", "types"),
@@ -26,14 +26,17 @@ const PRODUCT: [(&str, &str); 17] = [
     // These three depend only on message types, so a change to a state machine does not rebuild them.
     ("proto", "types shardkv-api shardctrler-api cloud-migration-api"),
     ("raft-store", "types env proto"),
-    ("client", "types env proto"),
+    ("client", "types env proto health"),
+    ("health", "types proto"),
     ("auth", "types env proto"),
     ("gateway", "types env proto auth client"),
+    ("dashboard", "types env proto health auth client gateway"),
     (
         "node",
-        "types env proto auth client gateway raft-store shardkv shardctrler cloud-migration dump objstore",
+        "types env proto health auth client gateway dashboard raft-store shardkv shardctrler cloud-migration \
+         dump objstore",
     ),
-    ("cli", "types env proto client node cloud-migration dump objstore"),
+    ("cli", "types env proto health client node cloud-migration dump objstore"),
 ];
 
 /// The pure crates, which must not use clocks, randomness or I/O.

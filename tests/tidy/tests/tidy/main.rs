@@ -3,11 +3,13 @@
 //! * `dependencies`: the crate graph is the one in `wiki/Architecture.md`.
 //! * `sources`: no shared source files, one integration-test binary per crate, no oversized files.
 //! * `pages`: the paths and links in the documentation exist.
+//! * `events`: the documentation lists every event that nodes log.
 //! * `regression_seeds`: every simulator seed that found a bug is in the regression corpus.
 //!
 //! Each scanner has a negative test: a fixture that it must reject.
 
 mod dependencies;
+mod events;
 mod pages;
 mod regression_seeds;
 mod repo;

@@ -8,7 +8,7 @@ mod migration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::{kv_v1 as kv, raft_v1 as raft, recovery_v1 as recovery};
+use flotilla_proto::{kv_v1 as kv, monitor_v1 as monitor, raft_v1 as raft, recovery_v1 as recovery};
 use flotilla_types::Wire;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
@@ -38,6 +38,7 @@ pub fn requests() -> Vec<SampleRequest> {
     [
         kv_requests(),
         recovery_requests(),
+        monitor_requests(),
         ctrl::requests(),
         gateway::requests(),
         migration::requests(),
@@ -114,6 +115,16 @@ fn recovery_requests() -> Vec<SampleRequest> {
     ]
 }
 
+fn monitor_requests() -> Vec<SampleRequest> {
+    let service = "monitor.v1.MonitorService";
+    vec![
+        sample(service, "GetActivity", &monitor::GetActivityRequest { events_max: 9 }),
+        sample(service, "GetDiagnostics", &monitor::GetDiagnosticsRequest {}),
+        sample(service, "GetLogFilter", &monitor::GetLogFilterRequest {}),
+        sample(service, "SetLogFilter", &monitor::SetLogFilterRequest { filter: "info,unused=warn".into() }),
+    ]
+}
+
 fn raft_requests() -> Vec<SampleRequest> {
     let service = "raft.v1.RaftService";
     // The id of another cluster. Real ids are 128 random bits, so no mutation turns this into one.
@@ -139,6 +150,7 @@ fn raft_requests() -> Vec<SampleRequest> {
         prev_log_id: last_log_id,
         entries: vec![entry],
         leader_commit: last_log_id,
+        no_quorum: true,
     };
     let heartbeat = raft::Heartbeat { id: 7, request: Some(append.clone()) };
     let heartbeats = raft::Heartbeats { heartbeats: vec![heartbeat; 2] };

@@ -105,6 +105,7 @@ fn forge_raft_messages(cluster_id: &str, to: &ReplicaStatus) -> [Forgery; 2] {
             prev_log_id: Some(raft::LogId { term: to.term, index: to.last_log }),
             entries: vec![raft::Entry { log_id, payload, ..Default::default() }],
             leader_commit: log_id,
+            no_quorum: false,
         }),
     ]
 }

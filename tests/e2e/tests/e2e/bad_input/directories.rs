@@ -75,7 +75,8 @@ async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let original = std::fs::read(&identity).expect("every data directory has an identity file");
     std::fs::write(&identity, with_newer_format(&original)).expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["format 7", "supports only format 6", &dir]).await;
-    std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("the file is writable");
+    std::fs::write(&identity, [&original[..1], &[!original[1]], &original[2..]].concat())
+        .expect("the file is writable");
     assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
     std::fs::write(&identity, original).expect("the file is writable");
 

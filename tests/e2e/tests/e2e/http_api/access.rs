@@ -33,11 +33,20 @@ async fn web_pages_can_neither_call_an_open_node_nor_be_served_by_it() {
         (curl.header("Host", "localhost.evil.example"), "HOST_NOT_ALLOWED"),
     ];
     for (attacker, code) in attacks {
-        for request in ["POST /v1/increment/n", "GET /v1/kv/page.html", "POST /api/cloud-migration"] {
+        for request in [
+            "POST /v1/increment/n",
+            "GET /v1/kv/page.html",
+            "POST /api/cloud-migration",
+            "GET /api/overview",
+            "POST /api/drain",
+        ] {
             attacker.send(request).await.expect_error(403, code);
         }
     }
     rebound.send("GET /healthz").await.expect(200);
+    rebound.send("GET /").await.expect_error(403, "HOST_NOT_ALLOWED");
+    let linked = curl.header("Sec-Fetch-Site", "cross-site").send("GET /").await.expect(200);
+    assert!(linked.header("content-security-policy").contains("frame-ancestors 'none'"));
 
     let allowed = [
         curl.header("Origin", &curl.url),

@@ -25,9 +25,9 @@ async fn start_and_disconnect_store(fixture: &MigrationFixture, prefix: &str, ex
 }
 
 /// Waits until the sum of a metric over `nodes` satisfies `predicate`.
-async fn wait_metric(fixture: &MigrationFixture, nodes: &[u64], name: &str, predicate: impl Fn(u64) -> bool) {
+async fn wait_metric(fixture: &MigrationFixture, nodes: &[u64], name: &str, predicate: impl Fn(f64) -> bool) {
     eventually(name, TIMEOUT, async || {
-        let mut sum = 0;
+        let mut sum = 0.0;
         for node in nodes {
             sum += fixture.cluster.metric(*node, name).await;
         }
@@ -62,7 +62,7 @@ async fn freeze_until_done_times_out_during_store_outage() {
     let Some(store) = TestStore::start() else { return };
     let fixture = start_fixture(store, &[]).await;
     start_and_disconnect_store(&fixture, "end", &["--freeze-until=done", "--freeze-timeout-ms=10000"]).await;
-    wait_metric(&fixture, &[1], "migration_read_only_milliseconds", |ms| ms > 0).await;
+    wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds > 0.0).await;
     assert_eq!(fixture.status().await["freeze"]["read_only_ms"], Value::Null, "the freeze has not ended yet");
     let watched = tokio::time::timeout(TIMEOUT, fixture.cluster.flotilla(&["migration", "watch"])).await;
     let reason = "stopped retrying after 10000 ms because writes are blocked";
@@ -70,8 +70,8 @@ async fn freeze_until_done_times_out_during_store_outage() {
         ["error target_unreachable in dump", reason, "retry` may succeed", "cleanup pending", "object store"];
     watched.expect("the job fails before the usual 2 minutes of retries").expect(1, &expected_text);
     fixture.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
-    wait_metric(&fixture, &[1, 2, 3], "migration_errors", |errors| errors == 1).await;
-    wait_metric(&fixture, &[1], "migration_cleanup_pending", |pending| pending == 1).await;
+    wait_metric(&fixture, &[1, 2, 3], "migration_errors_total", |errors| errors == 1.0).await;
+    wait_metric(&fixture, &[1], "migration_cleanup_pending", |pending| pending == 1.0).await;
 }
 
 /// The simplest form of the command, with credentials from the nodes' environment. One node is down and never
@@ -98,13 +98,14 @@ async fn migration_succeeds_with_env_credentials_and_one_node_down() {
     assert!(!fixture.logs().contains(SECRET_KEY));
 
     let status = fixture.status().await;
-    let number = |value: &Value| value.as_u64().filter(|number| *number > 0).expect("a positive number");
-    let read_only_ms = number(&status["freeze"]["read_only_ms"]);
-    wait_metric(&fixture, &[1], "migration_read_only_milliseconds", |ms| ms == read_only_ms).await;
-    wait_metric(&fixture, &[1, 2], "backup_duration_milliseconds", |ms| ms >= read_only_ms).await;
-    wait_metric(&fixture, &[1], "migration_progress", |percent| percent == 100).await;
-    wait_metric(&fixture, &[1, 2], "migration_state{state=\"done\"}", |nodes| nodes == 2).await;
-    wait_metric(&fixture, &[1, 2], "migration_errors", |errors| errors == 0).await;
-    wait_metric(&fixture, &[1, 2], "dump_bytes", |bytes| bytes >= number(&status["bytes_dumped"])).await;
-    wait_metric(&fixture, &[1, 2], "upload_bytes", |bytes| bytes >= number(&status["bytes_files"])).await;
+    let number = |value: &Value| value.as_f64().filter(|number| *number > 0.0).expect("a positive number");
+    let read_only = number(&status["freeze"]["read_only_ms"]) / 1000.0;
+    let (dumped, uploaded) = (number(&status["bytes_dumped"]), number(&status["bytes_files"]));
+    wait_metric(&fixture, &[1], "migration_read_only_seconds", |seconds| seconds == read_only).await;
+    wait_metric(&fixture, &[1, 2], "migration_last_duration_seconds", |seconds| seconds >= read_only).await;
+    wait_metric(&fixture, &[1], "migration_progress_ratio", |ratio| ratio == 1.0).await;
+    wait_metric(&fixture, &[1, 2], "migration_state{state=\"done\"}", |nodes| nodes == 2.0).await;
+    wait_metric(&fixture, &[1, 2], "migration_errors_total", |errors| errors == 0.0).await;
+    wait_metric(&fixture, &[1, 2], "migration_dumped_bytes_total", |bytes| bytes >= dumped).await;
+    wait_metric(&fixture, &[1, 2], "migration_uploaded_bytes_total", |bytes| bytes >= uploaded).await;
 }

@@ -16,7 +16,7 @@ async fn wait_metric_positive(fixture: &MigrationFixture, name: &str) {
     eventually(name, TIMEOUT, async || {
         let nodes = fixture.cluster.nodes().into_iter().map(|node| fixture.cluster.metric(node, name));
         let values = futures::future::join_all(nodes).await;
-        if values.iter().any(|value| *value > 0) { Ok(()) } else { Err(format!("{values:?}")) }
+        if values.iter().any(|value| *value > 0.0) { Ok(()) } else { Err(format!("{values:?}")) }
     })
     .await;
 }
@@ -35,7 +35,9 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
     let slow = ["--upload-bytes-per-second=50000", "--multipart-bytes=1000", "--freeze-until=done"];
     fixture.start("watched", &slow).await;
     fixture.wait_multipart_upload("watched").await;
-    wait_metric_positive(&fixture, "upload_speed_bytes_per_second").await;
+    wait_metric_positive(&fixture, "migration_uploaded_bytes_total").await;
+    assert_eq!(fixture.cluster.metric(1, "replica_frozen{gid=\"1\"}").await, 1.0);
+    assert!(fixture.cluster.metric(1, "replica_frozen_seconds{gid=\"1\"}").await > 0.0);
 
     // Node 1 is uploading, so it already knows about the job.
     let service = fixture
@@ -49,7 +51,7 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
     assert!(!first.workers.is_empty(), "{first:?}");
 
     drop(proxy);
-    wait_metric_positive(&fixture, "upload_part_retries").await;
+    wait_metric_positive(&fixture, "migration_upload_retries_total").await;
     fixture.store.write_credentials("keys", SECRET_KEY, &fixture.store.address());
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
     let updates: Vec<_> =
@@ -59,9 +61,10 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
     states.dedup();
     assert_eq!(states, [JobState::Upload, JobState::Cancelled]);
     assert!(jobs.last().is_some_and(|last| !last.has_pending_work()), "the stream ended before the cleanup");
-    wait_metric_positive(&fixture, "uploads_aborted").await;
+    wait_metric_positive(&fixture, "migration_uploads_aborted_total").await;
 
     for gid in ["1", "2"] {
         fixture.cluster.flotilla(&["ctl", "move", "0", gid, "--wait"]).await.expect(0, &[]);
     }
+    assert_eq!(fixture.cluster.metric(1, "replica_frozen{gid=\"1\"}").await, 0.0);
 }

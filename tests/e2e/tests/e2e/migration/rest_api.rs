@@ -120,7 +120,7 @@ impl RestFixture {
     async fn wait_parts_in_flight(&self, expect_in_flight: bool) {
         eventually("the in-flight parts gauge has the expected value", TIMEOUT, async || {
             let (_, metrics) = self.fixture.cluster.http(self.group2_node, "GET /metrics", "").await;
-            if metrics.contains("upload_parts_in_flight 0\n") == expect_in_flight {
+            if metrics.contains("flotilla_migration_upload_requests_in_flight 0\n") == expect_in_flight {
                 Err(metrics)
             } else {
                 Ok(())

@@ -54,11 +54,11 @@ async fn assert_upload_resumes(wrap_store: fn(TestStore) -> TestStore) {
     // Allow for one part in flight, and 500 kB for the plan, the manifest and the request headers.
     let (sent, limit) = (proxy.bytes_sent(), length + PART_BYTES + 500_000);
     assert!((length..limit).contains(&sent), "{sent} bytes were sent for a file of {length}");
-    let mut resumes = 0;
+    let mut resumes = 0.0;
     for node in fixture.cluster.nodes() {
-        resumes += fixture.cluster.metric(node, "upload_resumes").await;
+        resumes += fixture.cluster.metric(node, "migration_uploads_resumed_total").await;
     }
-    assert!(resumes > 0, "no node reports a resumed upload");
+    assert!(resumes > 0.0, "no node reports a resumed upload");
     fixture.verify("parts").await;
     fixture.assert_cleaned_up("parts").await;
 }

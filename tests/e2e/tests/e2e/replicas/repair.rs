@@ -233,7 +233,8 @@ async fn repair_is_suspended_when_half_the_nodes_are_lost() {
     })
     .await;
     assert!(blocker.contains("only 3 of 6 nodes are reachable"), "{blocker}");
-    let expected_text = ["scheduler blocked: only 3 of 6 nodes are reachable", "lost: no heartbeat for"];
+    let expected_text =
+        ["the scheduler is blocked: only 3 of 6 nodes are reachable", "lost: no heartbeat for"];
     cluster.flotilla(&["status"]).await.expect(1, &expected_text);
     cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &expected_text);
     client.put("key", "value").await.expect("every group has a quorum");

@@ -1,0 +1,429 @@
+//! Collects a [`ClusterView`] by querying each node directly.
+//!
+//! Unlike a [`Client`](crate::Client), a [`Prober`] needs no quorum and never retries. It combines each
+//! node's `GetStatus` with the newest config and registry that any node knows.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::future::Future;
+use std::time::Duration;
+
+use flotilla_env::Environment;
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::tls::is_tls_failure;
+use flotilla_health::{ClusterView, ProbedNode, format};
+use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
+use flotilla_proto::ctrl_v1::{
+    GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry, ShardConfig,
+};
+use flotilla_proto::identity::{ACCESS_DENIED, is_denial, is_protocol_refusal, is_wrong_port, with_identity};
+use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::kv_v1::{
+    CompactRequest, CompactResponse, GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse,
+};
+use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
+use flotilla_proto::migration_v1::{GetBackupsRequest, GetBackupsResponse};
+use flotilla_proto::relay::RELAY_METADATA;
+use flotilla_types::ClusterId;
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+use tonic::{Code, Response, Status};
+
+use crate::{ClientError, ensure_same_cluster};
+
+/// The lowest expected rate at which a node scans a replica for its digest.
+const DIGEST_BYTES_PER_SECOND_MIN: u64 = 5_000_000;
+/// The longest wait for a direct call to a node that has already responded through a relay.
+const DIRECT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+
+/// The reason why [`Prober::view`] found no cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    /// An endpoint is the peer address of a node.
+    #[error("{0}")]
+    WrongPort(String),
+    /// Access control denied the request.
+    #[error("{0}")]
+    Denied(String),
+    /// No endpoint responded.
+    #[error("no node is reachable ({0})")]
+    Unreachable(String),
+    /// The endpoints belong to different clusters or have another protocol version, or TLS failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+/// Sends single RPCs to single nodes, with a timeout and without retries.
+#[derive(Clone)]
+pub struct Prober {
+    env: Environment,
+    rpc_timeout: Duration,
+    /// The same as `env`, without relays.
+    direct: Option<Environment>,
+}
+
+impl Prober {
+    /// Creates a prober that calls the nodes through the network of `env`, and waits for each call for at
+    /// most `rpc_timeout`.
+    pub fn new(env: Environment, rpc_timeout: Duration) -> Self {
+        Self { env, rpc_timeout, direct: None }
+    }
+
+    /// Makes the views list the nodes that respond through a [relay](crate::Relay), but not through the
+    /// network of `direct`.
+    #[must_use]
+    pub fn report_relayed(self, direct: Environment) -> Self {
+        Self { direct: Some(direct), ..self }
+    }
+
+    /// Queries the cluster that `endpoints` belong to. It asks the endpoints, the controller replicas that
+    /// they name and the nodes in the registry, and a node that hangs costs one timeout.
+    ///
+    /// # Errors
+    /// Fails if no endpoint responds as a node, or if the endpoints belong to different clusters.
+    pub async fn view(&self, endpoints: &[String]) -> Result<ClusterView, ProbeError> {
+        let probe = Probe::new(self);
+        let unidentified = endpoints.iter().map(|address| (0, address.clone())).collect();
+        let probed = probe.status_all(unidentified).await;
+        let cluster = common_cluster(&probed)?;
+        let (config, registry) = probe.newest_topology(endpoints, cluster.parse().ok()).await;
+        let mut view = ClusterView { cluster, config, registry, now_ms: self.now_ms(), ..Default::default() };
+        view.nodes = match view.registry.nodes.is_empty() {
+            true => probed.clone(),
+            false => probe.status_all(registered(&view.registry)).await,
+        };
+        // An endpoint of another bootstrap may not be in the registry, but clients would still use it.
+        for endpoint in &probed {
+            let is_stray = endpoint.status.as_ref().is_ok_and(|it| is_other_bootstrap(it, &view.registry));
+            if is_stray && view.nodes.iter().all(|node| node.address != endpoint.address) {
+                view.nodes.push(endpoint.clone());
+            }
+        }
+        verify_identities(&mut view);
+        for node in view.nodes.iter().filter(|node| node.status.is_err()) {
+            let is_same_node = |endpoint: &&ProbedNode| {
+                let is_it =
+                    |it: &GetStatusResponse| it.node == node.node && !is_other_bootstrap(it, &view.registry);
+                endpoint.address != node.address && endpoint.status.as_ref().is_ok_and(is_it)
+            };
+            view.found_at.extend(probed.iter().find(is_same_node).map(|it| (node.node, it.address.clone())));
+        }
+        probe.confirm_relayed(&mut view).await;
+        Ok(view)
+    }
+
+    /// Queries the nodes in `registry`, in one round of calls. If one of them knows a newer config or
+    /// registry than the given ones, the view has those instead.
+    pub async fn view_from(&self, config: &ShardConfig, registry: &Registry) -> ClusterView {
+        let probe = Probe::new(self);
+        let mut view = ClusterView {
+            cluster: registry.cluster.clone(),
+            now_ms: self.now_ms(),
+            config: (registry.revision > 0).then(|| config.clone()),
+            registry: registry.clone(),
+            nodes: probe.status_all(registered(registry)).await,
+            ..ClusterView::default()
+        };
+        verify_identities(&mut view);
+        let versions = view.nodes.iter().filter_map(|probed| {
+            let status = probed.status.as_ref().ok()?;
+            Some(((status.revision, status.config), probed.address.clone()))
+        });
+        let newest = versions.max().filter(|(known, _)| *known > (registry.revision, config.num));
+        if let Some((_, address)) = newest {
+            let (config, newer) = probe.newest_topology(&[address], view.cluster.parse().ok()).await;
+            if config.is_some()
+                && newer.bootstrap == registry.bootstrap
+                && newer.revision >= registry.revision
+            {
+                let mut unasked: BTreeSet<(u64, String)> = registered(&newer).into_iter().collect();
+                view.nodes.retain(|probed| unasked.remove(&(probed.node, probed.address.clone())));
+                view.nodes.extend(probe.status_all(Vec::from_iter(unasked)).await);
+                view.nodes.sort_by_key(|probed| probed.node);
+                (view.config, view.registry) = (config, newer);
+                verify_identities(&mut view);
+            }
+        }
+        probe.confirm_relayed(&mut view).await;
+        view
+    }
+
+    /// Adds the status of the scheduler and of the backups to `view`, in one round of calls. Each stays
+    /// `None` if the controller cannot supply it or the caller may not see it.
+    pub async fn add_details(&self, view: &mut ClusterView) {
+        let (scheduler, backups) = Box::pin(join(self.scheduler(view), self.backups(view))).await;
+        (view.scheduler, view.backups) = (scheduler, backups);
+    }
+
+    async fn scheduler(&self, view: &ClusterView) -> Option<GetSchedulerStatusResponse> {
+        let mut node = self.ctrl_client(address_of(view, view.leader(0)?.0)?).ok()?;
+        let call = node.get_scheduler_status(with_identity(GetSchedulerStatusRequest {}, None));
+        let response = with_timeout(self.rpc_timeout, call).await.ok()?.into_inner();
+        response.leader.is_none().then_some(response)
+    }
+
+    /// Asks the most recent controller replica, which needs no quorum.
+    async fn backups(&self, view: &ClusterView) -> Option<GetBackupsResponse> {
+        let (node, _) = view.replicas(0).max_by_key(|(_, it)| (it.applied, it.role == "leader"))?;
+        let grpc = MigrationServiceClient::new(self.service(address_of(view, node)?).ok()?);
+        let mut grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let call = grpc.get_backups(GetBackupsRequest { stale: true });
+        let response = with_timeout(self.rpc_timeout, call).await.ok()?.into_inner();
+        response.leader.is_none().then_some(response)
+    }
+
+    /// Fetches the status of the node at `address`.
+    ///
+    /// # Errors
+    /// Returns the root cause if the call fails or times out.
+    pub async fn status(&self, address: &str) -> Result<GetStatusResponse, String> {
+        self.status_response(address).await.map(Response::into_inner)
+    }
+
+    async fn status_response(&self, address: &str) -> Result<Response<GetStatusResponse>, String> {
+        let mut node = self.kv_client(address)?;
+        let call = node.get_status(with_identity(GetStatusRequest { gid: None }, None));
+        with_timeout(self.rpc_timeout, call).await
+    }
+
+    /// Fetches the digest of the node's replica of group `gid`. The node scans the whole replica, so the
+    /// timeout grows with its size, `bytes`.
+    ///
+    /// # Errors
+    /// Returns the root cause if the call fails or times out.
+    pub async fn digest(&self, address: &str, gid: u64, bytes: u64) -> Result<GetDigestResponse, String> {
+        let mut node = self.kv_client(address)?;
+        let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
+        let call = node.get_digest(with_identity(GetDigestRequest { gid }, None));
+        with_timeout(timeout, call).await.map(Response::into_inner)
+    }
+
+    /// Compacts the node's replica of group `gid`, or all its replicas. There is no timeout, because the node
+    /// rewrites all their data.
+    ///
+    /// # Errors
+    /// Returns the root cause if the call fails.
+    pub async fn compact(&self, address: &str, gid: Option<u64>) -> Result<CompactResponse, String> {
+        let response = self.kv_client(address)?.compact(with_identity(CompactRequest { gid }, None)).await;
+        response.map(Response::into_inner).map_err(|status| match status.code() {
+            Code::NotFound => status.message().to_owned(),
+            _ => describe_status(&status),
+        })
+    }
+
+    async fn query(&self, address: &str, cluster: Option<ClusterId>) -> Result<QueryResponse, String> {
+        let mut node = self.ctrl_client(address)?;
+        let request = with_identity(QueryRequest { num: None, registry: true, stale: true }, cluster);
+        with_timeout(self.rpc_timeout, node.query(request)).await.map(Response::into_inner)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.env.clock.now_ms()
+    }
+
+    fn kv_client(&self, address: &str) -> Result<ShardKvServiceClient<GrpcService>, String> {
+        Ok(ShardKvServiceClient::new(self.service(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn ctrl_client(&self, address: &str) -> Result<ShardCtrlerServiceClient<GrpcService>, String> {
+        let node = ShardCtrlerServiceClient::new(self.service(address)?);
+        Ok(node.max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn service(&self, address: &str) -> Result<GrpcService, String> {
+        self.env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())
+    }
+}
+
+/// The collection of one view.
+struct Probe<'a> {
+    prober: &'a Prober,
+    /// The addresses at which a call has timed out. They are not asked again, so that a hung node costs one
+    /// timeout instead of one per round.
+    silent: Mutex<BTreeSet<String>>,
+    /// The addresses whose status came through a relay.
+    relayed: Mutex<BTreeSet<String>>,
+}
+
+impl<'a> Probe<'a> {
+    fn new(prober: &'a Prober) -> Self {
+        Self { prober, silent: Mutex::default(), relayed: Mutex::default() }
+    }
+
+    async fn unless_silent<T>(
+        &self,
+        address: &str,
+        call: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let timed_out = no_response(self.prober.rpc_timeout);
+        if self.silent.lock().contains(address) {
+            return Err(timed_out);
+        }
+        let result = call.await;
+        if result.as_ref().is_err_and(|reason| *reason == timed_out) {
+            self.silent.lock().insert(address.to_owned());
+        }
+        result
+    }
+
+    async fn status(&self, node: u64, address: String) -> ProbedNode {
+        let response = self.unless_silent(&address, Box::pin(self.prober.status_response(&address))).await;
+        if response.as_ref().is_ok_and(|response| response.metadata().contains_key(RELAY_METADATA)) {
+            self.relayed.lock().insert(address.clone());
+        }
+        ProbedNode { node, address, status: response.map(Response::into_inner) }
+    }
+
+    async fn status_all(&self, nodes: Vec<(u64, String)>) -> Vec<ProbedNode> {
+        let calls: Vec<_> = nodes.into_iter().map(|(node, address)| self.status(node, address)).collect();
+        join_all(calls).await
+    }
+
+    async fn query_all(&self, addresses: &[String], cluster: Option<ClusterId>) -> Vec<QueryResponse> {
+        let mut calls = Vec::new();
+        for address in addresses {
+            calls.push(self.unless_silent(address, Box::pin(self.prober.query(address, cluster))));
+        }
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the newest config and registry among `endpoints` and the controller replicas that they name.
+    async fn newest_topology(
+        &self,
+        endpoints: &[String],
+        cluster: Option<ClusterId>,
+    ) -> (Option<ShardConfig>, Registry) {
+        let mut responses = self.query_all(endpoints, cluster).await;
+        let further = hinted_addresses(&responses, endpoints);
+        responses.extend(self.query_all(&further, cluster).await);
+        let registries = responses.iter().filter_map(|response| response.registry.as_ref());
+        let registry = registries.max_by_key(|registry| registry.revision).cloned().unwrap_or_default();
+        responses
+            .retain(|it| it.registry.as_ref().is_some_and(|other| other.bootstrap == registry.bootstrap));
+        let configs = responses.into_iter().filter_map(|response| response.config);
+        (configs.max_by_key(|config| config.num), registry)
+    }
+
+    /// Calls each node that has responded through a relay again, directly. A relay alone proves nothing,
+    /// because it is also used if it is merely faster than the first direct connection.
+    async fn confirm_relayed(&self, view: &mut ClusterView) {
+        let Some(direct) = &self.prober.direct else { return };
+        let direct = Prober::new(direct.clone(), self.prober.rpc_timeout.min(DIRECT_TIMEOUT_MAX));
+        let relayed = std::mem::take(&mut *self.relayed.lock());
+        let nodes =
+            view.nodes.iter().filter(|probed| probed.status.is_ok() && relayed.contains(&probed.address));
+        let nodes: Vec<_> = nodes.map(|probed| (probed.node, probed.address.clone())).collect();
+        for mut probed in Probe::new(&direct).status_all(nodes).await {
+            verify_identity(&mut probed, &view.cluster, &view.registry);
+            view.relayed.extend(probed.status.err().map(|reason| (probed.node, reason)));
+        }
+    }
+}
+
+/// Returns the id and the address of each node in `registry`.
+fn registered(registry: &Registry) -> Vec<(u64, String)> {
+    registry.nodes.iter().map(|record| (record.node, record.address.clone())).collect()
+}
+
+fn address_of(view: &ClusterView, node: u64) -> Option<&str> {
+    let probed = view.nodes.iter().find(|probed| probed.node == node && probed.status.is_ok())?;
+    Some(&probed.address)
+}
+
+/// Returns the controller replicas that `responses` redirect to, except those that were already `asked`.
+fn hinted_addresses(responses: &[QueryResponse], asked: &[String]) -> Vec<String> {
+    let hints = responses.iter().filter_map(|response| response.leader.as_ref());
+    let hinted: BTreeSet<&String> = hints.flat_map(|it| it.controllers.iter().chain([&it.address])).collect();
+    hinted.into_iter().filter(|address| !address.is_empty() && !asked.contains(*address)).cloned().collect()
+}
+
+/// Returns the id of the cluster that all responding `endpoints` belong to.
+fn common_cluster(endpoints: &[ProbedNode]) -> Result<String, ProbeError> {
+    let reasons =
+        endpoints.iter().filter_map(|probed| Some((&probed.address, probed.status.as_ref().err()?)));
+    let find = |matches: fn(&str) -> bool| {
+        let (address, reason) = reasons.clone().find(|(_, reason)| matches(reason))?;
+        Some((address.clone(), reason.clone()))
+    };
+    if let Some((_, reason)) = find(is_wrong_port) {
+        return Err(ProbeError::WrongPort(reason));
+    }
+    let mut clusters = endpoints
+        .iter()
+        .filter_map(|it| Some((it.address.as_str(), it.status.as_ref().ok()?.cluster.as_str())));
+    if let Some(first) = clusters.next() {
+        clusters.try_for_each(|other| ensure_same_cluster(first, other))?;
+        return Ok(first.1.to_owned());
+    }
+    Err(if let Some((_, reason)) = find(|reason| reason.starts_with(ACCESS_DENIED)) {
+        ProbeError::Denied(reason)
+    } else if let Some((endpoint, detail)) = find(is_protocol_refusal) {
+        ClientError::Incompatible { endpoint, detail }.into()
+    } else if let Some((endpoint, detail)) = find(is_tls_failure) {
+        ClientError::Tls { endpoint, detail }.into()
+    } else {
+        let reasons: Vec<_> =
+            reasons.clone().map(|(address, reason)| format!("{address}: {reason}")).collect();
+        ProbeError::Unreachable(reasons.join("; "))
+    })
+}
+
+/// Returns whether the node belongs to another bootstrap than `registry`. Either id is 0 if unknown.
+fn is_other_bootstrap(status: &GetStatusResponse, registry: &Registry) -> bool {
+    registry.bootstrap != 0 && ![0, registry.bootstrap].contains(&status.bootstrap)
+}
+
+fn verify_identities(view: &mut ClusterView) {
+    view.nodes.iter_mut().for_each(|probed| verify_identity(probed, &view.cluster, &view.registry));
+}
+
+/// Marks `probed` as unreachable if the response came from another cluster or from a node with another id.
+fn verify_identity(probed: &mut ProbedNode, cluster: &str, registry: &Registry) {
+    let Ok(status) = &probed.status else { return };
+    if status.cluster != cluster {
+        probed.status =
+            Err(format!("the address is in use by a node of another cluster ({})", status.cluster));
+    } else if is_other_bootstrap(status, registry) {
+        let reason = "the address is in use by a node with this cluster's id that another flotilla init \
+                      created; to add it to this cluster, start it with an empty data directory";
+        probed.status = Err(reason.to_owned());
+    } else if probed.node != 0 && probed.node != status.node {
+        probed.status = Err(format!("the address is in use by node {}", status.node));
+    } else {
+        probed.node = status.node;
+    }
+}
+
+async fn with_timeout<T>(
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<Response<T>, String> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(result) => result.map_err(|status| describe_status(&status)),
+        Err(_) => Err(no_response(timeout)),
+    }
+}
+
+fn no_response(timeout: Duration) -> String {
+    format!("no response within {}", format::duration(timeout))
+}
+
+/// Describes a failed RPC by its root cause.
+fn describe_status(status: &Status) -> String {
+    if status.code() == Code::Unimplemented {
+        return "the server speaks gRPC but is not a Flotilla node".to_owned();
+    }
+    let mut root_cause = None;
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        root_cause = Some(error.to_string());
+        cause = error.source();
+    }
+    let text = root_cause.unwrap_or_else(|| status.message().to_owned());
+    match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded | Code::FailedPrecondition => text,
+        _ if is_denial(status) => text,
+        _ => format!("{text} (is it a Flotilla node?)"),
+    }
+}

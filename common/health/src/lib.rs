@@ -1,0 +1,138 @@
+//! Diagnoses a cluster from the status of its nodes.
+//!
+//! Nodes report only facts. The client library's `Prober` collects them into a [`ClusterView`], and
+//! [`assess`] derives the [`Health`] from it, without I/O. `flotilla status`, `flotilla doctor` and the
+//! dashboard all use it. The dashboard calls the nodes' peer ports, so it misses faults of a client address.
+//!
+//! Three rules keep the result truthful and short:
+//!
+//! * A shard counts as served only if its group has a reachable leader with a quorum.
+//! * A [`Problem`] names its cause, since when it exists and the next step. A group without a quorum is
+//!   reported once, and not again for each replica that therefore has no leader.
+//! * Groups that fail for the same reason share one problem.
+
+mod backups;
+mod changes;
+mod clocks;
+mod disks;
+pub mod format;
+mod groups;
+mod moves;
+mod nodes;
+mod problem;
+mod quorum;
+mod replicas;
+mod shards;
+#[cfg(test)]
+mod tests;
+mod view;
+
+pub use backups::{ActiveFreeze, schedule_problems};
+pub use clocks::Excursion;
+pub use disks::SLOW_DISK_MS_MIN;
+pub use groups::{GroupHealth, ReplicaHealth};
+pub use moves::ActiveMove;
+pub use problem::{Problem, ProblemKind, Severity};
+pub use shards::ShardHealth;
+pub use view::{ClusterView, ProbedNode};
+
+/// The most entries by which a replica may be behind and still count as caught up.
+pub const LAG_MAX: u64 = 1000;
+/// How long a shard move or a replica change must have been blocked to count as stuck. It exceeds an election
+/// and the restart of a node.
+const STUCK_MS_MIN: u64 = 10_000;
+
+/// The diagnosis of a [`ClusterView`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Health {
+    /// The problems: critical ones first, advisory ones last, and causes before their effects.
+    pub problems: Vec<Problem>,
+    /// The groups that are not torn down, in gid order.
+    pub groups: Vec<GroupHealth>,
+    /// Every shard, in order. Empty if the view has no config.
+    pub shards: Vec<ShardHealth>,
+    /// The shard moves in progress, ordered by shard.
+    pub moves: Vec<ActiveMove>,
+    /// The freezes that each group's leader reports or, without one, its most recent replica.
+    pub freezes: Vec<ActiveFreeze>,
+    /// What `flotilla ctl reset-clock` would reset.
+    pub clock_excursions: Vec<Excursion>,
+}
+
+impl Health {
+    /// Returns the most urgent problem that is not [advisory](ProblemKind::is_advisory).
+    pub fn worst_problem(&self) -> Option<&Problem> {
+        self.problems.iter().find(|problem| !problem.kind.is_advisory())
+    }
+
+    /// Returns whether all problems are advisory.
+    pub fn is_healthy(&self) -> bool {
+        self.worst_problem().is_none()
+    }
+
+    /// Returns the number of shards that are served.
+    pub fn served_count(&self) -> usize {
+        self.shards.iter().filter(|shard| shard.served).count()
+    }
+
+    /// Returns the number of keys in the shards that some replica reports. A moving shard is counted once.
+    pub fn key_count(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.keys).fold(0, u64::saturating_add)
+    }
+
+    /// Returns whether [`Self::key_count`] lacks the keys of a group of which no replica reports.
+    pub fn is_key_count_partial(&self) -> bool {
+        self.groups.iter().any(|group| group.gid != 0 && group.config.is_none())
+    }
+}
+
+/// Diagnoses the nodes, groups and shards of `view`, in time proportional to its size.
+pub fn assess(view: &ClusterView) -> Health {
+    let statuses: groups::Statuses = view.statuses().map(|status| (status.node, status)).collect();
+    let groups = groups::index(view, &statuses);
+    let (moves, freezes) = (moves::active(&groups), backups::freezes(&groups));
+    let clock_excursions = clocks::excursions(view, &groups);
+    let (shards, mut problems) = shards::assess(view, &groups, &moves);
+    problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));
+    let drainable = nodes::drainable(view, &groups);
+    problems.extend(nodes::problems(view, &groups, &drainable));
+    problems.extend(disks::problems(view, &drainable));
+    problems.extend(quorum::problems(view, &groups, &statuses));
+    problems.extend(replicas::problems(view, &groups, &statuses));
+    problems.extend(changes::problems(view, &groups, &statuses));
+    problems.extend(moves::problems(view, &groups, &moves));
+    problems.extend(clocks::problems(view, &groups, &clock_excursions));
+    problems.extend(backups::problems(view, &freezes));
+    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    let mut groups: Vec<GroupHealth> = groups.values().map(|group| group.health(&statuses)).collect();
+    for shard in shards.iter().filter(|shard| shard.owner != 0) {
+        let Ok(index) = groups.binary_search_by_key(&shard.owner, |group| group.gid) else { continue };
+        let group = &mut groups[index];
+        group.shards += usize::from(shard.served);
+        // A node runs this on the reports of other nodes, and an overflow would stop it.
+        group.keys = group.keys.saturating_add(shard.keys);
+        group.bytes = group.bytes.saturating_add(shard.bytes);
+    }
+    Health { problems, groups, shards, moves, freezes, clock_excursions }
+}
+
+fn controller_problem(view: &ClusterView) -> Option<Problem> {
+    // Nodes that are all waiting to be initialised have said so.
+    let is_waiting = |probed: &ProbedNode| probed.status.as_ref().is_ok_and(|status| status.bootstrap == 0);
+    let is_new = !view.nodes.is_empty() && view.nodes.iter().all(is_waiting);
+    (view.config.is_none() && !is_new).then(|| {
+        let problem = Problem::new(
+            ProblemKind::ControllerUnreachable,
+            "no controller replica is reachable, so shard health is unknown",
+            "start the controller's nodes, or add them to --endpoints",
+        );
+        problem.in_groups([0])
+    })
+}
+
+fn recovery_problem(view: &ClusterView) -> Option<Problem> {
+    let recovery = view.registry.active_recovery()?;
+    let message = format!("recovery {} is not complete ({})", recovery.id, format::recovery_phase(recovery));
+    let problem = Problem::new(ProblemKind::RecoveryIncomplete, message, "see `flotilla recover verify`");
+    Some(problem.aged(view.now_ms, view.median_clock_ms().checked_sub(recovery.started_ms)))
+}

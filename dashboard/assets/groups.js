@@ -1,0 +1,85 @@
+// The table of Raft groups, with the role and the lag of each replica.
+
+import { leaderCandidates, transferLeader } from "./actions.js";
+import { h, memo } from "./dom.js";
+import { bytes, capitalize, compact, count, groupName } from "./format.js";
+import { Filter, badge, button, card, empty, icon, table, worstFirst } from "./widgets.js";
+
+/** Under load, every follower is a few entries behind. */
+const NOTABLE_LAG = 1000;
+
+const filter = new Filter("Filter the groups");
+
+const isDown = ({ role }) => role === "unreachable" || role === "stopped";
+
+function statusOf(group) {
+  if (!group.has_quorum) return { tone: "critical", label: "No quorum" };
+  if (group.leader == null) return { tone: "warning", label: "Leader unreachable" };
+  if (group.frozen) return { tone: "warning", label: "Frozen" };
+  if (group.replicas.some(isDown)) return { tone: "warning", label: "Replica down" };
+  if (group.changing) return { tone: "info", label: "Changing replicas" };
+  return group.state === "live" ? { tone: "ok", label: "Available" } : { tone: "info", label: capitalize(group.state) };
+}
+
+function replicaChip(replica) {
+  const { node, role, lag } = replica;
+  const [style, mark] = isDown(replica)
+    ? ["down", icon("cross")]
+    : role === "leader"
+      ? ["leader", icon("leader")]
+      : ["", null];
+  const description = `Node ${node}: ${role}` + (lag ? `, ${count(lag)} entries behind` : "");
+  const remark = lag >= NOTABLE_LAG ? `${compact(lag)} behind` : !style && role !== "follower" && role;
+  const note = remark && h("small", null, remark);
+  return h("span", { key: node, class: `chip ${style}`, role: "img", title: description }, mark, node, note);
+}
+
+/** Returns by how many log entries the slowest replica trails the leader, or null if that is unknown. */
+function largestLag({ replicas }) {
+  const lags = replicas.map(({ lag }) => lag).filter((lag) => lag != null);
+  return lags.length > 0 ? Math.max(...lags) : null;
+}
+
+function action(group) {
+  const isPossible = leaderCandidates(group).length > 0;
+  const text = ["Transfer", h("span", { class: "wide" }, " leader"), "…"];
+  return button(text, () => isPossible && transferLeader(group), {
+    class: "quiet",
+    "aria-label": `Transfer leader of ${groupName(group.gid).toLowerCase()}`,
+    "aria-disabled": !isPossible,
+  });
+}
+
+export function groups(overview) {
+  return view(overview, filter.text);
+}
+
+const view = memo(({ groups, admin }) => {
+  const head = { id: "groups", title: "Groups" };
+  if (groups.length === 0) return card(head, empty("No groups are known", "The problems above say why."));
+  const rows = worstFirst(groups.map((group) => ({ ...group, status: statusOf(group) })));
+  // The controller has no config and no shards. Nor has a group of which no replica is reachable, as far as is known.
+  const data = (field, format) => (group) => format(group.config == null ? null : group[field]);
+  const columns = [
+    { title: "Group", cell: ({ gid }) => h("strong", null, groupName(gid)) },
+    { title: "Status", cell: ({ status }) => badge(status.tone, status.label) },
+    { title: "Leader", class: "wide", cell: ({ leader }) => (leader == null ? count(null) : `Node ${leader}`) },
+    {
+      title: "Replicas on nodes",
+      cell: ({ replicas }) =>
+        h("span", { class: "chips" }, replicas.toSorted((a, b) => a.node - b.node).map(replicaChip)),
+    },
+    { title: "Lag (entries)", class: "number wide", cell: (group) => count(largestLag(group)) },
+    { title: "Term", class: "number wide", cell: ({ term }) => count(term) },
+    { title: "Shards", class: "number wide", cell: data("shards", count) },
+    { title: "Keys", class: "number wide", cell: data("keys", count) },
+    { title: "Size", class: "number wide", cell: data("bytes", bytes) },
+    admin && { title: "Actions", class: "actions", cell: action },
+  ];
+  const describe = (row) =>
+    [groupName(row.gid), row.status.label, ...row.replicas.map(({ node }) => `node ${node}`)].join(" ");
+  return card(
+    { ...head, note: count(groups.length), tools: filter.field(rows) },
+    table("Table of groups", columns, filter.apply(rows, describe), ({ gid }) => gid),
+  );
+});

@@ -1,0 +1,216 @@
+// The key browser, which reads through `/v1/kv` with the user's own permissions. Keys and values are arbitrary bytes
+// that any writer may have chosen, so they are shown only as text, with invisible characters made visible.
+
+import { request, requestJson } from "./api.js";
+import { h, redraw } from "./dom.js";
+import { bytes, duration, plural } from "./format.js";
+import { button, card, choice, empty, errorBox, facts } from "./widgets.js";
+
+const PAGE_KEYS = 100;
+const TEXT_BYTES_MAX = 64 * 1024;
+const HEX_BYTES_MAX = 4096;
+/** Control and formatting characters, which could hide or reorder the text around them. */
+const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+
+/** The page of keys: `prefix`, the `tokens` of the pages up to it, and `keys` and `next`, or `error`, once loaded. */
+let listing = { prefix: "", tokens: [] };
+/** The open key: `key`, `isStale`, and `value`, `version` and `ttlMs`, or `error`, once loaded. */
+let opened = null;
+let valueFormat = "Text";
+
+const encode = (text) => new TextEncoder().encode(text);
+const hex = (byte) => byte.toString(16).padStart(2, "0");
+const percentEncode = (data) => Array.from(data, (byte) => `%${hex(byte)}`).join("");
+const isPrintable = (byte) => byte >= 0x20 && byte < 0x7f;
+
+/** Returns a key or a value of a listing's entry as bytes. */
+function fieldBytes(entry, name) {
+  const base64 = entry[`${name}_base64`];
+  return base64 === undefined ? encode(entry[name]) : Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
+}
+
+/** Returns `data` as text, or null if it is not UTF-8. With `isCut`, it may end in the middle of a character. */
+function decode(data, isCut = false) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data, { stream: isCut });
+  } catch {
+    return null;
+  }
+}
+
+function escapeInvisible(text, except = "") {
+  return text.replace(INVISIBLE, (char) => (except.includes(char) ? char : `\\u{${char.codePointAt(0).toString(16)}}`));
+}
+
+/** Doubles each backslash, as the CLI does, so that no key looks like the escaped form of another. */
+function keyText(key) {
+  const escapeBackslashes = (text) => text.replaceAll("\\", "\\\\");
+  const text = decode(key);
+  if (text !== null) return escapeInvisible(escapeBackslashes(text));
+  const byteText = (byte) => (isPrintable(byte) ? escapeBackslashes(String.fromCharCode(byte)) : `\\x${hex(byte)}`);
+  return Array.from(key, byteText).join("");
+}
+
+function hexDump(data) {
+  const lines = [];
+  for (let offset = 0; offset < data.length; offset += 16) {
+    const row = [...data.subarray(offset, offset + 16)];
+    const text = row.map((byte) => (isPrintable(byte) ? String.fromCharCode(byte) : ".")).join("");
+    lines.push(`${offset.toString(16).padStart(4, "0")}  ${row.map(hex).join(" ").padEnd(47)}  ${text}`);
+  }
+  return lines.join("\n");
+}
+
+/** Adds the result of `load`, or its error, to `target`. A reply that a newer request has replaced is not shown. */
+async function fill(target, load) {
+  redraw();
+  Object.assign(target, await load().catch((error) => ({ error })));
+  redraw();
+}
+
+function list(prefix, tokens) {
+  listing = { prefix, tokens };
+  const token = tokens.length > 0 ? `&page_token=${encodeURIComponent(tokens.at(-1))}` : "";
+  fill(listing, async () => {
+    const page = await requestJson(
+      "GET",
+      `/v1/kv?keys_only&limit=${PAGE_KEYS}&prefix=${percentEncode(encode(prefix))}${token}`,
+    );
+    return { keys: page.entries.map((entry) => fieldBytes(entry, "key")), next: page.next_page_token };
+  });
+}
+
+function open(key, isStale = false) {
+  opened = { key, isStale };
+  fill(opened, () => (/^\.\.?$/.test(keyText(key)) ? readByListing(key) : read(key, isStale)));
+  document.getElementById("value").scrollIntoView({ block: "nearest" });
+}
+
+async function read(key, isStale) {
+  const path = percentEncode(key);
+  const { headers, bytes: value } = await request("GET", `/v1/kv/${path}${isStale ? "?stale" : ""}`);
+  const ttl = isStale ? {} : await requestJson("GET", `/v1/ttl/${path}`).catch(() => ({}));
+  return { value, version: headers.get("ETag")?.replaceAll('"', ""), ttlMs: ttl.ttl_ms };
+}
+
+/** Reads the keys `.` and `..`, which a browser removes from a path however they are encoded. */
+async function readByListing(key) {
+  const start = percentEncode(key);
+  const [entry] = (await requestJson("GET", `/v1/kv?start=${start}&end=${start}%00`)).entries;
+  if (!entry) throw new Error("The key does not exist, or has expired.");
+  return { value: fieldBytes(entry, "value"), version: entry.version };
+}
+
+function download(value) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([value], { type: "application/octet-stream" }));
+  link.download = "value.bin";
+  link.click();
+  URL.revokeObjectURL(link.href);
+}
+
+/** Loads the list when the user comes to the page. A listing reads every shard, so it is never polled. */
+export function openKeys() {
+  opened = null;
+  list(listing.prefix, []);
+}
+
+export function keys() {
+  return h(
+    "div",
+    { class: "browser" },
+    card({ id: "key-list", title: "Keys" }, searchForm(), keyList(), pager()),
+    valueCard(),
+  );
+}
+
+function searchForm() {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    list(event.target.elements.prefix.value, []);
+  };
+  const openExact = ({ target }) => {
+    const { prefix } = target.form.elements;
+    if (prefix.value === "") prefix.focus();
+    else open(encode(prefix.value));
+  };
+  const label = "Prefix or key";
+  const field = { name: "prefix", value: listing.prefix, placeholder: label, "aria-label": label };
+  return h(
+    "form",
+    { class: "search", onsubmit },
+    h("input", { ...field, autocomplete: "off", autocapitalize: "off", spellcheck: "false" }),
+    h("button", { type: "submit", class: "primary" }, "List"),
+    button("Get", openExact),
+  );
+}
+
+function keyList() {
+  const { keys, error, prefix } = listing;
+  if (error) {
+    const hints = {
+      403: "Enter a prefix that your roles allow you to read.",
+      503: "A listing needs every group. You can still enter a whole key and choose Get.",
+    };
+    return [errorBox(error.message), error.status in hints && empty("The keys cannot be listed", hints[error.status])];
+  }
+  if (!keys) return empty("Loading…");
+  if (keys.length === 0) {
+    return prefix
+      ? empty("No key has this prefix")
+      : empty("There are no keys", "Store one with `flotilla put KEY VALUE`.");
+  }
+  const openedPath = opened && percentEncode(opened.key);
+  const item = (key) =>
+    h(
+      "li",
+      null,
+      button(keyText(key), () => open(key), { "aria-current": percentEncode(key) === openedPath }),
+    );
+  return h("ul", { class: "key-list" }, keys.map(item));
+}
+
+function pager() {
+  const { prefix, tokens, keys, next } = listing;
+  const turn = (text, isPossible, pages) =>
+    button(text, () => isPossible && list(prefix, pages), { "aria-disabled": !isPossible });
+  return h(
+    "div",
+    { key: "pager", class: "pager" },
+    h("span", { class: "muted" }, `Page ${tokens.length + 1}`, keys && ` · ${plural(keys.length, "key")}`),
+    turn("Previous", tokens.length > 0, tokens.slice(0, -1)),
+    turn("Next", Boolean(next), [...tokens, next]),
+  );
+}
+
+function valueCard() {
+  const head = { id: "value", title: "Value" };
+  if (!opened) return card(head, empty("No key is open", "Select a key to see its value."));
+  const { key, value, error, version, ttlMs, isStale } = opened;
+  const name = h("h3", { class: "key-name" }, keyText(key));
+  if (error) {
+    const offersStale = error.status === 503 && !isStale;
+    return card(head, name, errorBox(error.message, offersStale && button("Read a stale copy", () => open(key, true))));
+  }
+  if (!value) return card(head, name, empty("Loading…"));
+  const text = decode(value.subarray(0, TEXT_BYTES_MAX), value.length > TEXT_BYTES_MAX);
+  const isHex = text === null || valueFormat === "Hex";
+  const limit = isHex ? HEX_BYTES_MAX : TEXT_BYTES_MAX;
+  const tools = [
+    text !== null && choice("Format", ["Text", "Hex"], valueFormat, (format) => (valueFormat = format)),
+    button("Download", () => download(value)),
+  ];
+  const content = isHex ? hexDump(value.subarray(0, limit)) : escapeInvisible(text, "\n\r\t");
+  return card(
+    { ...head, tools },
+    name,
+    facts([
+      ["Size", bytes(value.length)],
+      ["Version", version],
+      ttlMs !== undefined && ["Expires", ttlMs === null ? "Never" : `In ${duration(ttlMs)}`],
+      isStale && ["Read", "Stale, so it may be outdated"],
+    ]),
+    value.length === 0 ? empty("The value is empty") : h("pre", { class: isHex ? "hex" : null, tabindex: 0 }, content),
+    value.length > limit && h("p", { class: "muted" }, `Only the first ${bytes(limit)} are shown.`),
+  );
+}

@@ -1,0 +1,28 @@
+# Gives each node its host name. The nodes must find each other before any of them can be ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "flotilla.fullname" . }}-nodes
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "flotilla.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "flotilla.nodeLabels" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7101, targetPort: grpc}
+    - {name: http, port: 7201, targetPort: http}
+    - {name: peer, port: 7401, targetPort: peer}
+---
+# The address for clients. It leads to the nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "flotilla.fullname" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "flotilla.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "flotilla.nodeLabels" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7101, targetPort: grpc}
+    - {name: http, port: 7201, targetPort: http}

@@ -1,0 +1,112 @@
+//! The node's Prometheus metrics. `wiki/Metrics.md` lists them, and a test compares that list with the page.
+//!
+//! Components count their work in atomics of their own and know nothing of Prometheus. A scrape reads those,
+//! derives the gauges from the same report that `GetStatus` returns, and encodes both with
+//! `prometheus-client`. Nothing runs between scrapes, and a removed replica leaves no series behind.
+//!
+//! The number of series depends only on the number of replicas and their members. No label may have a shard,
+//! a key, a user or an address as its value.
+
+mod migrations;
+mod node;
+mod page;
+mod process;
+mod replicas;
+mod requests;
+mod storage;
+
+use std::fmt;
+use std::sync::Arc;
+
+use flotilla_env::histogram::HistogramSnapshot;
+use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
+use prometheus_client::registry::Registry;
+
+use self::page::Page;
+use crate::cloud_migration::job_cache::JobCache;
+use crate::cloud_migration::metrics::MigrationMetrics;
+use crate::server::status::NodeStatus;
+
+/// The media type of the page. Every scraper accepts this format, and `promtool` accepts no other.
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
+
+/// The components that a scrape reads.
+pub struct Sources {
+    pub status: NodeStatus,
+    /// The requests that this node's replicas have answered.
+    pub requests: Arc<RequestMetrics>,
+    pub gateway: GatewayMetrics,
+    pub jobs: JobCache,
+    pub migrations: MigrationMetrics,
+}
+
+/// The registry of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Metrics {
+    registry: Arc<Registry>,
+    requests: Arc<RequestMetrics>,
+}
+
+/// The requests that this node's replicas have answered since it started, without redirects.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// The durations of gets and scans.
+    pub reads: HistogramSnapshot,
+    /// The durations of all other operations.
+    pub writes: HistogramSnapshot,
+    /// The number of those requests that [failed](Outcome::is_failure).
+    pub failed: u64,
+}
+
+impl Metrics {
+    pub fn new(sources: Sources) -> Self {
+        let (mut registry, requests) = (Registry::default(), sources.requests.clone());
+        registry.register_collector(Box::new(sources));
+        Self { registry: Arc::new(registry), requests }
+    }
+
+    /// Returns the page in the Prometheus text format. It costs as much as a full status report, so the
+    /// caller should hold a turn for `Work::Report`.
+    pub fn render(&self) -> String {
+        let mut page = String::new();
+        flotilla_raft_store::blocking(|| prometheus_text::encode(&mut page, &self.registry))
+            .expect("writing to a string cannot fail");
+        page
+    }
+
+    /// Returns the totals of the requests. It only loads atomics.
+    pub fn traffic(&self) -> Traffic {
+        let mut traffic = Traffic::default();
+        for operation in Operation::ALL {
+            let is_read = matches!(operation, Operation::Get | Operation::Scan);
+            let durations = if is_read { &mut traffic.reads } else { &mut traffic.writes };
+            durations.merge(&self.requests.durations(operation));
+            let failures = Outcome::ALL.into_iter().filter(|outcome| outcome.is_failure());
+            traffic.failed += failures.map(|outcome| self.requests.count(operation, outcome)).sum::<u64>();
+        }
+        traffic
+    }
+}
+
+impl Collector for Sources {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        // Prometheus compares this reading with the start of the scrape, so it precedes the slow parts.
+        let now_ms = self.status.store.clock_ms();
+        let report = self.status.full_report(None);
+        let page = &mut Page::new(encoder);
+        requests::encode(page, &self.requests, &self.gateway)?;
+        replicas::encode(page, &self.status, &report)?;
+        storage::encode(page, &self.status, &report)?;
+        migrations::encode(page, self, now_ms)?;
+        node::encode(page, self, &report, now_ms)?;
+        process::encode(page)
+    }
+}
+
+impl fmt::Debug for Sources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sources").finish_non_exhaustive()
+    }
+}

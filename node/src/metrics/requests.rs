@@ -1,0 +1,67 @@
+//! The requests of the replicas and of the gateway.
+
+use std::fmt;
+
+use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
+
+use super::page::{Page, label};
+
+/// Every possible series exists from the start, because `rate()` does not see a counter's first increment.
+pub fn encode(page: &mut Page<'_>, replicas: &RequestMetrics, gateway: &GatewayMetrics) -> fmt::Result {
+    encode_replicas(page, replicas)?;
+    encode_gateway(page, gateway)
+}
+
+fn is_lock(operation: Operation) -> bool {
+    matches!(operation, Operation::Lock | Operation::Unlock)
+}
+
+fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Result {
+    let operations = || Operation::ALL.into_iter().filter(|operation| !is_lock(*operation));
+    page.counters(
+        "flotilla_requests_total",
+        "Requests that this node's replicas have answered. Each attempt of a retried request counts.",
+        operations().flat_map(|operation| {
+            Outcome::ALL.into_iter().filter(|outcome| *outcome != Outcome::Cancelled).map(move |outcome| {
+                let labels = [("operation", operation.name().into()), ("outcome", outcome.name().into())];
+                (labels, requests.count(operation, outcome))
+            })
+        }),
+    )?;
+    page.histograms(
+        "flotilla_request_duration_seconds",
+        "Time that this node's replicas took to answer a request, without redirects.",
+        operations().map(|operation| (label("operation", operation.name()), requests.durations(operation))),
+    )
+}
+
+fn encode_gateway(page: &mut Page<'_>, gateway: &GatewayMetrics) -> fmt::Result {
+    let is_http =
+        |operation| !is_lock(operation) && ![Operation::CompareAndSet, Operation::Batch].contains(&operation);
+    let grpc = Operation::ALL.map(|operation| ("grpc", operation, &gateway.grpc));
+    let http = Operation::ALL.map(|operation| ("http", operation, &gateway.http));
+    let all: Vec<_> =
+        grpc.into_iter().chain(http.into_iter().filter(|(_, operation, _)| is_http(*operation))).collect();
+    page.counters(
+        "flotilla_gateway_requests_total",
+        "Requests of the gateway's users.",
+        all.iter().flat_map(|&(protocol, operation, requests)| {
+            Outcome::ALL.into_iter().filter(|outcome| *outcome != Outcome::Redirected).map(move |outcome| {
+                let labels = [
+                    ("protocol", protocol.into()),
+                    ("operation", operation.name().into()),
+                    ("outcome", outcome.name().into()),
+                ];
+                (labels, requests.count(operation, outcome))
+            })
+        }),
+    )?;
+    page.histograms(
+        "flotilla_gateway_request_duration_seconds",
+        "Time that the gateway took to answer a request, including its retries.",
+        all.iter().map(|&(protocol, operation, requests)| {
+            let labels = [("protocol", protocol.into()), ("operation", operation.name().into())];
+            (labels, requests.durations(operation))
+        }),
+    )
+}

@@ -1,0 +1,118 @@
+//! `MonitorService`: a node's recent events, its diagnostics and its log filter.
+
+use std::sync::Arc;
+
+use flotilla_auth::{Caller, audit};
+use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
+use flotilla_proto::monitor_v1::{
+    Event, GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
+    GetLogFilterRequest, LogFilter, SetLogFilterRequest,
+};
+use serde_json::json;
+use tonic::{Request, Response, Status};
+
+use super::dashboard::TrafficHistory;
+use crate::options::NodeOptions;
+use crate::scheduler::load::LoadTracker;
+
+/// The log of the process that runs a node. The node only emits `tracing` events; the program that installs
+/// the subscriber implements this trait.
+pub trait ProcessLog: std::fmt::Debug + Send + Sync {
+    /// Returns up to `count` of the most recent events, newest first.
+    fn recent_events(&self, count: usize) -> Vec<Event>;
+
+    /// Returns the most recent lines, oldest first.
+    fn recent_lines(&self) -> String;
+
+    /// Returns the filter in effect.
+    fn filter(&self) -> String;
+
+    /// Changes the filter. An empty one restores the filter that the process started with.
+    ///
+    /// # Errors
+    /// Returns the reason if `filter` is invalid. The filter in effect then stays.
+    fn set_filter(&self, filter: &str) -> Result<(), String>;
+}
+
+/// Serves `MonitorService`.
+pub struct MonitorHandler {
+    pub options: NodeOptions,
+    pub traffic: TrafficHistory,
+    pub loads: LoadTracker,
+    /// Renders the page that `/metrics` serves.
+    pub metrics: Box<dyn Fn() -> String + Send + Sync>,
+}
+
+impl MonitorHandler {
+    fn log(&self) -> Result<&Arc<dyn ProcessLog>, Status> {
+        let missing = || Status::failed_precondition("this node runs in a program that manages its own log");
+        self.options.log.as_ref().ok_or_else(missing)
+    }
+}
+
+#[tonic::async_trait]
+impl MonitorService for MonitorHandler {
+    async fn get_activity(
+        &self,
+        request: Request<GetActivityRequest>,
+    ) -> Result<Response<GetActivityResponse>, Status> {
+        // Any user may call this, and the response grows with the number of shards.
+        let quota = flotilla_env::quota::ClientQuota::of(&request);
+        let _turn = quota.turn(flotilla_env::quota::Work::Report).await;
+        // Events may quote paths, errors and the locations of backups.
+        let count = if Caller::of(&request)?.is_admin() { request.get_ref().events_max as usize } else { 0 };
+        let events = self.options.log.as_ref().map(|log| log.recent_events(count)).unwrap_or_default();
+        let (traffic, shard_ops_per_second) = (self.traffic.samples(), self.loads.rates());
+        Ok(Response::new(GetActivityResponse { events, traffic, shard_ops_per_second }))
+    }
+
+    async fn get_diagnostics(
+        &self,
+        request: Request<GetDiagnosticsRequest>,
+    ) -> Result<Response<GetDiagnosticsResponse>, Status> {
+        let quota = flotilla_env::quota::ClientQuota::of(&request);
+        let _turn = quota.turn(flotilla_env::quota::Work::Report).await;
+        Ok(Response::new(GetDiagnosticsResponse {
+            settings: format!("{:#}\n", describe(&self.options)),
+            metrics: (self.metrics)(),
+            log: self.options.log.as_ref().map(|log| log.recent_lines()).unwrap_or_default(),
+        }))
+    }
+
+    async fn get_log_filter(&self, _: Request<GetLogFilterRequest>) -> Result<Response<LogFilter>, Status> {
+        Ok(Response::new(LogFilter { filter: self.log()?.filter() }))
+    }
+
+    async fn set_log_filter(
+        &self,
+        request: Request<SetLogFilterRequest>,
+    ) -> Result<Response<LogFilter>, Status> {
+        let (log, filter) = (self.log()?, &request.get_ref().filter);
+        audit::detail(format_args!("log filter {filter:?}"));
+        log.set_filter(filter).map_err(Status::invalid_argument)?;
+        Ok(Response::new(LogFilter { filter: log.filter() }))
+    }
+}
+
+/// Returns the options as JSON. None is a secret: keys and credentials are in files or in the environment,
+/// which this function does not read.
+fn describe(options: &NodeOptions) -> serde_json::Value {
+    let controllers: Vec<String> =
+        options.controllers.iter().map(|(node, address)| format!("{node}={address}")).collect();
+    json!({
+        "node": options.node.get(),
+        "cluster": options.cluster.to_string(),
+        "dir": options.dir.to_string_lossy(),
+        "listen": options.listen,
+        "advertise": options.advertise,
+        "peer_listen": options.peer_listen_address(),
+        "peer_advertise": options.peer_advertise,
+        "http": options.http,
+        "controllers": controllers,
+        "zone": options.zone,
+        "secure": options.enforce_access,
+        "log_filter": options.log.as_ref().map(|log| log.filter()),
+        // A path that is not UTF-8 cannot be serialized.
+        "settings": serde_json::to_value(&options.settings).unwrap_or_else(|error| error.to_string().into()),
+    })
+}

@@ -1,0 +1,191 @@
+//! Whether a replica is in contact with a quorum, and which members do not answer it.
+//!
+//! * A **leader** has a quorum if a quorum of voters has elected or acknowledged it within
+//!   [`RaftTimings::quorum_timeout`]. Its Raft role does not show that, because openraft keeps a partitioned
+//!   leader in its role until it learns of a higher term.
+//! * **Any other replica** has a quorum if such a leader has contacted it within that time. Each append and
+//!   heartbeat says whether its sender has one, because a leader and a follower of a group of five can reach
+//!   each other and still be a minority.
+//! * A member is **silent** from the first heartbeat or vote request that it leaves unanswered. A leader asks
+//!   all members, and a voter without a leader asks the other voters for pre-votes, so the replicas that lack
+//!   a quorum know who is missing. A follower with a leader sends no requests.
+//!
+//! These facts are only reported. No decision of Raft depends on them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_types::{MemberId, NodeId, StateMachine};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Group;
+use super::options::RaftTimings;
+use super::status::Role;
+use crate::raft_types::Raft;
+
+/// What a replica knows of its contact with another member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemberContact {
+    /// The other member.
+    pub member: MemberId,
+    /// The node that hosts it.
+    pub node: NodeId,
+    /// Whether it votes.
+    pub is_voter: bool,
+    /// For how long it has not answered this replica. `None` if it answers, if it has been silent only
+    /// briefly, or if this replica has nothing to ask it.
+    pub silent_for: Option<Duration>,
+    /// The time since its last answer, or `None` if this replica remembers none.
+    pub answered_ago: Option<Duration>,
+    /// How far its wall clock is from this node's, if an answer in the last minute showed that they disagree.
+    pub clock_skew: Option<Duration>,
+}
+
+/// Records one replica's contact with a quorum and with each member.
+pub(crate) struct QuorumTracker {
+    timeout: Duration,
+    /// A member that has not been asked for this long is forgotten. A leader without a quorum suspends its
+    /// heartbeats for half as long.
+    forget_after: Duration,
+    opened_at: Instant,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The latest time at which the replica is known to have had a quorum.
+    quorum_at: Option<Instant>,
+    /// Whether the sender of the latest append or heartbeat had no quorum.
+    is_leader_isolated: bool,
+    members: BTreeMap<MemberId, Exchange>,
+}
+
+#[derive(Clone, Copy)]
+struct Exchange {
+    asked_at: Instant,
+    unanswered_since: Option<Instant>,
+    answered_at: Option<Instant>,
+}
+
+impl QuorumTracker {
+    pub fn new(timings: &RaftTimings) -> Self {
+        Self {
+            timeout: timings.quorum_timeout(),
+            forget_after: Duration::from_millis(2 * timings.quorum_probe_ms()),
+            opened_at: Instant::now(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Records that a quorum has just elected this replica.
+    pub fn on_elected(&self) {
+        self.state.lock().quorum_at = Some(Instant::now());
+    }
+
+    /// Takes the time of a quorum's last acknowledgement from openraft, if this replica is the leader.
+    pub fn refresh(&self, raft: &Raft) {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.state != ServerState::Leader {
+            return;
+        }
+        let acked_ago = match metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
+            true => Some(Duration::ZERO),
+            false => metrics.last_quorum_acked.map(|acked| acked.elapsed()),
+        };
+        let mut state = self.state.lock();
+        state.quorum_at = state.quorum_at.max(acked_ago.and_then(|ago| Instant::now().checked_sub(ago)));
+    }
+
+    /// Records whether the sender of an append or a heartbeat says that it has no quorum.
+    pub fn on_leader_request(&self, no_quorum: bool) {
+        self.state.lock().is_leader_isolated = no_quorum;
+    }
+
+    /// Records that this replica has accepted an append or a heartbeat at `now`.
+    pub fn on_leader_accepted(&self, now: Instant) {
+        let mut state = self.state.lock();
+        if !state.is_leader_isolated {
+            state.quorum_at = Some(now);
+        }
+    }
+
+    /// Records that a heartbeat or a vote request was sent to `member` at `now`.
+    pub fn on_request(&self, member: MemberId, now: Instant) {
+        let members = &mut self.state.lock().members;
+        members.retain(|_, exchange| now.duration_since(exchange.asked_at) <= self.forget_after);
+        let new = Exchange { asked_at: now, unanswered_since: None, answered_at: None };
+        let exchange = members.entry(member).or_insert(new);
+        exchange.asked_at = now;
+        exchange.unanswered_since.get_or_insert(now);
+    }
+
+    /// Records any answer of `member`.
+    pub fn on_answer(&self, member: MemberId) {
+        if let Some(exchange) = self.state.lock().members.get_mut(&member) {
+            (exchange.unanswered_since, exchange.answered_at) = (None, Some(Instant::now()));
+        }
+    }
+
+    /// Returns the time since the replica last had a quorum or was opened, or `None` if it has one.
+    pub fn missing_for(&self) -> Option<Duration> {
+        match self.state.lock().quorum_at {
+            Some(at) => Some(at.elapsed()).filter(|elapsed| *elapsed > self.timeout),
+            None => Some(self.opened_at.elapsed()),
+        }
+    }
+
+    /// Returns for how long `member` has been silent, and the time since its last answer.
+    fn contact(&self, member: MemberId) -> (Option<Duration>, Option<Duration>) {
+        let exchange = self.state.lock().members.get(&member).copied();
+        let Some(exchange) = exchange.filter(|it| it.asked_at.elapsed() <= self.forget_after) else {
+            return (None, None);
+        };
+        (exchange.unanswered_since.map(|at| at.elapsed()), exchange.answered_at.map(|at| at.elapsed()))
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// Returns whether this replica leads a quorum that has answered within two election timeouts, or has
+    /// heard from such a leader within that time. A replica that is cut off has none, even if its group does.
+    pub fn has_quorum(&self) -> bool {
+        self.quorum_missing_for().is_none()
+    }
+
+    /// Returns `None` if this replica [has a quorum](Self::has_quorum). Otherwise returns the time since it
+    /// last had one, or since it was opened.
+    pub fn quorum_missing_for(&self) -> Option<Duration> {
+        let tracker = &self.inner.peers.quorum;
+        tracker.refresh(self.raft());
+        let has_stopped = self.inner.raft_state.borrow().role == Role::Stopped;
+        tracker.missing_for().or(has_stopped.then_some(Duration::ZERO))
+    }
+
+    /// Returns this replica's contact with each other member.
+    pub fn contacts(&self) -> Vec<MemberContact> {
+        // A slow answer is no silence. Once the quorum is gone, the missing members must be named at once.
+        let silence_min = match (self.has_quorum(), self.is_leader()) {
+            (true, true) => self.member_timeout(),
+            (true, false) => Duration::MAX,
+            (false, _) => Duration::from_millis(self.inner.timings.election_ms_min),
+        };
+        let membership = self.raft().server_metrics().borrow_watched().membership_config.clone();
+        let others = membership.nodes().filter(|(member, _)| **member != self.id().member);
+        others
+            .map(|(&member, peer)| {
+                let (silent_for, answered_ago) = self.inner.peers.quorum.contact(member);
+                MemberContact {
+                    member,
+                    node: peer.node,
+                    is_voter: membership.voter_ids().any(|voter| voter == member),
+                    silent_for: silent_for.filter(|silence| *silence >= silence_min),
+                    answered_ago,
+                    clock_skew: self.inner.clocks.skew_of(member, self.inner.store.clock_ms()),
+                }
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,57 @@
+//! The alert rules and the Grafana dashboard in `deploy/`, checked with `promtool` and a real Prometheus.
+
+#![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
+
+mod faults;
+mod prometheus;
+mod queries;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use flotilla_test_support::tools;
+
+const RULES: &str = "deploy/prometheus/alerts.yml";
+const RULE_TESTS: &str = "deploy/prometheus/alerts_test.yml";
+const PAGE: &str = "wiki/Alerts.md";
+
+fn repo_path(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(repo_path(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Returns the parts of `text` that follow `start`, each up to the next `end`.
+fn between<'a>(text: &'a str, start: &'a str, end: char) -> impl Iterator<Item = &'a str> {
+    text.split(start).skip(1).filter_map(move |rest| Some(rest.split_once(end)?.0))
+}
+
+#[test]
+fn rules_pass_their_promtool_tests() {
+    let Some(promtool) = tools::promtool() else { return };
+    for (command, file) in [("check", RULES), ("test", RULE_TESTS)] {
+        let run = Command::new(&promtool).args([command, "rules"]).arg(repo_path(file)).output().unwrap();
+        let output = String::from_utf8_lossy(&run.stdout) + String::from_utf8_lossy(&run.stderr);
+        assert!(run.status.success(), "promtool {command} rules {file}:\n{output}");
+    }
+}
+
+#[test]
+fn every_alert_has_a_runbook_a_test_and_documentation() {
+    let (rules, tests, page) = (read(RULES), read(RULE_TESTS), read(PAGE));
+    let names: BTreeSet<&str> = between(&rules, "- alert: Flotilla", '\n').collect();
+    assert!(names.contains("NoQuorum"), "{names:?}");
+    assert_eq!(between(&tests, "alertname=\"Flotilla", '"').collect::<BTreeSet<_>>(), names, "{RULE_TESTS}");
+    assert_eq!(between(&page, "\n| `Flotilla", '`').collect::<BTreeSet<_>>(), names, "{PAGE}");
+    for rule in rules.split("- alert: ").skip(1) {
+        assert!(rule.contains(" summary: ") && rule.contains(" runbook: "), "{rule}");
+        let name = rule.lines().next().unwrap();
+        let severity = between(rule, "severity: ", '}').next().unwrap();
+        let wait = between(rule, " for: ", '\n').next().unwrap_or("0");
+        let row = format!("| `{name}` | {severity} | {wait} |");
+        assert!(page.contains(&row), "{PAGE} has no row that starts with {row}");
+    }
+}

@@ -1,0 +1,270 @@
+"""Hosts and containers for the deployment tests, made of Linux namespaces.
+
+`run_isolated` restarts the script in its own mount, network and process namespaces, so that its addresses and ports
+conflict with nothing, and everything it creates ends with it. In there, each host has a network namespace on a bridge,
+and a root directory that is a copy-on-write overlay of the real one. All files are in memory.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[5]
+SCRATCH = Path("/run/sandbox")
+# Commands for the administrator's shell, and its working directory.
+BIN, ADMIN = SCRATCH / "bin", SCRATCH / "admin"
+SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+UNSUPPORTED = 77
+# The limit for any one step. It only keeps a broken test from hanging.
+TIMEOUT_SECONDS = 300
+
+_addresses = (f"10.0.0.{host}" for host in itertools.count(2))
+_names = {}
+
+
+def attempt(*command, **options):
+    command = [str(word) for word in command]
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False, **options)
+
+
+def run(*command, **options):
+    """Runs a command that must succeed, and returns its standard output."""
+    result = attempt(*command, **options)
+    assert result.returncode == 0, f"{result.args} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+    return result.stdout
+
+
+def eventually(description, condition):
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {description}"
+        time.sleep(0.2)
+
+
+def write_script(path, text):
+    path.write_text(f"#!/bin/bash\nset -euo pipefail\n{text}\n")
+    path.chmod(0o755)
+
+
+def run_isolated(test):
+    """Calls `test` in new namespaces. The script's first argument is the `flotilla` binary."""
+    if os.getpid() != 1:
+        unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        unwanted = re.compile(r"^FLOTILLA_|^AWS_|_proxy$|^CURL_|^HELM_", re.I)
+        environment = {name: value for name, value in os.environ.items() if not unwanted.search(name)}
+        environment["PATH"] = f"{BIN}:{os.environ['PATH']}:{SYSTEM_PATH}"
+        probe = """mount -t tmpfs tmpfs /run && cd /run && mkdir upper work root &&
+            mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root &&
+            ip link add bridge0 type bridge && ip link add veth0 type veth peer name veth1"""
+        result = attempt(*unshare, "sh", "-c", probe, env=environment)
+        if result.returncode != 0:
+            print(f"it needs root, iproute2 and overlayfs ({result.stderr.strip()})", file=sys.stderr)
+            sys.exit(UNSUPPORTED)
+        os.execvpe("unshare", [*unshare, sys.executable, "-B", *sys.argv], environment)
+    os.umask(0o022)
+    run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
+    for directory in (BIN, ADMIN, SCRATCH / "logs"):
+        directory.mkdir(parents=True)
+    (BIN / "flotilla").symlink_to(Path(sys.argv[1]).resolve())
+    _write_hosts_file()
+    network = "link set lo up\nlink add bridge0 up type bridge\naddr add 10.0.0.1/24 dev bridge0\n"
+    run("ip", "-batch", "-", input=network)
+    try:
+        test()
+    except BaseException:
+        for log in sorted((SCRATCH / "logs").iterdir()):
+            print(f"--- {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
+        raise
+
+
+def bind(source, target, read_only=False):
+    if source.is_dir():
+        target.mkdir(parents=True, exist_ok=True)
+    elif not target.exists():
+        target.touch()
+    run("mount", "--bind", *(["-o", "ro"] if read_only else []), source, target)
+
+
+def _write_hosts_file():
+    lines = [f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **_names}.items()]
+    # Running processes read this file, so overwrite it in one write and never truncate it.
+    with open(os.open(SCRATCH / "hosts", os.O_WRONLY | os.O_CREAT, 0o644), "wb", buffering=0) as file:
+        file.write("".join(lines).ljust(4095).encode() + b"\n")
+
+
+def resolve_host_names():
+    """Lets the test itself, and the administrator's shell, resolve the names of the hosts."""
+    bind(SCRATCH / "hosts", Path("/etc/hosts"))
+
+
+class Host:
+    """A network namespace with a new address, and a root directory. Other hosts resolve `name`."""
+
+    def __init__(self, name):
+        self.name, self.address = name, next(_addresses)
+        self.log = SCRATCH / "logs" / name
+        self.link = f"veth{self.address.rpartition('.')[2]}"
+        run("ip", "netns", "add", self.address)
+        run("ip", "link", "add", self.link, "up", "master", "bridge0", "type", "veth", "peer", "eth0", "netns",
+            self.address)
+        network = f"addr add {self.address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"
+        run("ip", "-n", self.address, "-batch", "-", input=network)
+        self.root, upper, work = (SCRATCH / self.address / part for part in ("root", "upper", "work"))
+        for directory in (self.root, upper, work):
+            directory.mkdir(parents=True)
+        run("mount", "-t", "overlay", "-o", f"lowerdir=/,upperdir={upper},workdir={work}", "overlay", self.root)
+        for directory in ("run", "tmp"):
+            run("mount", "-t", "tmpfs", "tmpfs", self.root / directory)
+        for directory in ("dev", "proc", "sys"):
+            run("mount", "--rbind", f"/{directory}", self.root / directory)
+        bind(SCRATCH / "hosts", self.root / "etc/hosts")
+        self._expose_libraries()
+        _names[name] = self.address
+        _write_hosts_file()
+
+    def _expose_libraries(self):
+        """A test binary may load RocksDB from a home directory, which a service's user cannot enter."""
+        for library in re.findall(r"librocksdb\S* => (/\S+)", run("ldd", BIN / "flotilla")):
+            directory = self.root / Path(library).parent.relative_to("/")
+            bind(Path(library).parent, directory)
+            for parent in directory.parents[: len(Path(library).parents) - 1]:
+                parent.chmod(parent.stat().st_mode | 0o001)
+
+    def enter(self):
+        """Returns the prefix that runs a command on this host."""
+        return ["nsenter", f"--net=/run/netns/{self.address}", f"--root={self.root}", "--wdns=/"]
+
+    def disconnect(self):
+        run("ip", "link", "delete", self.link)
+
+
+class Container(Host):
+    """Runs `arguments` as deploy/docker/Dockerfile would: as its user and as process 1, on a read-only root."""
+
+    def __init__(self, name, arguments, environment, mounts):
+        super().__init__(name)
+        dockerfile = (REPOSITORY / "deploy/docker/Dockerfile").read_text()
+        entrypoint = json.loads(re.search(r"^ENTRYPOINT (.*)", dockerfile, re.M)[1])
+        bind((BIN / "flotilla").resolve(), self.root / "usr/local/bin/flotilla")
+        for source, target, read_only in mounts:
+            bind(source, self.root / target.lstrip("/"), read_only)
+        for directory in ("run", "tmp", "."):
+            run("mount", "-o", "remount,bind,ro", self.root / directory)
+        self.environment = {"PATH": SYSTEM_PATH, **environment}
+        with self.log.open("a") as log:
+            command = ["unshare", "--pid", "--fork", "--kill-child", *self._as_user(), *entrypoint, *arguments]
+            self.process = subprocess.Popen(
+                command, env=self.environment, stdout=log, stderr=log, start_new_session=True
+            )
+
+    def _as_user(self):
+        user, group = image_user()
+        drop = ["--clear-groups", "--no-new-privs", "--bounding-set=-all"]
+        return [*self.enter(), "setpriv", f"--reuid={user}", f"--regid={group}", *drop]
+
+    def exec(self, *command):
+        return attempt(*self._as_user(), *command, env=self.environment)
+
+    def wait(self):
+        """Waits for the process, which must exit with 0."""
+        assert self.process.wait(TIMEOUT_SECONDS) == 0, f"{self.name} exited with {self.process.returncode}"
+        self.disconnect()
+
+    def stop(self):
+        assert self.process.poll() is None, f"{self.name} has exited by itself"
+        os.killpg(self.process.pid, signal.SIGTERM)
+        self.wait()
+
+
+def image_user():
+    dockerfile = (REPOSITORY / "deploy/docker/Dockerfile").read_text()
+    return tuple(map(int, re.search(r"^USER (\d+):(\d+)", dockerfile, re.M).groups()))
+
+
+def forward_port(port, target):
+    """Forwards a port of the test's loopback interface to the address that `target` returns for each connection."""
+
+    def copy(source, destination):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                destination.sendall(data)
+        with contextlib.suppress(OSError):
+            destination.shutdown(socket.SHUT_RDWR)
+
+    def connect(client):
+        with client, contextlib.suppress(OSError), socket.create_connection(target()) as server:
+            threading.Thread(target=copy, args=(server, client), daemon=True).start()
+            copy(client, server)
+
+    def accept(listener):
+        while True:
+            threading.Thread(target=connect, args=(listener.accept()[0],), daemon=True).start()
+
+    threading.Thread(target=accept, args=(socket.create_server(("127.0.0.1", port)),), daemon=True).start()
+
+
+class Page:
+    """The `sh` code blocks of a wiki page, which run in the administrator's shell."""
+
+    def __init__(self, path):
+        self.blocks, heading = {}, None
+        pattern = r"^#+ ([^\n]+)|^ *```sh\n(.*?)^ *```"
+        for title, block in re.findall(pattern, (REPOSITORY / path).read_text(), re.M | re.S):
+            heading = title or heading
+            if block:
+                self.blocks.setdefault(heading, []).append(block)
+
+    def run_next(self, heading):
+        """Runs the next block under `heading`."""
+        self.shell(self.blocks[heading].pop(0))
+
+    def run_section(self, heading):
+        for block in self.blocks.pop(heading):
+            self.shell(block)
+
+    def shell(self, commands):
+        """Runs commands that must all succeed. Exported variables and functions are kept for later ones."""
+        state = SCRATCH / "shell-state"
+        state.touch()
+        script = f"set -eo pipefail\n. {state}\n{commands}\nstate=$(export -p; declare -f)\necho \"$state\" > {state}"
+        try:
+            return run("bash", "-c", script, cwd=ADMIN)
+        except subprocess.TimeoutExpired as error:
+            printed = ((error.stdout or b"")[-3000:] + (error.stderr or b"")[-1000:]).decode(errors="replace")
+            raise AssertionError(f"these commands did not finish:\n{commands}\n{printed}") from None
+
+
+@contextlib.contextmanager
+def steady_writes(flotilla):
+    """Increments a counter throughout the block, and checks that every increment succeeded and was applied once.
+
+    `flotilla` runs the CLI with the given arguments.
+    """
+    results, done = [], threading.Event()
+
+    def increment():
+        results.append(flotilla("--timeout=2m", "increment", "counter"))
+
+    def write():
+        while not done.wait(0.3):
+            increment()
+
+    increment()
+    writer = threading.Thread(target=write, daemon=True)
+    writer.start()
+    yield
+    done.set()
+    writer.join()
+    increment()
+    assert not (errors := [result.stderr for result in results if result.returncode != 0]), errors
+    counts = [int(result.stdout) for result in results]
+    assert len(counts) > 2 and counts == list(range(counts[0], counts[0] + len(counts))), counts

@@ -1,0 +1,194 @@
+//! Scripted partitions and crashes. What each replica reports about its quorum is compared with what the
+//! network allows, and clients must be told the real cause of their failures.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Client, ClientError, ClientOptions};
+use flotilla_node::NodeSettings;
+use flotilla_proto::kv_v1::ReplicaStatus;
+use flotilla_sim::net::address;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use flotilla_sim::{observe, run};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+const NODES: [u64; 5] = [1, 2, 3, 4, 5];
+/// Long enough for an election, and for a leader without a quorum to resume its heartbeats.
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+
+/// Runs `script` on five nodes. The controller is on the first three, and group 1 on the first `replicas`.
+fn simulate(replicas: usize, script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
+    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
+    let (groups, sync_ms) = (vec![(1, NODES[..replicas].to_vec())], (1, 1));
+    let plan = SimPlan { nodes: 5, controllers: 3, shards: 1, groups, settings, sync_ms, ..plan };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let world =
+            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+        let options = ClientOptions::new(NODES.map(address)).lanes(2).max_in_flight(2);
+        let client = Box::pin(Client::connect_with(options, &world.client_env(1))).await.expect("a client");
+        client.put("key", "value").await.expect("a write");
+        sleep(Duration::from_secs(3)).await;
+        script(world, client).await;
+    }));
+}
+
+fn replicas(world: &World, node: u64) -> Vec<ReplicaStatus> {
+    world.host(node).with_node(|node| node.status().replicas).unwrap_or_default()
+}
+
+/// Returns the first `count` nodes, beginning with the leader of group 1.
+fn leader_first(world: &World, count: usize) -> Vec<u64> {
+    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 1).expect("a leader");
+    let mut nodes = NODES[..count].to_vec();
+    nodes.sort_by_key(|node| *node != leader);
+    nodes
+}
+
+fn partition(world: &World, sides: &[&[u64]]) {
+    for side in sides {
+        for other in NODES.into_iter().filter(|node| !side.contains(node)) {
+            side.iter().for_each(|node| world.net.block(*node, other));
+        }
+    }
+}
+
+/// Compares every replica's report with `sides`, into which the nodes were split at `since`. Returns the
+/// roles that it has seen.
+fn check_reports(world: &World, sides: &[&[u64]], since: Instant) -> BTreeSet<String> {
+    let mut roles = BTreeSet::new();
+    for (side, node) in sides.iter().flat_map(|side| side.iter().map(move |node| (side, *node))) {
+        for replica in replicas(world, node) {
+            let context = format!("node {node}, {:?} after {sides:?}: {replica:?}", since.elapsed());
+            let members = || replica.members.iter();
+            let missing: Vec<u64> = members().map(|it| it.node).filter(|it| !side.contains(it)).collect();
+            let has_quorum = 2 * missing.len() < members().len();
+            assert_eq!((replica.has_quorum, replica.leader_node != 0), (has_quorum, has_quorum), "{context}");
+            assert!(has_quorum || replica.role != "leader", "{context}");
+            let expected_ms = if has_quorum { 0 } else { since.elapsed().as_millis() };
+            assert!(expected_ms.abs_diff(replica.quorum_missing_ms.into()) < 1500, "{context}");
+
+            let silent: Vec<u64> = members().filter(|it| it.silent_ms > 0).map(|it| it.node).collect();
+            let asks = !has_quorum || replica.role == "leader";
+            assert_eq!(silent, if asks { missing } else { Vec::new() }, "{context}");
+            let is_timed = |ms: u64| ms == 0 || since.elapsed().as_millis().abs_diff(ms.into()) < 3000;
+            assert!(members().all(|it| is_timed(it.silent_ms)), "{context}");
+            roles.insert(replica.role);
+        }
+    }
+    roles
+}
+
+#[test]
+fn replicas_report_exactly_the_quorum_and_the_silent_members_of_their_side() {
+    simulate(5, async |world, _| {
+        let mut roles = BTreeSet::new();
+        // The sizes of the sides. The leader is on the first one.
+        for sizes in [&[1, 4][..], &[2, 3], &[3, 2], &[4, 1], &[2, 2, 1]] {
+            let nodes = leader_first(&world, 5);
+            let mut rest = &nodes[..];
+            let sides: Vec<&[u64]> = sizes.iter().filter_map(|size| rest.split_off(..*size)).collect();
+            for sides in [&sides[..], &[&NODES]] {
+                world.net.heal_all();
+                partition(&world, sides);
+                let since = Instant::now();
+                sleep(SETTLE_TIME).await;
+                // This covers both phases of a leader without a quorum: with and without heartbeats.
+                for _ in 0..if sides.len() > 1 { 30 } else { 1 } {
+                    roles.extend(check_reports(&world, sides, since));
+                    sleep(Duration::from_millis(200)).await;
+                }
+            }
+        }
+        assert!(["leader", "follower", "isolated"].iter().all(|role| roles.contains(*role)), "{roles:?}");
+    });
+}
+
+#[test]
+fn leader_reports_the_lag_of_a_member_that_gets_no_entries() {
+    simulate(3, async |world, client| {
+        let nodes = leader_first(&world, 3);
+        let lags = || {
+            let leader = replicas(&world, nodes[0]).into_iter().find(|it| it.gid == 1).expect("a replica");
+            [nodes[1], nodes[2]].map(|node| leader.members.iter().find(|it| it.node == node)?.lag)
+        };
+        world.net.block(nodes[0], nodes[2]);
+        for _ in 0..20 {
+            client.put("key", "value").await.expect("a write");
+        }
+        sleep(SETTLE_TIME).await;
+        assert!(lags()[0] == Some(0) && lags()[1] >= Some(20), "{:?}", lags());
+        world.net.heal_all();
+        sleep(SETTLE_TIME).await;
+        assert_eq!(lags(), [Some(0); 2]);
+    });
+}
+
+/// The survivor is the leader or a follower, and the others refuse connections or do not answer at all.
+#[test]
+fn every_call_names_the_missing_nodes_even_if_it_waited_for_a_permit() {
+    simulate(3, async |world, client| {
+        for (survivor, killed) in [(0, true), (1, true), (0, false), (1, false)] {
+            let mut down = leader_first(&world, 3);
+            let survivor = down.remove(survivor);
+            down.sort_unstable();
+            down.iter().for_each(|node| assert!(world.crash(*node, killed)));
+            sleep(Duration::from_secs(2)).await;
+            let check = |group: &str, error: ClientError| {
+                let text = error.to_string();
+                let cause = format!("node {survivor} gets no answer from nodes {}, {}", down[0], down[1]);
+                let parts = [&format!("{group} has had no quorum for "), &cause, "flotilla status"];
+                assert!(parts.iter().all(|part| text.contains(part)), "killed {killed}: {text}");
+                assert!(!text.contains("increase the timeout"), "{text}");
+            };
+            // There are more calls than lanes and permits, and the later ones give up first.
+            let put =
+                async |seconds| client.with_timeout(Duration::from_secs(seconds)).put("key", "new").await;
+            for result in join_all([20, 20, 15, 15].map(put)).await {
+                check("group 1", result.expect_err("there is no quorum"));
+            }
+            check("group 1", client.get("key").await.expect_err("there is no quorum"));
+            let admin = client.with_timeout(Duration::from_secs(20)).admin();
+            check("the controller", admin.query(None).await.expect_err("there is no quorum"));
+
+            down.iter().for_each(|node| world.start(*node));
+            sleep(2 * SETTLE_TIME).await;
+            client.put("key", "value").await.expect("the quorum is back");
+        }
+    });
+}
+
+#[test]
+fn replica_that_is_cut_off_does_not_fail_a_call_that_the_others_can_serve() {
+    simulate(3, async |world, client| {
+        let nodes = leader_first(&world, 5);
+        partition(&world, &[&nodes[..1], &nodes[1..]]);
+        sleep(SETTLE_TIME).await;
+        // The client still takes the isolated node for the leader.
+        client.put("key", "new").await.expect("the other two replicas are a quorum");
+
+        NODES[..3].iter().for_each(|node| assert!(world.crash(*node, true)));
+        let error = client.get("key").await.expect_err("no replica is left").to_string();
+        assert!(error.contains("group 1 is on these nodes") && !error.contains("no quorum"), "{error}");
+    });
+}
+
+#[test]
+fn ttl_under_clock_skew_names_the_clock() {
+    simulate(3, async |world, client| {
+        world.host(leader_first(&world, 3)[0]).clock.jump(30_000);
+        let written = client.put_with_ttl("key", "new", Duration::from_secs(60)).await;
+        let error = written.expect_err("the leader's clock is wrong").to_string();
+        assert!(error.contains("clock skew") && error.contains("NTP"), "{error}");
+    });
+}
