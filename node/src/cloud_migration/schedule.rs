@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{BackupDeleted, Kind, RunSchedule};
-use flotilla_cloud_migration::{BackupRecord, Backups, Command, Job, JobTarget};
+use flotilla_cloud_migration::{BackupRecord, BackupSchedule, Backups, Command, Job, JobTarget};
 use flotilla_objstore::ObjstoreError;
 use flotilla_raft_store::{Group, Store};
 use flotilla_shardctrler::ShardCtrler;
@@ -32,19 +32,25 @@ pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
 /// jumps again and again would start one each time, and retention would delete all older ones.
 #[derive(Default)]
 struct StartSpacing {
-    /// The latest scheduled job that this node has seen running, and when it first did.
-    started: Option<(u64, Instant)>,
+    /// The latest scheduled job that this node has seen running, when it first did, and the interval in
+    /// milliseconds at that time. A longer interval that is set later must not delay a backup that is due.
+    started: Option<(u64, Instant, u64)>,
 }
 
 impl StartSpacing {
+    fn on_started(&mut self, id: u64, schedule: &BackupSchedule) {
+        self.started = Some((id, Instant::now(), schedule.interval_ms));
+    }
+
     /// Notes the running job, and returns whether it is too early to start another one.
     fn is_too_early(&mut self, backups: &Backups) -> bool {
-        if backups.running != 0 && self.started.is_none_or(|(id, _)| id != backups.running) {
-            self.started = Some((backups.running, Instant::now()));
+        let Some(schedule) = &backups.schedule else { return false };
+        if backups.running != 0 && self.started.is_none_or(|(id, ..)| id != backups.running) {
+            self.on_started(backups.running, schedule);
         }
-        let (Some((id, at)), Some(schedule)) = (self.started, &backups.schedule) else { return false };
+        let Some((id, at, interval_ms)) = self.started else { return false };
         backups.kept.last().is_some_and(|last| last.job == id)
-            && at.elapsed() < Duration::from_millis(schedule.interval_ms / 2)
+            && at.elapsed() < Duration::from_millis(interval_ms.min(schedule.interval_ms) / 2)
     }
 }
 
@@ -76,7 +82,7 @@ async fn start_backups(node: &OwnerSupervisor, store: &Store) {
                 warn!(event = "migration_failed", code, "cannot start the scheduled backup: {reason}");
             }
             (Ok(response), None) if response.id > 0 => {
-                spacing.started = Some((response.id, Instant::now()));
+                spacing.on_started(response.id, schedule);
                 info!(migration = response.id, "scheduled backup started");
             }
             (Ok(_), None) => {}
@@ -141,8 +147,6 @@ async fn delete_backup(
 
 #[cfg(test)]
 mod tests {
-    use flotilla_cloud_migration::BackupSchedule;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -158,5 +162,7 @@ mod tests {
         assert!(spacing.is_too_early(&done) && !spacing.is_too_early(&failed));
         sleep(Duration::from_secs(1)).await;
         assert!(!spacing.is_too_early(&done));
+        let daily = Some(BackupSchedule { interval_ms: 86_400_000, ..BackupSchedule::default() });
+        assert!(!spacing.is_too_early(&Backups { schedule: daily, ..done }));
     }
 }
