@@ -68,7 +68,7 @@ test: bootstrap-tests ## run all tests except those of test-long and test-large
 	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)
 
 test-long: bootstrap-tests ## run the slow tests: larger models, a million keys, every chaos fault
-	@$(TEST) --no-fail-fast --test model --test e2e --test cli --test lab \
+	@$(TEST) --no-fail-fast --test model --test sim --test e2e --test cli --test lab \
 		-- --ignored --skip two_gigabytes --test-threads 1
 
 test-large: bootstrap-tests ## dump 2 GB under load to an S3 server and restore it (long)
@@ -121,7 +121,7 @@ soak: bootstrap ## simulate mutants, TCP, RocksDB, the fault matrix, then seeds 
 chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: ## compare with etcd and Redis into wiki/Performance.md; compiles RocksDB; see scripts/bench.sh
+bench: ## run the benchmarks into wiki/Performance.md; compiles RocksDB; see scripts/bench.sh
 	@FLOTILLA_ROCKSDB=source $(MAKE) --no-print-directory lab
 	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --bench
 	@scripts/bench.sh $(FLOTILLA)

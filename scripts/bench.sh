@@ -1,41 +1,53 @@
 #!/usr/bin/env bash
-# Benchmarks Flotilla against etcd and Redis. All servers run on this host, use the same disk and fsync every
-# write.
-#
-# Part 1 compares the default Flotilla cluster (three nodes, two shard groups) with a three-member etcd
-# cluster and a single Redis server. It writes the results into wiki/Performance.md and a plot next to it.
-# Part 2 starts a fresh Flotilla cluster with nine groups, and prints its startup time, its idle resource
-# usage and the results of `flotilla-lab bench move`. On exit, the script stops all servers and deletes their
-# data.
+# Runs the benchmarks of wiki/Performance.md. All servers run on this host, use the same disk and fsync every
+# write. Each part starts its own servers, and stops them and deletes their data when it ends.
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-#   BENCH_SECONDS       length of each run (default: 3)
-#   BENCH_ROUNDS        runs per target and workload; the median is reported (default: 1)
-#   BENCH_OPS           workloads (default: put,get)
-#   BENCH_CLIENTS       client counts (default: 1,16,64,256)
-#   BENCH_GROUPS        shard groups of the Flotilla cluster in part 1 (default: 2, as for `flotilla up`)
-#   BENCH_PEERS         systems to compare with; "" for none (default: "etcd redis")
-#   BENCH_PAGE          Markdown file to update; "" for none (default: wiki/Performance.md)
-#   BENCH_DIR           directory for data and results; not on tmpfs (default: cargo's target directory)
-#   BENCH_BASE_PORT     start of the port range to use (default: 17100)
-#   BENCH_MOVES         shard moves in part 2; 0 skips part 2 (default: 4)
-#   BENCH_SHARD_BYTES   size of the moving shard (default: 100MB)
-#   BENCH_IDLE_SECONDS  length of the idle measurement (default: 10)
+# BENCH_PARTS selects the parts (default: all of them, which takes about half an hour and 10 GB of disk):
+#
+#   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
+#   groups       idle cost, puts and gets with 256 shards in different numbers of groups
+#   ycsb         the YCSB workloads A to F on the same three systems
+#   large        one long run with several times more data than a node's memory limit
+#   moves        shard moves in a cluster of nine groups; the results are only printed
+#
+# Each of the first four saves its raw results as performance/PART.json beside the page, and rewrites its own
+# section and plot. `flotilla-lab bench page PAGE FILE...` draws them again without measuring.
+#
+#   BENCH_PAGE            Markdown file to update; "" for none (default: wiki/Performance.md)
+#   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
+#   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
+#   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
+#   BENCH_ETCD            etcd's binary (default: Debian testing's, or else the one on the PATH)
+#   BENCH_SECONDS         length of each run, except in `large` (default: 3)
+#   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
+#   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
+#   BENCH_OPS             comparison: workloads (default: put,get,scan)
+#   BENCH_CLIENTS         comparison: client counts (default: 1,16,64,256)
+#   BENCH_GROUPS          groups: numbers of groups (default: 1,8,32,128)
+#   BENCH_IDLE_SECONDS    groups: time to settle, and then length of the idle measurement (default: 10)
+#   BENCH_YCSB_KEYS       ycsb: number of keys (default: 1000000)
+#   BENCH_LARGE_KEYS      large: number of keys, with values of 1 KiB (default: 1000000)
+#   BENCH_LARGE_MEMORY    large: memory limit of each node (default: 256MiB)
+#   BENCH_LARGE_SECONDS   large: length of the run (default: 600)
+#   BENCH_MOVES           moves: number of moves (default: 4)
+#   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/release/flotilla}
-readonly SECONDS_EACH=${BENCH_SECONDS:-3} ROUNDS=${BENCH_ROUNDS:-1}
-readonly OPS=${BENCH_OPS:-put,get} CLIENTS=${BENCH_CLIENTS:-1,16,64,256}
-readonly GROUP_COUNT=${BENCH_GROUPS:-2}
-readonly PEERS=${BENCH_PEERS-etcd redis}
-readonly PAGE=${BENCH_PAGE-wiki/Performance.md}
-readonly MOVES=${BENCH_MOVES:-4} SHARD_BYTES=${BENCH_SHARD_BYTES:-100MB}
-readonly IDLE_SECONDS=${BENCH_IDLE_SECONDS:-10}
-readonly BASE=${BENCH_BASE_PORT:-17100}
-readonly PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
+readonly ALL_PARTS="comparison groups ycsb large moves"
+readonly PARTS=${BENCH_PARTS:-$ALL_PARTS} PEERS=${BENCH_PEERS-etcd redis}
+readonly PAGE=${BENCH_PAGE-wiki/Performance.md} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
+readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
+readonly WARM_UP=${BENCH_WARM_UP:-1s}
+readonly TIMING=(--duration "${BENCH_SECONDS:-3}" --warm-up "$WARM_UP" --rounds "${BENCH_ROUNDS:-3}")
+# The peers take the ports of a second cluster. Member i of etcd serves clients on ETCD_BASE + i.
+readonly ETCD_BASE=$((BASE + PORTS_PER_CLUSTER))
+readonly ETCD_ENDPOINTS=127.0.0.1:$((ETCD_BASE + 1)),$((ETCD_BASE + 2)),$((ETCD_BASE + 3))
+readonly REDIS_PORT=$((ETCD_BASE + 21))
 
 log() { echo "bench: $*" >&2; }
 fail() {
@@ -43,66 +55,91 @@ fail() {
     exit 1
 }
 
+for part in ${PARTS//,/ }; do
+    [[ " $ALL_PARTS " == *" $part "* ]] || fail "BENCH_PARTS contains '$part'; the choices are: $ALL_PARTS"
+done
+for peer in ${PEERS//,/ }; do
+    [[ $peer =~ ^(etcd|redis)$ ]] || fail "BENCH_PEERS contains '$peer'; the choices are etcd and redis"
+done
+[ -z "$PAGE" ] || [ -w "$PAGE" ] || fail "cannot write $PAGE: set BENCH_PAGE to a copy of wiki/Performance.md"
 [ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
     fail "$FLOTILLA or $FLOTILLA-lab is missing; build them with: make lab"
 mkdir -p "$PARENT"
-dir=$(mktemp -d "$PARENT/bench.XXXXXX")
-case $(stat -f -c %T "$dir") in
+case $(stat -f -c %T "$PARENT") in
     tmpfs | ramfs)
-        fail "$dir is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
+        fail "$PARENT is in memory, where fsync does nothing: set BENCH_DIR to a directory on a disk" ;;
 esac
+dir=$(mktemp -d "$PARENT/bench.XXXXXX")
 
 pids=()
-cleanup() {
+stop_servers() {
     local pid cluster
     for cluster in "$dir"/flotilla-*; do
         [ ! -d "$cluster" ] || "$FLOTILLA" down --dir "$cluster" >/dev/null 2>&1 || true
     done
-    for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done
-    for pid in "${pids[@]}"; do wait "$pid" 2>/dev/null || true; done
-    rm -rf "$dir"
+    # Their data is deleted next, and a graceful shutdown of all etcd members takes several seconds.
+    for pid in "${pids[@]}"; do { kill -KILL "$pid" && wait "$pid"; } 2>/dev/null || true; done
+    pids=()
+    rm -rf "${dir:?}"/*
 }
-trap cleanup EXIT
+trap 'stop_servers; rmdir "$dir"' EXIT
 trap 'exit 130' INT TERM
 
-# start_cluster NAME BASE_PORT GROUPS: starts a three-node cluster and exports FLOTILLA_ENDPOINTS for it.
+# start_cluster INDEX [FLAG...]: starts three nodes in $dir/flotilla-INDEX and exports their endpoints.
 start_cluster() {
-    export FLOTILLA_ENDPOINTS=127.0.0.1:$(($2 + 1)),127.0.0.1:$(($2 + 2)),127.0.0.1:$(($2 + 3))
-    "$FLOTILLA" up --detach --dir "$dir/flotilla-$1" --base-port "$2" --groups "$3" >"$dir/up" 2>&1 || {
+    local base=$((BASE + $1 * PORTS_PER_CLUSTER))
+    export FLOTILLA_ENDPOINTS=127.0.0.1:$((base + 1)),$((base + 2)),$((base + 3))
+    "$FLOTILLA" up --detach --dir "$dir/flotilla-$1" --base-port "$base" "${@:2}" >"$dir/up" 2>&1 || {
         cat "$dir/up" >&2
         fail "the cluster failed to start"
     }
 }
 
-etcd_endpoints() { echo "127.0.0.1:$((BASE + 401)),127.0.0.1:$((BASE + 402)),127.0.0.1:$((BASE + 403))"; }
+# describe_flotilla TEXT: adds Flotilla's version and configuration to the description of the results.
+describe_flotilla() {
+    descriptions+=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes; $1; each group has 3 replicas, \
+and a quorum fsyncs every write before it is acknowledged")
+}
 
+# start_etcd PROGRAM
 start_etcd() {
-    local member peers="" name
-    for member in 1 2 3; do peers+=${peers:+,}m$member=http://127.0.0.1:$((BASE + 410 + member)); done
+    local member members="" client peer
+    for member in 1 2 3; do members+=${members:+,}m$member=http://127.0.0.1:$((ETCD_BASE + 10 + member)); done
     for member in 1 2 3; do
-        name=m$member
-        etcd --name "$name" --data-dir "$dir/etcd-$name" \
-            --initial-cluster "$peers" --initial-cluster-state new \
-            --listen-peer-urls "http://127.0.0.1:$((BASE + 410 + member))" \
-            --initial-advertise-peer-urls "http://127.0.0.1:$((BASE + 410 + member))" \
-            --listen-client-urls "http://127.0.0.1:$((BASE + 400 + member))" \
-            --advertise-client-urls "http://127.0.0.1:$((BASE + 400 + member))" >"$dir/etcd-$name.log" 2>&1 &
+        client=http://127.0.0.1:$((ETCD_BASE + member)) peer=http://127.0.0.1:$((ETCD_BASE + 10 + member))
+        "$1" --name "m$member" --data-dir "$dir/etcd-$member" \
+            --initial-cluster "$members" --initial-cluster-state new \
+            --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
+            --listen-client-urls "$client" --advertise-client-urls "$client" >"$dir/etcd-$member.log" 2>&1 &
         pids+=($!)
     done
+    descriptions+=(--describe "etcd=$("$1" --version | sed -n 1p); one Raft group of 3 members with default \
+settings; clients use the etcd-client crate and connect to the leader")
 }
 
+# start_redis PROGRAM
 start_redis() {
-    mkdir -p "$dir/redis"
-    redis-server --bind 127.0.0.1 --port $((BASE + 421)) --dir "$dir/redis" --appendonly yes \
-        --appendfsync always --save "" --daemonize no >"$dir/redis.log" 2>&1 &
+    mkdir "$dir/redis"
+    "$1" --bind 127.0.0.1 --port "$REDIS_PORT" --dir "$dir/redis" --appendonly yes --appendfsync always \
+        --save "" --daemonize no >"$dir/redis.log" 2>&1 &
     pids+=($!)
+    descriptions+=(--describe "redis=$("$1" --version | sed 's/ sha=.*//'); a single server with **no \
+replication** and appendfsync always; clients use the redis crate")
 }
 
-# wait_until_ready TARGET: waits until a put to TARGET succeeds.
+# find_peer PEER: prints the path of its server.
+find_peer() {
+    case $1 in
+        etcd) [ -n "${BENCH_ETCD-}" ] && echo "$BENCH_ETCD" || scripts/tool.sh etcd || command -v etcd ;;
+        redis) command -v redis-server ;;
+    esac
+}
+
+# wait_until_ready PEER: waits until a put to PEER succeeds.
 wait_until_ready() {
     local try
     for try in $(seq 50); do
-        "$FLOTILLA-lab" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" \
+        "$FLOTILLA-lab" bench --target "$1" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
             --disk "$dir" --clients 1 --keys 1 --warm-up 0 --duration 50ms >"$dir/probe" 2>&1 && return
         sleep 0.2
     done
@@ -111,78 +148,75 @@ wait_until_ready() {
     fail "$1 is not ready after $try attempts"
 }
 
-targets=flotilla
-descriptions=(--describe "flotilla=$("$FLOTILLA" --version); 3 nodes with default node settings; \
-Raft groups: $GROUP_COUNT, each with 3 replicas; a quorum fsyncs every write before it is acknowledged")
-for peer in $PEERS; do
-    case $peer in
-        etcd) program=etcd package=etcd-server ;;
-        redis) program=redis-server package=redis-server ;;
-        *) fail "BENCH_PEERS contains '$peer'; the choices are etcd and redis" ;;
-    esac
-    command -v $program >/dev/null || {
-        log "SKIPPING $peer, which is not installed; as root, run: apt-get install -y $package"
-        continue
-    }
-    "start_$peer"
-    wait_until_ready "$peer"
-    targets+=,$peer
-    case $peer in
-        etcd)
-            descriptions+=(--describe "etcd=$(etcd --version | head -n 1); one Raft group of 3 members \
-with default settings; clients use the etcd-client crate and connect to the leader")
-            ;;
-        redis)
-            descriptions+=(--describe "redis=$(redis-server --version | sed 's/ sha=.*//'); a single server \
-with **no replication** and appendfsync always; clients use the redis crate")
-            ;;
-    esac
+# measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
+measure() {
+    local results=$PARENT/bench-$part.json
+    "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results"
+    if [ -n "$PAGE" ]; then
+        "$FLOTILLA-lab" bench page "$PAGE" "$results"
+        mv "$results" "$(dirname "$PAGE")/performance/$part.json"
+    fi
+    log "wrote the results of $part to ${PAGE:-$results}"
+}
+
+# compare_with_peers [FLAG...]: starts the default cluster and the peers, and runs a matrix on them.
+compare_with_peers() {
+    local peer program targets=flotilla
+    start_cluster 0
+    describe_flotilla "default settings, with 64 shards in 2 groups"
+    for peer in ${PEERS//,/ }; do
+        program=$(find_peer "$peer") || {
+            log "SKIPPING $peer, which is not installed; as root, run: apt-get install -y $peer-server"
+            continue
+        }
+        "start_$peer" "$program"
+        wait_until_ready "$peer"
+        targets+=,$peer
+    done
+    measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
+        --disk "$dir" "${TIMING[@]}" "$@"
+}
+
+run_comparison() {
+    compare_with_peers --ops "${BENCH_OPS:-put,get,scan}" --clients "${BENCH_CLIENTS:-1,16,64,256}"
+}
+
+run_groups() {
+    local counts=${BENCH_GROUPS:-1,8,32,128} idle=${BENCH_IDLE_SECONDS:-10} count index=0 clusters=()
+    for count in ${counts//,/ }; do
+        # The reserve is a file of a fixed size, which would hide what the groups cost.
+        FLOTILLA_DISK_RESERVE_BYTES=1MiB start_cluster "$index" --shards 256 --groups "$count"
+        clusters+=(--dir "$dir/flotilla-$index")
+        index=$((index + 1))
+    done
+    describe_flotilla "default settings, except for a disk reserve of 1 MiB instead of up to 128 MiB"
+    sleep "$idle"
+    measure groups "${clusters[@]}" --idle "$idle" "${TIMING[@]}"
+}
+
+run_ycsb() {
+    compare_with_peers --ops ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64 \
+        --keys "${BENCH_YCSB_KEYS:-1000000}"
+}
+
+run_large() {
+    local memory=${BENCH_LARGE_MEMORY:-256MiB}
+    FLOTILLA_MEMORY_LIMIT_BYTES=$memory start_cluster 0
+    describe_flotilla "\`--memory-limit-bytes $memory\`, with 64 shards in 2 groups"
+    measure large --dir "$dir/flotilla-0" --keys "${BENCH_LARGE_KEYS:-1000000}" --value-size 1KiB \
+        --duration "${BENCH_LARGE_SECONDS:-600}" --warm-up "$WARM_UP"
+}
+
+run_moves() {
+    local flags=(--moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}")
+    start_cluster 0 --groups 9
+    "$FLOTILLA-lab" bench move "${flags[@]}"
+    "$FLOTILLA-lab" bench move "${flags[@]}" --prefilled --idle --baseline 8s
+}
+
+for part in ${PARTS//,/ }; do
+    descriptions=() started=$SECONDS
+    "run_$part"
+    stop_servers
+    log "$part took $((SECONDS - started)) s"
 done
-start_cluster comparison "$BASE" "$GROUP_COUNT"
-
-arguments=()
-if [ -n "$PAGE" ]; then
-    arguments+=(--page "$PAGE" --plot "$(dirname "$PAGE")/performance.svg")
-fi
-"$FLOTILLA-lab" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" \
-    --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
-    --ops "$OPS" --clients "$CLIENTS" --duration "$SECONDS_EACH" --warm-up 1s --rounds "$ROUNDS" \
-    --results "$PARENT/bench-results.json" "${descriptions[@]}" "${arguments[@]}"
-log "wrote all results to $PARENT/bench-results.json${PAGE:+ and the table to $PAGE}"
-[ "$MOVES" != 0 ] || exit 0
-
-# Part 2. Stop the servers of part 1 first, so that the new cluster has the host to itself.
-"$FLOTILLA" down --dir "$dir/flotilla-comparison" >/dev/null
-for pid in "${pids[@]}"; do kill "$pid" && wait "$pid" || true; done
-pids=()
-
-report() { printf '%-52s %s\n' "$1" "$2"; }
-now_ms() { echo $(($(date +%s%N) / 1000000)); }
-# per_node FUNCTION: calls FUNCTION PID DIRECTORY for each node, and joins the outputs into one line.
-per_node() {
-    local node
-    for node in "$dir"/flotilla-standalone/node-*; do "$1" "$(cat "$node/pid")" "$node"; done | tr '\n' ' '
-}
-cpu_ms() {
-    awk -v hz="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); print ($12 + $13) * 1000 / hz }' "/proc/$1/stat"
-}
-resident_kb() { awk '/^VmRSS/ { print $2 }' "/proc/$1/status"; }
-written_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
-disk_kb() { du -sk "$2" | cut -f1; }
-
-started_ms=$(now_ms)
-start_cluster standalone $((BASE + 500)) 9
-report "startup until serving (3 nodes, 9 groups)" "$(($(now_ms) - started_ms)) ms"
-"$FLOTILLA" put first value >/dev/null
-report "startup until the first put is acknowledged" "$(($(now_ms) - started_ms)) ms"
-sleep 5
-cpu=$(per_node cpu_ms) written=$(per_node written_bytes)
-sleep "$IDLE_SECONDS"
-report "idle: CPU ms per node, at the start" "$cpu"
-report "  and $IDLE_SECONDS s later" "$(per_node cpu_ms)"
-report "idle: bytes written per node, at the start" "$written"
-report "  and $IDLE_SECONDS s later" "$(per_node written_bytes)"
-report "idle: resident memory per node, kB" "$(per_node resident_kb)"
-report "idle: disk usage per node, kB" "$(per_node disk_kb)"
-"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES"
-"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --prefilled --idle --baseline 8s

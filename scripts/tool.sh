@@ -11,6 +11,7 @@
 #   scripts/tool.sh grpcurl      from conda-forge if micromamba is installed, otherwise with `go install`
 #   scripts/tool.sh prometheus   unpacked from Debian's package, which needs no root and starts no service
 #   scripts/tool.sh promtool     the same
+#   scripts/tool.sh etcd         unpacked from Debian testing; never from the PATH, where it may be old
 #   scripts/tool.sh cargo-deny   from conda-forge if micromamba is installed, otherwise with `cargo install`
 
 set -euo pipefail
@@ -65,6 +66,18 @@ from_debian() (
     dpkg-deb -x "$1"_*.deb "$DIR" && ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt"
 )
 
+# The Debian mirror of this host also serves the suite testing, whose etcd needs nothing but the C library.
+install_etcd() (
+    have apt-get && mkdir -p "$DIR/apt/lists/partial" && cd "$DIR/apt" || exit
+    mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | grep '/debian/$' | head -n 1)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror testing main" >testing.list
+    own=(-qq -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD" -o "APT::Sandbox::User=$(id -un)"
+        -o "Dir::Etc::SourceList=$PWD/testing.list" -o Dir::Etc::SourceParts=- -o Acquire::Languages=none)
+    apt-get "${own[@]}" update && apt-get "${own[@]}" download etcd-server/testing || exit
+    dpkg-deb -x etcd-server_*.deb "$DIR" && ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt" &&
+        "$DIR/bin/etcd" --version
+)
+
 install_prometheus() { from_debian prometheus; }
 
 # Debian 12 has promtool in the package prometheus, and later releases have a package for it.
@@ -78,7 +91,7 @@ install_cargo-deny() {
 
 case "$TOOL" in
     python-yaml) program=python ;;
-    docker-compose) program=$TOOL ;;
+    docker-compose | etcd) program=$TOOL ;;
     helm) program=$TOOL && command -v "$program" && exit ;;
     python-grpc | python-playwright) program=python ;;
     chromium)

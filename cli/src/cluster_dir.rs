@@ -51,6 +51,9 @@ pub struct ClusterRecord {
     pub nodes: u32,
     /// The number of initial groups.
     pub groups: u32,
+    /// The initial value of the cluster setting `groups-per-node`, or 0 to leave it unset.
+    #[serde(default)]
+    pub groups_per_node: u32,
     /// The number of shards.
     pub shards: u32,
     /// Node `i` serves gRPC on `base_port + i`.
@@ -66,7 +69,8 @@ impl ClusterRecord {
     /// Returns the record of a cluster that is yet to be created.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
         let stage = CreationStage::New;
-        Self { format: FORMAT_VERSION, cluster, nodes, groups, shards, base_port, secure: false, stage }
+        let (format, groups_per_node) = (FORMAT_VERSION, 0);
+        Self { format, cluster, nodes, groups, groups_per_node, shards, base_port, secure: false, stage }
     }
 
     /// Returns the number of controller replicas. They run on the nodes with the lowest ids.

@@ -8,6 +8,7 @@ use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
 use flotilla_proto::ctrl_v1::NewGroup;
+use flotilla_proto::ctrl_v1::settings::{GROUPS_PER_NODE_DELAY_SECONDS, GROUPS_PER_NODE_MAX};
 use flotilla_proto::identity::with_identity;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::SHARDS_MAX;
@@ -33,7 +34,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
     after_help = "Start the nodes first. The controller is created on the nodes in their --controllers \
     list, which must all be running with an empty data directory. Run the command once in the life of a \
     cluster: it is refused if the cluster exists, and it is safe to repeat after an interruption. \
-    Create groups with --join, or afterwards with `flotilla ctl join`."
+    Create groups with --groups-per-node or --join, or afterwards with `flotilla ctl join`."
 )]
 pub struct InitArgs {
     /// Number of shards, from 1 to 16384; cannot be changed later
@@ -47,6 +48,11 @@ pub struct InitArgs {
     /// [default: none]
     #[arg(long, value_name = "GID=NODE,NODE,...", value_parser = crate::ctl::spec::parse)]
     join: Vec<NewGroup>,
+    /// Let the controller create this many groups per node, now and as nodes are added, unless the cluster
+    /// has ever had a group. It needs three nodes [default: none]
+    #[arg(long, value_name = "N", conflicts_with = "join")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(GROUPS_PER_NODE_MAX)))]
+    groups_per_node: Option<u32>,
     /// Succeed if the cluster exists, for jobs that may run more than once
     #[arg(long)]
     if_needed: bool,
@@ -62,9 +68,12 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     if let Some(created) = &created {
         wait_for_nodes(global, &client, &created.controllers).await.context(not_ready)?;
     }
-    let joined = Box::pin(join_first_groups(global, &client, args.join)).await.context(
-        "the cluster exists, but the groups of --join are not ready; repeat the command with --if-needed",
-    )?;
+    let joined = match args.groups_per_node {
+        Some(groups_per_node) => Box::pin(enable_auto_join(global, &client, groups_per_node)).await,
+        None => Box::pin(join_first_groups(global, &client, args.join)).await,
+    };
+    let joined = joined
+        .context("the cluster exists, but its groups are not ready; repeat the command with --if-needed")?;
     let registry = client.admin().registry().await.context(not_ready)?;
     let (cluster, shards) = (&registry.cluster, registry.shards);
     let replicas = registry.group(0).into_iter().flat_map(|group| &group.replicas);
@@ -104,6 +113,26 @@ async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<New
     let config = client.admin().join(groups).await?.config;
     crate::ctl::wait_until_settled(global, config, &[], Some(global.timeout)).await?;
     Ok(gids)
+}
+
+/// Sets `groups-per-node`, waits for the first groups and returns their ids, unless a group has ever joined.
+/// A repeated command therefore does not undo a later change of the setting.
+async fn enable_auto_join(global: &GlobalArgs, client: &Client, groups_per_node: u32) -> Result<Vec<u64>> {
+    let admin = client.admin();
+    if admin.query(None).await?.latest > 0 {
+        return Ok(Vec::new());
+    }
+    admin.configure("groups-per-node", &groups_per_node.to_string()).await?;
+    let started = Instant::now();
+    let timeout = global.timeout.saturating_add(Duration::from_secs(GROUPS_PER_NODE_DELAY_SECONDS));
+    while admin.query(None).await?.latest == 0 {
+        if started.elapsed() >= timeout {
+            return Err(exit::unreachable(admin.scheduler_status().await?.auto_join));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    crate::ctl::wait_until_settled(global, 1, &[], Some(global.timeout)).await?;
+    Ok(admin.registry().await?.groups.iter().map(|group| group.gid).filter(|gid| *gid != 0).collect())
 }
 
 /// Calls `Init` until it succeeds, is refused or `--timeout` has passed. Returns the address that served it,

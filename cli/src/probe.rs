@@ -28,6 +28,31 @@ pub async fn cluster_view(global: &GlobalArgs) -> Result<ClusterView> {
     Box::pin(prober(global).view(&global.endpoints.0)).await.map_err(exit_error)
 }
 
+/// Queries a cluster repeatedly, over the same connections and less often if it is large.
+pub(crate) struct Poller {
+    pub prober: Prober,
+    endpoints: Vec<String>,
+    interval: Duration,
+    /// The delay before the next view.
+    delay: Duration,
+}
+
+impl Poller {
+    /// Creates a poller that waits for at least `interval` between two views.
+    pub fn new(global: &GlobalArgs, interval: Duration) -> Self {
+        let endpoints = global.endpoints.0.clone();
+        Self { prober: prober(global), endpoints, interval, delay: Duration::ZERO }
+    }
+
+    /// Like [`cluster_view`], but waits first unless this is the first call.
+    pub async fn next_view(&mut self) -> Result<ClusterView> {
+        tokio::time::sleep(self.delay).await;
+        let view = Box::pin(self.prober.view(&self.endpoints)).await.map_err(exit_error);
+        self.delay = view.as_ref().map_or(self.interval, |view| view.poll_delay(self.interval));
+        view
+    }
+}
+
 /// Like [`cluster_view`], but also fetches the state of the scheduler and of the backups, and finds the nodes
 /// that need a relay.
 pub(crate) async fn detailed_view(global: &GlobalArgs) -> Result<ClusterView> {

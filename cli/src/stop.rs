@@ -120,8 +120,8 @@ async fn wait_for_exit(
         if remaining.is_empty() || started.elapsed() >= timeout {
             return remaining;
         }
-        let names: Vec<_> = remaining.iter().map(|(node, _)| node.to_string()).collect();
-        progress.set_status(format!("waiting for node {} to stop", names.join(", ")));
+        let nodes = flotilla_health::format::nodes(remaining.iter().map(|(node, _)| u64::from(*node)));
+        progress.set_status(format!("waiting for {nodes} to stop"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

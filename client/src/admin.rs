@@ -6,8 +6,9 @@ use flotilla_proto::ctrl_v1::{
     AdminResponse, CancelMove, CancelMoveRequest, ChangeReplicas, ChangeReplicasRequest, Code, Configure,
     ConfigureRequest, Drain, DrainRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, Join,
     JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany, MoveManyRequest, MoveRequest,
-    NewGroup, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, Registry, RemoveNode,
-    RemoveNodeRequest, Response, ShardConfig, TransferLeaderRequest, Unlock, UnlockRequest,
+    NewGroup, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
+    Registry, RemoveNode, RemoveNodeRequest, Response, ShardConfig, TransferLeaderRequest, Unlock,
+    UnlockRequest,
 };
 use flotilla_types::{GroupId, ShardId};
 use tokio::sync::watch;
@@ -102,6 +103,18 @@ impl Admin {
     /// ```
     pub async fn join(&self, groups: Vec<NewGroup>) -> Result<AdminResult, ClientError> {
         self.op(AdminOp::Join(Join { groups })).await.map(AdminResult::from)
+    }
+
+    /// Chooses the gids and nodes of `count` new groups, without changing anything. Create them with
+    /// [`Admin::join`].
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if `count` is not from 1 to 1024, or if too few nodes or zones can take
+    /// replicas. [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is
+    /// unavailable.
+    pub async fn plan_join(&self, count: u32) -> Result<Vec<NewGroup>, ClientError> {
+        let options = controller::call_options(false, self.client.deadline());
+        call_with_retry(self.client.context(), &PlanJoinCall(PlanJoinRequest { count }), options).await
     }
 
     /// Removes groups and reassigns their shards to the remaining groups.
@@ -294,7 +307,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn query(&self, num: Option<u64>) -> Result<ConfigQueryResult, ClientError> {
-        let request = QueryRequest { num, registry: num.is_none(), stale: false };
+        let request = QueryRequest { num, registry: num.is_none(), stale: false, known: None };
         let response = self.send_query(request).await?;
         let oldest = response.oldest;
         Ok(ConfigQueryResult { config: response.config, latest: response.latest, oldest })
@@ -305,7 +318,7 @@ impl Admin {
     /// # Errors
     /// [`ClientError::Timeout`] or [`ClientError::Unreachable`] if the controller's leader is unavailable.
     pub async fn registry(&self) -> Result<Registry, ClientError> {
-        let response = self.send_query(QueryRequest { num: None, registry: true, stale: false }).await?;
+        let response = self.send_query(QueryRequest { registry: true, ..Default::default() }).await?;
         Ok(response.registry.expect("`QueryCall::classify` rejects a response without the registry"))
     }
 
@@ -439,6 +452,33 @@ enum AdminOp {
     TransferLeader(TransferLeaderRequest),
     Drain(Drain),
     RemoveNode(RemoveNode),
+}
+
+/// The `PlanJoin` RPC.
+struct PlanJoinCall(PlanJoinRequest);
+
+impl RetryableRequest for PlanJoinCall {
+    type Response = Vec<NewGroup>;
+
+    fn describe(&self) -> String {
+        "the placement of new groups".to_owned()
+    }
+
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Vec<NewGroup>> {
+        let send = async || {
+            let mut client = context.connections.ctrl(&target.address)?;
+            rpc(target, client.plan_join(context.connections.request(self.0, target.remaining()))).await
+        };
+        match send().await {
+            Ok(PlanJoinResponse { leader: Some(leader), .. }) => redirect_to_leader(leader),
+            Ok(PlanJoinResponse { refusal, groups, .. }) if refusal.is_empty() => RetryDecision::Done(groups),
+            Ok(response) => RetryDecision::AdminRefused { code: Code::Refused, message: response.refusal },
+            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
+                RetryDecision::AdminRefused { code: Code::Invalid, message: failure.detail }
+            }
+            Err(failure) => RetryDecision::Failed(failure),
+        }
+    }
 }
 
 /// The `PlanRebalance` RPC.

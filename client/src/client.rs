@@ -472,8 +472,9 @@ impl Client {
     /// Returns a [`Scan`] that reads the keys in `range` in ascending byte order, one page at a time.
     ///
     /// Nothing is sent, and no error is reported, until [`Scan::next_page`] is called. Because keys are
-    /// distributed by hash, every scan reads from all shards, however narrow its range. A scan is not a
-    /// point-in-time read: it may or may not see writes that are made while it runs.
+    /// distributed by hash, a scan asks every group, however narrow its range. Only a prefix or range within
+    /// one complete `{hashtag}` asks a single shard. A scan is not a point-in-time read: it may or may not
+    /// see writes that are made while it runs.
     ///
     /// # Examples
     /// ```no_run

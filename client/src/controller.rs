@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig};
+use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig, WatchConfigRequest};
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
@@ -13,6 +13,7 @@ use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions, Route};
 use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
+use crate::topology::TopologyView;
 
 /// The timeout of the first attempt of a stale query. It is short, because any other node can serve the
 /// query.
@@ -26,9 +27,13 @@ pub(crate) struct QueryCall {
 }
 
 impl QueryCall {
-    /// Creates a query for the latest config and registry. If `stale` is true, any replica may serve it.
-    pub fn latest(stale: bool) -> Self {
-        Self { request: QueryRequest { num: None, registry: true, stale } }
+    /// Creates a query for the latest config and registry, unless `context` has them already. During an
+    /// outage every client repeats it, so it must be cheap. If `stale` is true, any replica may serve it.
+    fn newer(context: &ClientContext, stale: bool) -> Self {
+        let TopologyView { config, registry } = context.topology.view();
+        let known = WatchConfigRequest { config: config.num, revision: registry.revision, deltas: false };
+        let known = (!config.shards.is_empty() && !registry.cluster.is_empty()).then_some(known);
+        Self { request: QueryRequest { num: None, registry: true, stale, known } }
     }
 }
 
@@ -71,6 +76,9 @@ impl QueryCall {
             context.topology.set_controllers(&leader.controllers);
             return redirect_to_leader(leader);
         }
+        if self.request.known.is_some() && response.registry.is_none() {
+            return RetryDecision::Done(response);
+        }
         let bootstrapped = response.registry.as_ref().is_some_and(|registry| !registry.cluster.is_empty());
         if self.request.registry && !bootstrapped {
             let reason = "the cluster is not initialised yet; if it is new, run flotilla init".to_owned();
@@ -101,7 +109,8 @@ pub(crate) async fn refresh_topology(
     stale: bool,
     deadline: Instant,
 ) -> Result<(), ClientError> {
-    let response = call_with_retry(context, &QueryCall::latest(stale), call_options(stale, deadline)).await?;
+    let query = QueryCall::newer(context, stale);
+    let response = call_with_retry(context, &query, call_options(stale, deadline)).await?;
     // This cannot fail: `QueryCall::classify` has already checked the cluster id.
     drop(context.update_topology(&response));
     Ok(())
@@ -136,7 +145,7 @@ async fn fetch_config(context: &ClientContext, num: u64, deadline: Instant) -> O
     if let Some(config) = context.topology.old_config(num) {
         return Some(config);
     }
-    let query = QueryCall { request: QueryRequest { num: Some(num), registry: false, stale: true } };
+    let query = QueryCall { request: QueryRequest { num: Some(num), stale: true, ..Default::default() } };
     let response = call_with_retry(context, &query, call_options(true, deadline)).await.ok()?;
     let config = Arc::new(response.config?);
     context.topology.cache_config(config.clone());

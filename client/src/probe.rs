@@ -3,6 +3,7 @@
 //! Unlike a [`Client`](crate::Client), a [`Prober`] needs no quorum and never retries. It combines each
 //! node's `GetStatus` with the newest config and registry that any node knows.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::future::Future;
@@ -14,7 +15,8 @@ use flotilla_env::tls::is_tls_failure;
 use flotilla_health::{ClusterView, ProbedNode, format};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
-    GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry, ShardConfig,
+    GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
+    ShardConfig, WatchConfigRequest,
 };
 use flotilla_proto::identity::{ACCESS_DENIED, is_denial, is_protocol_refusal, is_wrong_port, with_identity};
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
@@ -36,6 +38,9 @@ use crate::{ClientError, ensure_same_cluster};
 const DIGEST_BYTES_PER_SECOND_MIN: u64 = 5_000_000;
 /// The longest wait for a direct call to a node that has already responded through a relay.
 const DIRECT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+/// The number of endpoints that are asked for the whole topology. The others send it only if theirs is newer,
+/// or the traffic would grow with the square of a cluster whose nodes are all endpoints.
+const FULL_QUERIES_MAX: usize = 3;
 
 /// The reason why [`Prober::view`] found no cluster.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +92,7 @@ impl Prober {
         let unidentified = endpoints.iter().map(|address| (0, address.clone())).collect();
         let probed = probe.status_all(unidentified).await;
         let cluster = common_cluster(&probed)?;
-        let (config, registry) = probe.newest_topology(endpoints, cluster.parse().ok()).await;
+        let (config, registry) = probe.newest_topology(&newest_first(&probed), cluster.parse().ok()).await;
         let mut view = ClusterView { cluster, config, registry, now_ms: self.now_ms(), ..Default::default() };
         view.nodes = match view.registry.nodes.is_empty() {
             true => probed.clone(),
@@ -212,9 +217,14 @@ impl Prober {
         })
     }
 
-    async fn query(&self, address: &str, cluster: Option<ClusterId>) -> Result<QueryResponse, String> {
+    async fn query(
+        &self,
+        address: &str,
+        cluster: Option<ClusterId>,
+        known: Option<WatchConfigRequest>,
+    ) -> Result<QueryResponse, String> {
         let mut node = self.ctrl_client(address)?;
-        let request = with_identity(QueryRequest { num: None, registry: true, stale: true }, cluster);
+        let request = with_identity(QueryRequest { num: None, registry: true, stale: true, known }, cluster);
         with_timeout(self.rpc_timeout, node.query(request)).await.map(Response::into_inner)
     }
 
@@ -280,10 +290,15 @@ impl<'a> Probe<'a> {
         join_all(calls).await
     }
 
-    async fn query_all(&self, addresses: &[String], cluster: Option<ClusterId>) -> Vec<QueryResponse> {
+    async fn query_all(
+        &self,
+        addresses: &[String],
+        cluster: Option<ClusterId>,
+        known: Option<WatchConfigRequest>,
+    ) -> Vec<QueryResponse> {
         let mut calls = Vec::new();
         for address in addresses {
-            calls.push(self.unless_silent(address, Box::pin(self.prober.query(address, cluster))));
+            calls.push(self.unless_silent(address, Box::pin(self.prober.query(address, cluster, known))));
         }
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -294,9 +309,11 @@ impl<'a> Probe<'a> {
         endpoints: &[String],
         cluster: Option<ClusterId>,
     ) -> (Option<ShardConfig>, Registry) {
-        let mut responses = self.query_all(endpoints, cluster).await;
+        let (first, others) = endpoints.split_at(endpoints.len().min(FULL_QUERIES_MAX));
+        let mut responses = self.query_all(first, cluster, None).await;
+        responses.extend(self.query_all(others, cluster, newest_versions(&responses)).await);
         let further = hinted_addresses(&responses, endpoints);
-        responses.extend(self.query_all(&further, cluster).await);
+        responses.extend(self.query_all(&further, cluster, newest_versions(&responses)).await);
         let registries = responses.iter().filter_map(|response| response.registry.as_ref());
         let registry = registries.max_by_key(|registry| registry.revision).cloned().unwrap_or_default();
         responses
@@ -324,6 +341,20 @@ impl<'a> Probe<'a> {
 /// Returns the id and the address of each node in `registry`.
 fn registered(registry: &Registry) -> Vec<(u64, String)> {
     registry.nodes.iter().map(|record| (record.node, record.address.clone())).collect()
+}
+
+/// Returns the addresses of `endpoints`, beginning with those that have reported the newest topology.
+fn newest_first(endpoints: &[ProbedNode]) -> Vec<String> {
+    let mut endpoints: Vec<&ProbedNode> = endpoints.iter().collect();
+    endpoints.sort_by_key(|probed| Reverse(probed.status.as_ref().ok().map(|it| (it.revision, it.config))));
+    endpoints.into_iter().map(|probed| probed.address.clone()).collect()
+}
+
+/// Returns the versions of the newest topology in `responses`.
+fn newest_versions(responses: &[QueryResponse]) -> Option<WatchConfigRequest> {
+    let versions = |it: &QueryResponse| Some((it.registry.as_ref()?.revision, it.config.as_ref()?.num));
+    let (revision, config) = responses.iter().filter_map(versions).max()?;
+    Some(WatchConfigRequest { config, revision, deltas: false })
 }
 
 fn address_of(view: &ClusterView, node: u64) -> Option<&str> {

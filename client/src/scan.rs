@@ -1,15 +1,23 @@
 //! Ordered scans across all shards.
 //!
-//! Keys are distributed over shards by hash, so a scan is a k-way merge. It buffers the next rows of every
-//! shard and repeatedly emits the smallest key. Each fetch from a shard is a separate linearizable read,
-//! unless the scan is stale ([`crate::copies`]).
+//! Keys are distributed over shards by hash, so a scan is a k-way merge, in two levels. Each group merges the
+//! shards that it is asked for, and the client merges those *sources*: it buffers the next rows of each and
+//! repeatedly emits the smallest key. Each fetch from a source is a separate linearizable read, unless the
+//! scan is stale ([`crate::copies`]).
+//!
+//! A scan starts with one source per group. A fetch is routed like a get of the source's first shard, and the
+//! group names the other shards that its page omits, for example because they have moved. Those shards become
+//! new sources at the position before that page. Every shard is thus in one source at all times, and the
+//! cached topology affects only the number of requests.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Consistency, ScanRequest, ScanResponse};
+use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -26,10 +34,10 @@ use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 use crate::validate::validate_key;
 use crate::values::VersionedValue;
 
-/// The maximum number of shards that one scan fetches from concurrently.
+/// The maximum number of sources that one scan fetches from concurrently.
 const CONCURRENT_READS_MAX: usize = 32;
-/// The minimum number of rows requested from a shard, unless the page size is smaller.
-const SHARD_ROWS_MIN: usize = 16;
+/// The minimum number of rows requested from a source after the first page, unless fewer are wanted.
+const SOURCE_ROWS_MIN: usize = 16;
 /// The size at which a page is cut off. A page must fit in memory and arrive within one timeout.
 const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
 
@@ -96,8 +104,9 @@ impl Default for ScanOptions {
 /// scan is returned, even if its shard moves. A scan is not a point-in-time read: it may or may not see
 /// concurrent writes, and it may see only part of a concurrent batch.
 ///
-/// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each shard. It holds no
-/// state on the server.
+/// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each group. While
+/// shards move, or if values are large, that can grow to as much for each shard. It holds no state on the
+/// server.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -105,8 +114,9 @@ pub struct Scan {
     options: ScanOptions,
     /// The number of rows that `options.limit` still allows.
     remaining: usize,
-    buffers: Vec<ShardBuffer>,
-    /// A min-heap of the first key of each non-empty buffer, with the buffer's index.
+    is_first_page: bool,
+    sources: Vec<Source>,
+    /// A min-heap of the first buffered key of each source that has one, with the source's index.
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
     /// The partially built next page. It is stored here so that no rows are lost if `next_page` fails or is
     /// cancelled.
@@ -115,34 +125,36 @@ pub struct Scan {
     missing_shards: Vec<ShardId>,
 }
 
-/// The rows fetched from one shard and not yet merged.
-#[derive(Debug)]
-struct ShardBuffer {
-    shard: ShardId,
-    rows: VecDeque<ScannedKey>,
-    /// The replica that a stale scan reads from, until a read fails.
-    copy: Option<ShardCopy>,
+/// Shards that are fetched with one request, and the rows fetched and not yet merged.
+#[derive(Debug, Default)]
+struct Source {
+    /// In ascending order. Empty once all rows have been fetched.
+    shards: Vec<ShardId>,
     /// The cursor for the next fetch. It is empty before the first fetch.
     cursor: Bytes,
-    exhausted: bool,
+    rows: VecDeque<ScannedKey>,
+    /// The number of rows that this source has added to the current page.
+    merged: usize,
+    /// The replica that a stale scan reads from, until a read fails.
+    copy: Option<ShardCopy>,
+    /// The number of consecutive stale reads that have failed.
+    failures: u32,
 }
+
+/// The gid of the group that served a fetch, and its response.
+type Fetched = (u64, ScanResponse);
 
 impl Scan {
     pub(crate) fn new(client: Client, range: ScanRange, options: ScanOptions) -> Self {
-        let shards = client.registry().shards;
-        let buffer = |shard| ShardBuffer {
-            shard: ShardId(shard),
-            rows: VecDeque::new(),
-            copy: None,
-            cursor: Bytes::new(),
-            exhausted: false,
-        };
+        let topology = &client.context().topology;
+        let by_group = group_by(range.shards(client.registry().shards), |shard| topology.owner(shard));
         Self {
+            sources: by_group.into_values().map(|shards| Source { shards, ..Source::default() }).collect(),
             client,
             range,
             options,
             remaining: options.limit.unwrap_or(usize::MAX),
-            buffers: (0..shards).map(buffer).collect(),
+            is_first_page: true,
             heads: BinaryHeap::new(),
             page: Vec::new(),
             page_bytes: 0,
@@ -178,8 +190,11 @@ impl Scan {
 
     /// Returns the approximate memory that the scan holds between pages.
     pub fn buffered_bytes(&self) -> usize {
-        let rows = self.buffers.iter().flat_map(|buffer| &buffer.rows);
-        size_of_val(&self.buffers[..]) + rows.map(|row| size_of_val(row) + row_bytes(row)).sum::<usize>()
+        let source_bytes = |source: &Source| {
+            let rows = source.rows.iter().map(|row| size_of_val(row) + row_bytes(row));
+            size_of_val(source) + size_of_val(&source.shards[..]) + rows.sum::<usize>()
+        };
+        self.sources.iter().map(source_bytes).sum()
     }
 
     /// Like [`Scan::next_page`], but also returns when each key expires.
@@ -190,13 +205,14 @@ impl Scan {
         self.validate()?;
         let deadline = self.client.deadline();
         while self.page_has_capacity() {
-            if self.buffers.iter().any(ShardBuffer::needs_refill) {
+            if self.sources.iter().any(Source::needs_refill) {
                 self.refill(deadline).await?;
-            }
-            if !self.merge() {
+            } else if !self.merge() {
                 break;
             }
         }
+        self.sources.iter_mut().for_each(|source| source.merged = 0);
+        self.is_first_page = false;
         let page = std::mem::take(&mut self.page);
         self.remaining -= page.len();
         self.page_bytes = 0;
@@ -222,175 +238,193 @@ impl Scan {
         self.page.len() < self.options.page.min(self.remaining) && self.page_bytes < PAGE_BYTES
     }
 
-    /// Moves rows into the page in key order until the page is full or a buffer needs a refill. Returns
-    /// `false` when all shards are exhausted.
+    /// Moves rows into the page in key order until the page is full or a source needs a refill. Returns
+    /// `false` when all sources are exhausted.
     fn merge(&mut self) -> bool {
         while self.page_has_capacity() {
             let Some(Reverse((_, index))) = self.heads.pop() else { return false };
-            let buffer = &mut self.buffers[index];
-            self.page_bytes += buffer.rows.front().map_or(0, row_bytes);
-            self.page.extend(buffer.rows.pop_front());
-            match buffer.rows.front() {
+            let source = &mut self.sources[index];
+            self.page_bytes += source.rows.front().map_or(0, row_bytes);
+            self.page.extend(source.rows.pop_front());
+            source.merged += 1;
+            match source.rows.front() {
                 Some(row) => self.heads.push(Reverse((row.key.clone(), index))),
-                None if buffer.exhausted => {}
-                // This shard's next key may be the smallest, so refill before merging further.
-                None => return true,
+                // This source's next key may be the smallest, so refill before merging further.
+                None if source.needs_refill() => return true,
+                None => {}
             }
         }
         true
     }
 
-    /// Fetches more rows for every shard whose buffer is empty or low.
-    async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
-        let rows =
-            (self.options.page.min(self.remaining) * 2 / self.buffers.len().max(1)).max(SHARD_ROWS_MIN);
-        let rows = rows.min(self.options.page);
-        let is_low = |buffer: &ShardBuffer| {
-            let is_short = || buffer.rows.iter().map(row_bytes).sum::<usize>() <= SCAN_BYTES_MAX / 4;
-            !buffer.exhausted && buffer.rows.len() <= rows / 4 && is_short()
+    /// Returns the index of every source whose buffer is empty or low, with the number of rows to fetch.
+    fn plan_refill(&self) -> Vec<(usize, usize)> {
+        let (page, allowed) = (self.options.page, self.remaining - self.page.len());
+        // Many scans end after one page. One that has gone on reads ahead.
+        let (wanted, rows_min) =
+            if self.is_first_page { (page - self.page.len(), 1) } else { (2 * page, SOURCE_ROWS_MIN) };
+        let shards: usize = self.sources.iter().map(|source| source.shards.len()).sum();
+        let unfinished = self.sources.iter().enumerate().filter(|(_, source)| !source.shards.is_empty());
+        let plan = |(index, source): (usize, &Source)| {
+            let share = likely_rows_max(wanted.min(allowed), source.shards.len(), shards);
+            // A hashtag can put most rows into one source. Its fetches then double in size.
+            let rows = share.max(source.merged).max(rows_min).min(page.min(allowed));
+            let is_short = || source.rows.iter().map(row_bytes).sum::<usize>() <= SCAN_BYTES_MAX / 4;
+            (source.rows.len() <= rows / 4 && is_short()).then_some((index, rows))
         };
-        let due: Vec<usize> = (0..self.buffers.len()).filter(|index| is_low(&self.buffers[*index])).collect();
+        unfinished.filter_map(plan).collect()
+    }
+
+    /// Fetches once from every source whose buffer is empty or low. A source may still be empty afterwards.
+    async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
+        let due = self.plan_refill();
         if self.options.stale {
-            return Box::pin(self.refill_stale(due, rows)).await;
+            return Box::pin(self.refill_stale(due)).await;
         }
         let this = &*self;
-        let pages = due.into_iter().map(|index| async move {
-            let page = this.fetch_page(&this.buffers[index], rows, deadline).await?;
-            Ok::<_, ClientError>((index, page))
+        let pages = due.into_iter().map(|(index, rows)| async move {
+            Ok::<_, ClientError>((index, this.fetch(&this.sources[index], rows, deadline).await?))
         });
-        // Update the buffers only after every fetch has succeeded, so that an error leaves the scan
+        // Update the sources only after every fetch has succeeded, so that an error leaves the scan
         // unchanged.
         let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
-        for (index, (rows, cursor)) in pages {
-            self.store_page(index, rows, cursor);
-        }
+        pages.into_iter().for_each(|(index, fetched)| self.store(index, fetched));
         Ok(())
     }
 
-    /// Refills the buffers with the indexes `due` from the best copies of their shards, or gives the shards
-    /// up. Fails only if access is denied.
-    async fn refill_stale(&mut self, mut due: Vec<usize>, rows: usize) -> Result<(), ClientError> {
-        for attempt in 1..=STALE_ATTEMPTS_MAX {
-            self.locate_copies(&due).await?;
-            let this = &*self;
-            let pages = due.into_iter().filter(|index| !this.buffers[*index].exhausted);
-            let pages: Vec<_> = pages
-                .map(|index| async move { (index, this.fetch_stale_page(&this.buffers[index], rows).await) })
-                .collect();
-            let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).collect().await;
-            due = Vec::new();
-            for (index, page) in pages {
-                match page? {
-                    Some((rows, cursor)) => self.store_page(index, rows, cursor),
-                    None if attempt == STALE_ATTEMPTS_MAX => self.give_up(index),
-                    None => {
-                        self.buffers[index].copy = None;
-                        due.push(index);
-                    }
-                }
+    /// Takes one step towards refilling the sources `due` from the best copies of their shards. Fails only if
+    /// access is denied.
+    async fn refill_stale(&mut self, due: Vec<(usize, usize)>) -> Result<(), ClientError> {
+        let indexes = due.iter().map(|(index, _)| *index);
+        let unlocated: Vec<usize> = indexes.filter(|index| self.sources[*index].copy.is_none()).collect();
+        if !unlocated.is_empty() {
+            return self.locate_copies(unlocated).await;
+        }
+        let this = &*self;
+        let pages = due
+            .into_iter()
+            .map(|(index, rows)| async move { (index, this.fetch_stale(&this.sources[index], rows).await) });
+        let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).collect().await;
+        let mut should_wait = false;
+        for (index, page) in pages {
+            if let Some(fetched) = page? {
+                self.store(index, fetched);
+                continue;
             }
-            if due.is_empty() {
-                break;
+            let source = &mut self.sources[index];
+            source.failures += 1;
+            let shards = std::mem::take(&mut source.shards);
+            if source.failures == STALE_ATTEMPTS_MAX {
+                self.give_up(shards);
+            } else {
+                // The cause may be one shard, for which the scan must not skip the others.
+                self.split(index, shards.into_iter().map(|shard| (None, vec![shard])));
+                should_wait = true;
             }
+        }
+        if should_wait {
             tokio::time::sleep(STALE_RETRY_DELAY).await;
         }
         Ok(())
     }
 
-    /// Chooses a copy for each of the buffers `due` that has none, or gives its shard up.
-    async fn locate_copies(&mut self, due: &[usize]) -> Result<(), ClientError> {
-        let due: Vec<usize> =
-            due.iter().copied().filter(|index| self.buffers[*index].copy.is_none()).collect();
-        if due.is_empty() {
-            return Ok(());
-        }
-        let shards: Vec<ShardId> = due.iter().map(|index| self.buffers[*index].shard).collect();
-        let mut found = copies::locate(self.client.context(), &shards, self.client.deadline()).await?;
-        for (index, shard) in due.into_iter().zip(shards) {
-            match found.remove(&shard) {
-                Some(copy) => self.buffers[index].copy = Some(copy),
-                None => self.give_up(index),
-            }
+    /// Splits the sources with these `indexes` by the replica that has the best copy of each shard, and gives
+    /// up the shards that have none.
+    async fn locate_copies(&mut self, indexes: Vec<usize>) -> Result<(), ClientError> {
+        let shards: Vec<ShardId> =
+            indexes.iter().flat_map(|index| self.sources[*index].shards.clone()).collect();
+        let found = copies::locate(self.client.context(), &shards, self.client.deadline()).await?;
+        for index in indexes {
+            let replica = |shard| found.get(&shard).map(|copy| (copy.gid, &copy.address));
+            let mut by_replica = group_by(std::mem::take(&mut self.sources[index].shards), replica);
+            self.give_up(by_replica.remove(&None).unwrap_or_default());
+            self.split(
+                index,
+                by_replica.into_values().map(|shards| (found.get(&shards[0]).cloned(), shards)),
+            );
         }
         Ok(())
     }
 
-    fn give_up(&mut self, index: usize) {
-        let buffer = &mut self.buffers[index];
-        buffer.exhausted = true;
-        let at = self.missing_shards.partition_point(|shard| *shard < buffer.shard);
-        self.missing_shards.insert(at, buffer.shard);
+    fn give_up(&mut self, shards: Vec<ShardId>) {
+        self.missing_shards.extend(shards);
+        self.missing_shards.sort_unstable();
     }
 
-    /// Like [`Self::fetch_page`], but makes one attempt at the buffer's copy. Returns `None` if that fails,
-    /// and an error only if access is denied.
-    async fn fetch_stale_page(
-        &self,
-        buffer: &ShardBuffer,
-        rows: usize,
-    ) -> Result<Option<(Vec<ScannedKey>, Bytes)>, ClientError> {
-        let Some(ShardCopy { gid, address, .. }) = buffer.copy.clone() else { return Ok(None) };
+    /// Gives the first of `parts` to the source with `index`, and makes each other one a new source at the
+    /// same position.
+    fn split(&mut self, index: usize, mut parts: impl Iterator<Item = (Option<ShardCopy>, Vec<ShardId>)>) {
+        let source = &mut self.sources[index];
+        (source.copy, source.shards) = parts.next().unwrap_or_default();
+        let (cursor, failures) = (source.cursor.clone(), source.failures);
+        let new =
+            |(copy, shards)| Source { shards, cursor: cursor.clone(), copy, failures, ..Source::default() };
+        self.sources.extend(parts.map(new));
+    }
+
+    /// Makes one attempt at the source's copy. Returns `None` if that fails, and an error only if access is
+    /// denied.
+    async fn fetch_stale(&self, source: &Source, rows: usize) -> Result<Option<Fetched>, ClientError> {
+        let Some(ShardCopy { gid, address, .. }) = source.copy.clone() else { return Ok(None) };
         let context = self.client.context();
         let consistency = Consistency::Stale.into();
-        let mut request =
-            ScanRequest { gid, consistency, include_sealed: true, ..self.request(buffer, rows) };
+        let request = ScanRequest { gid, consistency, include_sealed: true, ..self.request(source, rows) };
         let Ok(mut kv) = context.connections.kv(&address) else { return Ok(None) };
-        loop {
-            let deadline = self.client.deadline();
-            let target = AttemptTarget { gid, address: address.clone(), deadline, maybe_duplicate: false };
-            let call = kv.scan(context.connections.request(request.clone(), target.remaining()));
-            let response = match rpc(&target, call).await {
-                Ok(response) => response,
-                Err(error) => return error.denial().map_or(Ok(None), Err),
-            };
-            match response.refusal {
-                Some(refusal) if refusal.code() == flotilla_proto::kv_v1::Code::PermissionDenied => {
-                    return Err(ClientError::Denied {
-                        endpoint: address.to_string(),
-                        detail: refusal.message,
-                    });
-                }
-                Some(_) => return Ok(None),
-                None => {}
+        let target = AttemptTarget { gid, address, deadline: self.client.deadline(), maybe_duplicate: false };
+        let call = kv.scan(context.connections.request(request, target.remaining()));
+        let response = match rpc(&target, call).await {
+            Ok(response) => response,
+            Err(error) => return error.denial().map_or(Ok(None), Err),
+        };
+        match response.refusal {
+            Some(refusal) if refusal.code() == flotilla_proto::kv_v1::Code::PermissionDenied => {
+                Err(ClientError::Denied { endpoint: target.address.to_string(), detail: refusal.message })
             }
-            if !response.rows.is_empty() || response.cursor.is_empty() {
-                return Ok(Some((to_versioned_rows(gid, response.config, response.rows), response.cursor)));
-            }
-            request.cursor = response.cursor;
+            Some(_) => Ok(None),
+            None => Ok(Some((gid, response))),
         }
     }
 
-    fn store_page(&mut self, index: usize, rows: Vec<ScannedKey>, cursor: Bytes) {
-        let buffer = &mut self.buffers[index];
-        if let (true, Some(row)) = (buffer.rows.is_empty(), rows.first()) {
+    /// Buffers the rows of a response, and advances the source past them.
+    fn store(&mut self, index: usize, (gid, response): Fetched) {
+        self.sources[index].failures = 0;
+        if !response.omitted_shards.is_empty() {
+            self.split_off_omitted(index, &response.omitted_shards);
+        }
+        let source = &mut self.sources[index];
+        if let (true, Some(row)) = (source.rows.is_empty(), response.rows.first()) {
             self.heads.push(Reverse((row.key.clone(), index)));
         }
-        buffer.rows.extend(rows);
-        buffer.exhausted = cursor.is_empty();
-        buffer.cursor = cursor;
-    }
-
-    /// Fetches a shard's next rows and the cursor after them. Returns no rows only at the end of the shard.
-    async fn fetch_page(
-        &self,
-        buffer: &ShardBuffer,
-        rows: usize,
-        deadline: Instant,
-    ) -> Result<(Vec<ScannedKey>, Bytes), ClientError> {
-        let limits = self.client.group_limits(buffer.shard);
-        let _permit = self.client.acquire_call_permit(&limits, deadline).await?;
-        let mut page = ScanPageCall { request: self.request(buffer, rows), shard: buffer.shard };
-        loop {
-            let options = self.client.call_options(buffer.shard, deadline);
-            let (gid, response) = call_with_retry(self.client.context(), &page, options).await?;
-            if !response.rows.is_empty() || response.cursor.is_empty() {
-                return Ok((to_versioned_rows(gid, response.config, response.rows), response.cursor));
-            }
-            page.request.cursor = response.cursor;
+        source.rows.extend(response.rows.into_iter().map(|row| to_scanned_key(gid, row)));
+        if response.cursor.is_empty() {
+            source.shards = Vec::new();
         }
+        source.cursor = response.cursor;
     }
 
-    fn request(&self, buffer: &ShardBuffer, rows: usize) -> ScanRequest {
+    /// Makes new sources of the shards that a page has omitted. The cursor must not have advanced yet.
+    fn split_off_omitted(&mut self, index: usize, omitted: &[u32]) {
+        let Source { shards, copy, .. } = &self.sources[index];
+        let is_covered =
+            |shard: &ShardId| *shard == shards[0] || omitted.binary_search(&shard.get()).is_err();
+        let (covered, omitted): (Vec<ShardId>, Vec<ShardId>) = shards.iter().copied().partition(is_covered);
+        // If every page covers few shards, halving the rest keeps the number of rounds logarithmic.
+        let len_max = covered.len().max(omitted.len().div_ceil(2));
+        let by_group = group_by(omitted, |shard| self.client.context().topology.owner(shard));
+        let rest = by_group.values().flat_map(|shards| shards.chunks(len_max)).map(<[ShardId]>::to_vec);
+        let copy = copy.clone();
+        self.split(index, std::iter::once(covered).chain(rest).map(|shards| (copy.clone(), shards)));
+    }
+
+    async fn fetch(&self, source: &Source, rows: usize, deadline: Instant) -> Result<Fetched, ClientError> {
+        let shard = source.shards[0];
+        let limits = self.client.group_limits(shard);
+        let _permit = self.client.acquire_call_permit(&limits, deadline).await?;
+        let call = ScanPageCall { request: self.request(source, rows), shard };
+        call_with_retry(self.client.context(), &call, self.client.call_options(shard, deadline)).await
+    }
+
+    fn request(&self, source: &Source, rows: usize) -> ScanRequest {
         let (prefix, start, end) = match self.range.clone() {
             ScanRange::All => Default::default(),
             ScanRange::Prefix(prefix) => (prefix, Bytes::new(), Bytes::new()),
@@ -398,13 +432,13 @@ impl Scan {
         };
         ScanRequest {
             gid: 0,
-            shard: buffer.shard.get(),
+            shards: source.shards.iter().map(|shard| shard.get()).collect(),
             prefix,
             start,
             end,
             limit: u32::try_from(rows).unwrap_or(u32::MAX),
             keys_only: self.options.keys_only,
-            cursor: buffer.cursor.clone(),
+            cursor: source.cursor.clone(),
             consistency: Consistency::Linearizable.into(),
             timeout_ms: 0,
             include_sealed: false,
@@ -412,46 +446,68 @@ impl Scan {
     }
 }
 
-impl ShardBuffer {
-    /// Returns whether the shard's next key is unknown, which blocks the merge.
-    fn needs_refill(&self) -> bool {
-        self.rows.is_empty() && !self.exhausted
+impl ScanRange {
+    /// Returns the shards that can hold keys of this range, in a cluster of `shards` shards.
+    fn shards(&self, shards: u32) -> Vec<ShardId> {
+        let only = match self {
+            Self::Prefix(prefix) if shards > 0 => shard_of_range(prefix, &prefix_end(prefix), shards),
+            Self::Range { start, end } if shards > 0 => shard_of_range(start, end, shards),
+            _ => None,
+        };
+        only.map_or_else(|| (0..shards).map(ShardId).collect(), |shard| vec![shard])
     }
+}
+
+impl Source {
+    /// Returns whether the source's next key is unknown, which blocks the merge.
+    fn needs_refill(&self) -> bool {
+        self.rows.is_empty() && !self.shards.is_empty()
+    }
+}
+
+/// Partitions `shards` by `key`, and keeps their order.
+fn group_by<K: Ord>(shards: Vec<ShardId>, key: impl Fn(ShardId) -> K) -> BTreeMap<K, Vec<ShardId>> {
+    let mut groups: BTreeMap<K, Vec<ShardId>> = BTreeMap::new();
+    shards.into_iter().for_each(|shard| groups.entry(key(shard)).or_default().push(shard));
+    groups
+}
+
+/// Returns how many of the next `rows` rows to fetch from `shards` of `total` shards, so that a second round
+/// trip is rarely needed. Their number is binomial, and this is two standard deviations and two rows above
+/// its mean.
+fn likely_rows_max(rows: usize, shards: usize, total: usize) -> usize {
+    let mean = (rows * shards).div_ceil(total);
+    mean + (4 * mean * (total - shards) / total).isqrt() + 2
 }
 
 fn row_bytes(row: &ScannedKey) -> usize {
     row.key.len() + row.found.value.len()
 }
 
-fn to_versioned_rows(gid: u64, config: u64, rows: Vec<flotilla_proto::kv_v1::ScanRow>) -> Vec<ScannedKey> {
-    let versioned = |row: flotilla_proto::kv_v1::ScanRow| ScannedKey {
+fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> ScannedKey {
+    ScannedKey {
         key: row.key,
-        found: VersionedValue { value: row.value, version: row.version, config, gid },
+        found: VersionedValue { value: row.value, version: row.version, config: row.config, gid },
         expires_at_ms: (row.expires_at_ms != 0).then_some(row.expires_at_ms),
         omitted_bytes: usize::try_from(row.omitted_bytes).unwrap_or(usize::MAX),
-    };
-    rows.into_iter().map(versioned).collect()
+    }
 }
 
-/// The `Scan` RPC for one page of one shard.
+/// The `Scan` RPC for one page of one source.
 struct ScanPageCall {
+    /// The source's first shard, by which the call is routed.
     shard: ShardId,
     request: ScanRequest,
 }
 
 impl RetryableRequest for ScanPageCall {
-    /// The gid of the group that responded, and its response.
-    type Response = (u64, ScanResponse);
+    type Response = Fetched;
 
     fn describe(&self) -> String {
         format!("the scan of shard {}", self.shard)
     }
 
-    async fn attempt(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> RetryDecision<(u64, ScanResponse)> {
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> RetryDecision<Fetched> {
         match self.send(context, target).await {
             Err(failure) => RetryDecision::Failed(failure),
             Ok(mut response) => match response.refusal.take().map(classify_reply) {

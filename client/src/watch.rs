@@ -4,9 +4,10 @@
 //! whenever a call signals that the cache may be stale. When the stream ends, the task queries once and then
 //! opens a stream to the next controller address.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{QueryResponse, WatchConfigRequest, WatchConfigResponse};
+use flotilla_proto::ctrl_v1::{QueryResponse, Registry, WatchConfigRequest, WatchConfigResponse};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
@@ -14,6 +15,7 @@ use crate::BACKOFF;
 use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
+use crate::topology::TopologyView;
 
 /// The timeout for opening a `WatchConfig` stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,11 +50,13 @@ pub(crate) async fn watch_topology(context: ClientContext) {
 
 /// Opens a stream to `address` and applies its updates until it ends. Serves refresh requests meanwhile.
 async fn read_stream(context: &ClientContext, address: &str) -> Result<(), EndpointError> {
-    let mut stream = open(context, address).await?;
+    let view = context.topology.view();
+    let mut stream = open(context, address, &view).await?;
+    let mut base = view.registry;
     let broken = |status: Status| EndpointError::from_status(address, &status);
     let pushed = async {
         while let Some(message) = stream.message().await.map_err(broken)? {
-            apply_update(context, message, address)?;
+            apply_update(context, message, &mut base, address)?;
         }
         Ok(())
     };
@@ -75,9 +79,10 @@ async fn read_stream(context: &ClientContext, address: &str) -> Result<(), Endpo
 async fn open(
     context: &ClientContext,
     address: &str,
+    view: &TopologyView,
 ) -> Result<Streaming<WatchConfigResponse>, EndpointError> {
-    let view = context.topology.view();
-    let request = WatchConfigRequest { config: view.config.num, revision: view.registry.revision };
+    let request =
+        WatchConfigRequest { config: view.config.num, revision: view.registry.revision, deltas: true };
     let mut client = context.connections.ctrl(address)?;
     let opening = client.watch_config(context.connections.streaming_request(request));
     match timeout(OPEN_TIMEOUT, opening).await {
@@ -87,12 +92,23 @@ async fn open(
     }
 }
 
+/// Applies an update to the cache. `base` is the stream's previous registry, to which a delta refers. The
+/// cache may have a newer one from a query.
 fn apply_update(
     context: &ClientContext,
     message: WatchConfigResponse,
+    base: &mut Arc<Registry>,
     address: &str,
 ) -> Result<(), EndpointError> {
-    let WatchConfigResponse { config, registry } = message;
+    let WatchConfigResponse { config, mut registry, registry_delta } = message;
+    if let Some(delta) = registry_delta {
+        let detail = "it sent changes to a registry that this client does not have";
+        let mismatch = || EndpointError::unsent(address, EndpointErrorKind::WrongCluster, detail);
+        registry = Some(delta.apply_to(base).ok_or_else(mismatch)?);
+    }
+    if let Some(registry) = &registry {
+        *base = Arc::new(registry.clone());
+    }
     let response = QueryResponse { config, registry, ..QueryResponse::default() };
     context
         .update_topology(&response)

@@ -20,7 +20,8 @@ use tokio::time::{Instant, timeout};
 use crate::Host;
 use crate::traffic::{self, NodeTraffic, Point};
 
-/// How long a collection is reused. It is below the page's polling interval of one second.
+/// How long a collection is reused, unless the cluster is large. It is below the page's polling interval of
+/// one second.
 const REUSE_FOR: Duration = Duration::from_millis(800);
 /// How long a node may take to respond before it is shown as unreachable.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -76,7 +77,7 @@ impl Collector {
         let mut latest = self.latest.lock();
         let is_usable = |pending: &Pending| match pending.clone().now_or_never() {
             None => true,
-            Some(result) => result.is_some_and(|collection| collection.finished.elapsed() < REUSE_FOR),
+            Some(result) => result.is_some_and(|it| it.finished.elapsed() < it.view.poll_delay(REUSE_FOR)),
         };
         if let Some(pending) = latest.clone().filter(is_usable) {
             return pending;

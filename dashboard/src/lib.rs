@@ -7,7 +7,7 @@
 //!
 //! The overview needs no quorum: the node asks all nodes in its cached registry directly, and diagnoses the
 //! responses with the same code as `flotilla status`. It does so only while a page is open, and at most about
-//! once a second however many are.
+//! once a second however many are, or less often in a cluster of more than 100 nodes.
 //!
 //! The page is the plain HTML, CSS and JavaScript in `assets/`, which is compiled into the binary. It reads
 //! keys through the gateway's `/v1`, and starts backups through `/api/cloud-migration`. The routes must be

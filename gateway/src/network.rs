@@ -22,7 +22,7 @@ use tower::ServiceExt;
 
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
 
-/// The method that scans one shard.
+/// The method that scans the shards of one group.
 const SCAN_PATH: &str = "/flotilla.kv.v1.ShardKvService/Scan";
 
 /// The network of one client. Cheap to clone.

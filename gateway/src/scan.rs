@@ -1,6 +1,6 @@
 //! Scans whose memory does not depend on the size of the values.
 //!
-//! A scan merges all shards, so it holds the next rows of each one for as long as its reader takes. With
+//! A scan merges all groups, so it holds the next rows of each one for as long as its reader takes. With
 //! large values that would be gigabytes. The leaders therefore leave out every value above
 //! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when its turn comes.
 
@@ -41,7 +41,7 @@ pub struct Scan {
     keys_only: bool,
     /// The number of keys that the request's limit still allows.
     remaining: usize,
-    /// The merge of the shards, from the first page on.
+    /// The merge of the groups, from the first page on.
     rows: Option<flotilla_client::Scan>,
     /// The rows that have been merged and not returned yet.
     pending: VecDeque<ScannedKey>,

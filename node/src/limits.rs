@@ -17,6 +17,9 @@ const MIB: usize = 1024 * 1024;
 pub const MEMORY_LIMIT_BYTES_MIN: usize = 256 * MIB;
 /// The memory limit that is assumed if none is set or detected, as in the simulator.
 const MEMORY_LIMIT_BYTES_UNKNOWN: usize = 4096 * MIB;
+/// The part of the memory limit that each replica needs. Its Raft instance and its database take up to half
+/// of this, outside the budgets.
+const MEMORY_BYTES_PER_REPLICA: usize = 4 * MIB;
 /// The open files that a node needs without any replica. Its listeners may take five eighths of the limit.
 const OPEN_FILES_BASE: u64 = 256;
 /// The open files that each replica adds: RocksDB's minimum, and the files of a snapshot transfer.
@@ -37,7 +40,8 @@ pub struct Budgets {
     pub log_queue_bytes: usize,
     /// The entry caches of all replicas.
     pub entry_cache_bytes: usize,
-    /// The proposal queue of one group. It always fits the largest proposal.
+    /// The proposal queue of one group. It always fits the largest proposal. All groups together may queue
+    /// twice as much.
     pub proposal_queue_bytes: usize,
     /// The unsent replies at which large reads wait. It exceeds the share of one connection.
     pub reply_bytes: usize,
@@ -60,7 +64,7 @@ impl Budgets {
                 0 => (limit.saturating_sub(1024 * MIB) / 4).max(limit / 16),
                 bytes => bytes,
             },
-            write_buffer_bytes: (limit / 8).min(256 * MIB),
+            write_buffer_bytes: (limit / 8).min(512 * MIB),
             log_buffer_bytes: (limit / 8).min(192 * MIB),
             log_queue_bytes: (limit / 16).min(256 * MIB),
             entry_cache_bytes: (limit / 16).min(1024 * MIB),
@@ -68,6 +72,21 @@ impl Budgets {
             reply_bytes: (limit / 8).clamp(48 * MIB, 128 * MIB),
             chunk_bytes: settings.chunk_bytes.min(limit / 256),
             restore_files: (limit / (128 * MIB)).clamp(2, 6),
+        }
+    }
+
+    /// Logs a warning if `replicas` is the first number of replicas that the memory limit is too low for.
+    /// The replica is opened nevertheless, because its group may need it for a quorum.
+    pub fn warn_if_outgrown(&self, replicas: usize) {
+        let replicas_max = self.memory_limit_bytes / MEMORY_BYTES_PER_REPLICA;
+        if replicas == replicas_max + 1 {
+            tracing::warn!(
+                "this node hosts more than the {replicas_max} replicas that its memory limit of {} MiB suits, \
+                 and may exceed that limit under load: raise --memory-limit-bytes to at least {} MiB for each \
+                 replica, or add nodes",
+                self.memory_limit_bytes / MIB,
+                MEMORY_BYTES_PER_REPLICA / MIB
+            );
         }
     }
 }

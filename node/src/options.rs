@@ -84,7 +84,7 @@ pub struct NodeSettings {
     /// The upper bound of the randomized election timeout, which is also the duration of the leader lease.
     pub election_max_ms: u64,
     /// How long a leader with at least 8 concurrent writes may hold back a small log entry, so that more
-    /// writes share it. 0 turns that off.
+    /// writes share it. It is multiplied by the number of waiting groups, up to 8. 0 turns that off.
     pub linger_ms: u64,
     /// The number of applied entries after which a replica takes a snapshot and compacts its Raft log.
     pub snapshot_log_entries: u64,

@@ -7,15 +7,13 @@ use bincode::Options;
 use serde::{Deserialize, Serialize};
 
 /// The format version, which is the first byte of every cursor.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// The maximum size of a cursor: the longest key plus encoding overhead.
 const CURSOR_BYTES_MAX: u64 = flotilla_types::limits::KEY_BYTES_MAX as u64 + 64;
 
-/// The position at which the scan of a shard continues.
+/// The position at which a scan continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanCursor {
-    /// The shard being scanned.
-    pub shard: u32,
     /// The first key of the next page.
     pub key: Vec<u8>,
 }
@@ -65,12 +63,12 @@ mod tests {
 
     #[test]
     fn round_trips_and_refuses_foreign_bytes() {
-        let cursor = ScanCursor { shard: 7, key: vec![0, 255, 9] };
+        let cursor = ScanCursor { key: vec![0, 255, 9] };
         let bytes = cursor.encode().expect("encode");
         assert_eq!(ScanCursor::decode(&bytes).expect("decode"), cursor);
         assert!(matches!(ScanCursor::decode(&[9, 9]), Err(CursorError::Version(9))));
         assert!(ScanCursor::decode(&[]).is_err() && ScanCursor::decode(&bytes[..bytes.len() - 1]).is_err());
-        let huge = [&[VERSION][..], &7u32.to_le_bytes(), &u64::MAX.to_le_bytes()].concat();
+        let huge = [&[VERSION][..], &u64::MAX.to_le_bytes()].concat();
         assert!(ScanCursor::decode(&huge).is_err());
     }
 }

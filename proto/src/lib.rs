@@ -26,6 +26,7 @@
 mod codec;
 pub mod cursor;
 pub mod identity;
+mod registry_delta;
 pub mod relay;
 
 /// `Kv`: the gateway's service, for applications that know nothing of groups.

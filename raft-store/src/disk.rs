@@ -79,7 +79,7 @@ pub trait Disk: Send + Sync + 'static {
 pub struct RocksOptions {
     /// Size of the block cache that all data databases share.
     pub cache_bytes: usize,
-    /// Total memtable budget of all data databases.
+    /// Total budget of the write caches and memtables of all data databases.
     pub write_buffer_bytes: usize,
     /// Total memtable budget of the log database.
     pub log_buffer_bytes: usize,
@@ -154,6 +154,7 @@ impl Disk for RocksDisk {
         let (block_cache_hits, block_cache_misses) = self.shared.counters.cache_lookups();
         DiskStats {
             block_cache_bytes: self.shared.block_cache_bytes(),
+            write_buffer_bytes: self.shared.write_buffer_bytes(),
             block_cache_hits,
             block_cache_misses,
             log_write_stall: self.log_counters.write_stall(),

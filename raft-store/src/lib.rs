@@ -42,7 +42,7 @@
 //!
 //! * There are no lease reads, so every linearizable read waits for a round trip to a quorum. In return,
 //!   reads do not depend on clocks.
-//! * Idle groups are not quiesced. Their heartbeats are coalesced per pair of nodes instead.
+//! * An idle group hibernates, but still costs a few bytes in a message to each peer node every 300 ms.
 //! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]).
 
 mod blocking;
@@ -62,6 +62,7 @@ mod metrics;
 mod new_dir;
 mod open_files;
 mod raft_types;
+mod replica_budgets;
 mod rocks;
 mod rocks_counters;
 mod runtime;

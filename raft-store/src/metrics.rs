@@ -52,6 +52,8 @@ pub struct DatabaseStats {
 pub struct DiskStats {
     /// The memory that the block cache uses.
     pub block_cache_bytes: u64,
+    /// The memory that the write caches and memtables of all data databases use.
+    pub write_buffer_bytes: u64,
     /// The lookups of point reads that found their block in the cache.
     pub block_cache_hits: u64,
     /// The lookups that had to read their block from an SST.

@@ -68,6 +68,11 @@ const BYTES_PER_SYNC: u64 = 1024 * 1024;
 const FILE_BUFFER_BYTES: u64 = 128 * 1024;
 const COMPACTION_READAHEAD_BYTES: usize = 256 * 1024;
 
+/// RocksDB's default of 4 MiB would be nearly all the disk space of an empty database.
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 * 1024;
+/// The size at which RocksDB starts a new `LOG` file. By default that file grows with every flush, forever.
+const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
+
 /// Returns the base options of every database.
 pub(crate) fn common_options() -> Options {
     // Make SST writers wait for their previous range to reach the disk. Otherwise dirty pages accumulate, and
@@ -83,6 +88,9 @@ pub(crate) fn common_options() -> Options {
     options.set_paranoid_checks(true);
     options.set_max_background_jobs(background_jobs());
     options.set_stats_dump_period_sec(0);
+    options.set_stats_persist_period_sec(0);
+    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
+    options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     options
 }
 

@@ -33,6 +33,8 @@ use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
 use crate::files::{FileLock, FileSystem, OsFileSystem, create_dir_durably, sync_parent_dir, write_durably};
 use crate::group::heartbeat;
+use crate::group::hibernation::HibernatingGroups;
+use crate::group::linger::NodeLinger;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
 use crate::log::keys::LogKey;
@@ -40,10 +42,10 @@ use crate::log::record::{BatchSequence, FormatVersion, ReplicaTombstone, decode_
 use crate::log::sync_marker::SyncMarker;
 use crate::log::writer::{LogWriter, LogWriterMode};
 use crate::new_dir;
+use crate::replica_budgets::ReplicaBudgets;
 use crate::space::{DiskSpace, SpaceLimits};
 use crate::state::dir::ReplicaDir;
-use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
-use crate::transport::peer_client::NodeAddresses;
+use crate::transport::peer_client::{NodeAddresses, PeerStreams};
 use flotilla_env::RateLimiter;
 
 /// The only data format that this build reads and writes. Formats 1 to 5 were never released.
@@ -54,6 +56,9 @@ const DATA_DIR: &str = "data";
 /// The longest time that the rate limiter may delay a snapshot chunk. It must stay below the receiver's chunk
 /// timeout.
 const SNAPSHOT_CHUNK_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// For how long [`Store::recent_directory_bytes`] reuses a measurement.
+const DIRECTORY_SIZE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Options for [`Store::open`].
 #[derive(Clone)]
@@ -119,12 +124,17 @@ pub struct Store {
     pub(crate) log: Arc<dyn LogEngine>,
     pub(crate) snapshot_limiter: RateLimiter,
     pub(crate) addresses: Arc<NodeAddresses>,
-    pub(crate) heartbeat_senders: Arc<HeartbeatSenders>,
+    pub(crate) streams: Arc<PeerStreams>,
+    pub(crate) hibernating_groups: Arc<HibernatingGroups>,
+    pub(crate) linger: Arc<NodeLinger>,
     /// The origin of the node-wide heartbeat ticks.
     pub(crate) heartbeat_origin: Instant,
     clock: Arc<dyn Clock>,
     clock_jumps: JumpDetector,
     open_replicas: Mutex<BTreeSet<ReplicaId>>,
+    pub(crate) replica_budgets: Arc<ReplicaBudgets>,
+    /// The time and the result of the last [`Store::directory_bytes`].
+    directory_size: Mutex<Option<(Instant, u64)>>,
     _lock: FileLock,
 }
 
@@ -189,11 +199,15 @@ impl Store {
             log,
             snapshot_limiter: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
             addresses: Arc::default(),
-            heartbeat_senders: Arc::default(),
+            streams: Arc::default(),
+            hibernating_groups: Arc::default(),
+            linger: Arc::new(NodeLinger::new(Instant::now())),
             heartbeat_origin: heartbeat_origin(&*env.clock),
             clock: env.clock.clone(),
             clock_jumps: JumpDetector::new(env.clock.now_ms()),
             open_replicas: Mutex::default(),
+            replica_budgets: Arc::default(),
+            directory_size: Mutex::default(),
             _lock: lock,
         }))
     }
@@ -331,7 +345,16 @@ impl Store {
     /// Returns the total size of the files in the data directory, without the reserve. Walks the whole
     /// directory tree.
     pub fn directory_bytes(&self) -> u64 {
-        blocking(|| self.disk.files().tree_bytes(&self.dir).saturating_sub(self.space.reserved_bytes()))
+        let walk = || self.disk.files().tree_bytes(&self.dir).saturating_sub(self.space.reserved_bytes());
+        let bytes = blocking(walk);
+        *self.directory_size.lock() = Some((Instant::now(), bytes));
+        bytes
+    }
+
+    /// Like [`Store::directory_bytes`], but returns its last result if that is less than 10 seconds old.
+    pub fn recent_directory_bytes(&self) -> u64 {
+        let recent = self.directory_size.lock().filter(|(at, _)| at.elapsed() < DIRECTORY_SIZE_AGE_MAX);
+        recent.map_or_else(|| self.directory_bytes(), |(_, bytes)| bytes)
     }
 
     /// Returns the tracker of the file system's free space.

@@ -175,7 +175,11 @@ impl NodeLoads {
         candidates.for_each(|candidate| {
             by_direction.entry((candidate.0.from, candidate.0.to)).or_default().push(*candidate)
         });
-        let pairs = by_direction.values().flatten().flat_map(|(forward, heavy)| {
+        // A swap gains at most the load of the heavier group. Few groups of a node can exceed the required
+        // gain, so this keeps the search linear.
+        let can_gain =
+            |(forward, heavy): &&(LeaderTransfer, u64)| *heavy > self.get(forward.from).1 / GAIN_DIVISOR;
+        let pairs = by_direction.values().flatten().filter(can_gain).flat_map(|(forward, heavy)| {
             let back = by_direction.get(&(forward.to, forward.from)).into_iter().flatten();
             back.map(|(back, light)| ([*forward, *back], heavy.saturating_sub(*light)))
         });

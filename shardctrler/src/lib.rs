@@ -42,7 +42,8 @@
 //!   `gc` deletes old configs and the records of torn-down groups.
 //! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
 //!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and
-//!   shard moves from the registry and from the health and load that the leader has observed.
+//!   shard moves from the registry and from the health and load that the leader has observed. [`growth`]
+//!   plans new groups in the same way.
 //! - The `flotilla-cloud-migration` crate implements the cloud migration commands, and this crate stores
 //!   their jobs. While a migration or a restore has paused config changes, Join, Leave and Move are refused
 //!   with [`Code::Paused`].
@@ -59,6 +60,7 @@ mod address;
 mod apply;
 mod fencing;
 mod gc;
+pub mod growth;
 pub mod leader_balance;
 pub mod load_balance;
 mod options;

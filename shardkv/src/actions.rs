@@ -3,6 +3,8 @@
 //! Actions are computed afresh from committed state on every call, so a new leader continues where the
 //! previous one stopped.
 
+use std::sync::Arc;
+
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 
 use crate::api::command::{Kind, MoveId, SettledReported, Tick};
@@ -13,13 +15,13 @@ use crate::state::{Phase, Pulling};
 use crate::state_machine::ShardKv;
 
 /// The maximum number of shards whose expiry the leader attends to at a time: those whose next key expires
-/// first. The leader compares all actions after every apply, so there must not be thousands.
+/// first. The leader compares all actions whenever one changes, so there must not be thousands.
 const EXPIRING_SHARDS_MAX: usize = 64;
 
 /// One unit of I/O that the group's leader must perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
-    /// Fetches a config from the controller. This is also the poll for new configs, so it ends every list of
+    /// Fetches a config from the controller. This is also the wait for new configs, so it ends every list of
     /// actions unless the group is frozen or restoring.
     FetchConfig {
         /// The number of the next config to adopt.
@@ -139,6 +141,28 @@ impl ShardKv {
         }
         actions.push(Action::FetchConfig { num: self.next_config() });
         actions
+    }
+
+    /// Returns whether everything that [`Self::pending_actions`] reads is as in `before`, in constant time.
+    ///
+    /// The collections are copied on write, so one that has changed has another address. The states of single
+    /// shards matter only during a move, and for choosing among too many expiring shards.
+    pub(crate) fn has_same_action_inputs(&self, before: &Self) -> bool {
+        self.moving.is_empty()
+            && self.expiring.len() <= EXPIRING_SHARDS_MAX
+            && self.group == before.group
+            && Arc::ptr_eq(&self.moving, &before.moving)
+            && Arc::ptr_eq(&self.expiring, &before.expiring)
+            && Arc::ptr_eq(&self.configs, &before.configs)
+            && Arc::ptr_eq(&self.freezes, &before.freezes)
+            && Arc::ptr_eq(&self.pending_source_gcs, &before.pending_source_gcs)
+    }
+
+    /// Returns the milliseconds from the leader's clock reading `now_ms` until [`Action::Expire`] has work in
+    /// `shard`. Returns `None` if it has work now, if no key has a TTL, or if `now_ms` is 0.
+    pub fn next_expiry_in_ms(&self, shard: ShardId, now_ms: u64) -> Option<u64> {
+        let state = self.shards.get(shard).filter(|_| now_ms != 0)?;
+        state.next_expiry_ms.checked_sub(state.to_replicated_ms(now_ms)).filter(|ms| *ms > 0)
     }
 
     fn pull_action(&self, shard: ShardId) -> Option<Action> {

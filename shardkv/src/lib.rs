@@ -149,7 +149,7 @@
 //! - [`api`]: commands, queries and replies.
 //! - [`rows`], [`values`], [`state`]: the storage layout.
 //! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `shard_txn`: the write path.
-//! - `read`: gets and scans.
+//! - `read` and `scan`: gets, and the merge of shards into a page.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
@@ -174,6 +174,7 @@ mod recovery;
 mod restore;
 mod routing;
 pub mod rows;
+mod scan;
 mod session;
 mod shard_table;
 mod shard_txn;

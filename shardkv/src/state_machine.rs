@@ -231,10 +231,7 @@ impl StateMachine for ShardKv {
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
             Query::Get { shard, key, now_ms } => self.get(rows, shard, &key, now_ms),
-            Query::Scan { shard, start, end, rows_max, keys_only, include_sealed, now_ms } => {
-                let range = crate::read::ScanRange { start, end, rows_max, keys_only, include_sealed };
-                self.scan(rows, shard, &range, now_ms)
-            }
+            Query::Scan { scan, now_ms } => self.scan(rows, &scan, now_ms),
             Query::Transfer { shard, config, cursor, seal, bytes_max } => {
                 let request = crate::transfer::TransferRequest { shard, config, cursor, seal, bytes_max };
                 self.transfer(rows, request).map(QueryResult::Transfer)
@@ -287,6 +284,10 @@ impl PerformanceHints<Command, Query> for ShardKv {
             Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
             kind => matches!(kind, Some(Kind::Expire(_))),
         }
+    }
+
+    fn has_same_actions(&self, before: &Self) -> bool {
+        self.has_same_action_inputs(before)
     }
 
     fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {

@@ -20,12 +20,12 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 /// Returns a description of each violation. The list is empty if the invariant holds.
 pub async fn find_problems(global: &GlobalArgs) -> Result<Vec<String>> {
     let mut problems = Vec::new();
-    for attempt in 1..=ATTEMPTS_MAX {
-        problems = problems_in(&probe::cluster_view(global).await?);
-        if problems.is_empty() || attempt == ATTEMPTS_MAX {
+    let mut poller = probe::Poller::new(global, ATTEMPT_INTERVAL);
+    for _ in 0..ATTEMPTS_MAX {
+        problems = problems_in(&poller.next_view().await?);
+        if problems.is_empty() {
             break;
         }
-        tokio::time::sleep(ATTEMPT_INTERVAL).await;
     }
     Ok(problems)
 }

@@ -1,6 +1,7 @@
 //! `flotilla ctl`: queries and changes the controller's state.
 
 mod compact;
+mod join;
 mod log_level;
 mod rebalance;
 pub mod replicas;
@@ -13,7 +14,6 @@ pub mod spec;
 use anyhow::Result;
 use clap::Subcommand;
 use flotilla_client::{Client, ConfigQueryResult};
-use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
@@ -39,18 +39,12 @@ pub enum CtlCommand {
         num: Option<u64>,
     },
     /// Add groups and redistribute the shards, moving as few as possible
-    #[command(
-        after_help = "All groups join in one config. The command returns when that config is committed or, \
-            with --wait, when the shards have moved."
-    )]
-    Join {
-        /// Id of a new group and the nodes for its replicas, such as 3=1,2,3
-        #[arg(required = true, value_name = "GID=NODE,NODE,...", value_parser = spec::parse)]
-        groups: Vec<NewGroup>,
-        #[command(flatten)]
-        wait: WaitArgs,
-    },
+    Join(join::JoinArgs),
     /// Remove groups and move their shards to the remaining groups
+    #[command(
+        after_help = "If the cluster setting groups-per-node then asks for more groups, the controller \
+            creates new ones. To shrink the cluster, first lower that setting or drain nodes."
+    )]
     Leave {
         /// Group id
         #[arg(required = true, value_name = "GID")]
@@ -190,10 +184,7 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
     match command {
         CtlCommand::LogLevel(_) => unreachable!("it has run above"),
         CtlCommand::Query { num } => query(global, &client, num).await,
-        CtlCommand::Join { groups, wait } => {
-            let committed = client.admin().join(groups).await?;
-            settle::report_committed(global, committed.config, &[], &wait).await
-        }
+        CtlCommand::Join(args) => join::run(global, &client, args).await,
         CtlCommand::Leave { gids, wait } => {
             let committed = client.admin().leave(gids.clone()).await?;
             let gids: Vec<u64> = gids.into_iter().map(GroupId::get).collect();
@@ -247,9 +238,8 @@ async fn nodes(global: &GlobalArgs, client: &Client) -> Result<()> {
     let registry = client.admin().registry().await?;
     let scheduler = client.admin().scheduler_status().await?;
     if global.json {
-        output::json(
-            &json!({ "nodes": show::nodes_json(&registry, &scheduler), "blockers": scheduler.blockers }),
-        )
+        let (nodes, auto_join) = (show::nodes_json(&registry, &scheduler), show::auto_join(&scheduler));
+        output::json(&json!({ "nodes": nodes, "blockers": scheduler.blockers, "auto_join": auto_join }))
     } else {
         output::raw(&[show::nodes_text(&registry, &scheduler).as_bytes()])
     }

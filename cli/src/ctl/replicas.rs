@@ -35,10 +35,11 @@ pub async fn change(
     remove: u64,
     wait: &WaitArgs,
 ) -> Result<()> {
-    client.admin().change_replicas(gid, add, remove).await?;
+    let revision = client.admin().change_replicas(gid, add, remove).await?.revision;
     if wait.wait {
         let subject = format!("group {gid}");
-        wait_until_done(global, &subject, wait, |view| pending_group_change(view, gid.get())).await?;
+        wait_until_done(global, &subject, revision, wait, |view| pending_group_change(view, gid.get()))
+            .await?;
     }
     let registry = client.admin().registry().await?;
     let group = registry.group(gid.get());
@@ -64,10 +65,10 @@ pub async fn transfer(global: &GlobalArgs, client: &Client, gid: GroupId, node: 
 
 /// Runs `flotilla ctl drain`.
 pub async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, wait: &WaitArgs) -> Result<()> {
-    client.admin().drain(node.get(), false).await?;
+    let revision = client.admin().drain(node.get(), false).await?.revision;
     if wait.wait {
         let subject = format!("node {node}");
-        wait_until_done(global, &subject, wait, |view| pending_drain(view, node.get())).await?;
+        wait_until_done(global, &subject, revision, wait, |view| pending_drain(view, node.get())).await?;
     }
     let registry = client.admin().registry().await?;
     let remaining = groups_on_node(&registry, node.get());
@@ -106,16 +107,21 @@ pub async fn remove_node(global: &GlobalArgs, client: &Client, node: NodeId) -> 
 /// A description of the remaining work, or `None` if the replica change is complete.
 pub type PendingWork = Option<String>;
 
+/// Waits for the change that made the registry's `revision`. Earlier registries are ignored: an endpoint
+/// without a controller replica hears of the change late, and until then shows nothing to wait for.
 async fn wait_until_done(
     global: &GlobalArgs,
     subject: &str,
+    revision: u64,
     wait: &WaitArgs,
     pending_work: impl Fn(&probe::ClusterView) -> PendingWork,
 ) -> Result<()> {
     let progress = Progress::spinner();
     let started = Instant::now();
+    let mut poller = probe::Poller::new(global, POLL_INTERVAL);
     loop {
-        let waiting = match view_with_scheduler(global).await {
+        let waiting = match view_with_scheduler(&mut poller).await {
+            Ok(view) if view.registry.revision < revision => "waiting for the controller to respond".into(),
             Ok(view) => match pending_work(&view) {
                 Some(waiting) => waiting,
                 None => return Ok(()),
@@ -130,13 +136,12 @@ async fn wait_until_done(
                  background"
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn view_with_scheduler(global: &GlobalArgs) -> Result<probe::ClusterView> {
-    let mut view = probe::cluster_view(global).await?;
-    probe::prober(global).add_details(&mut view).await;
+async fn view_with_scheduler(poller: &mut probe::Poller) -> Result<probe::ClusterView> {
+    let mut view = poller.next_view().await?;
+    poller.prober.add_details(&mut view).await;
     Ok(view)
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_health::{ActiveMove, assess};
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
+use flotilla_health::{ActiveMove, assess, format};
+use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
 use serde_json::json;
 
 use crate::GlobalArgs;
@@ -45,6 +45,29 @@ pub async fn report_committed(
     }
 }
 
+/// Like [`report_committed`] for a Join, and also reports the `groups`, whose gids the user does not know.
+pub async fn report_joined(
+    global: &GlobalArgs,
+    config: u64,
+    groups: &[NewGroup],
+    wait: &WaitArgs,
+) -> Result<()> {
+    if !global.json {
+        for NewGroup { gid, nodes } in groups {
+            let nodes = flotilla_health::format::nodes(nodes.iter().copied());
+            output::line(format_args!("created group {gid} on {nodes}"))?;
+        }
+        return report_committed(global, config, &[], wait).await;
+    }
+    let groups: BTreeMap<u64, &[u64]> = groups.iter().map(|group| (group.gid, &group.nodes[..])).collect();
+    let mut report = json!({ "config": config, "groups": groups });
+    if wait.wait {
+        wait_until_settled(global, config, &[], wait.wait_timeout).await?;
+        report["settled"] = true.into();
+    }
+    output::json(&report)
+}
+
 /// Waits, showing progress, until every group has settled `config` and the groups in `leaving` are torn down.
 pub async fn wait_until_settled(
     global: &GlobalArgs,
@@ -54,8 +77,9 @@ pub async fn wait_until_settled(
 ) -> Result<()> {
     let progress = Progress::bytes_with_changing_total();
     let (started, mut copied) = (Instant::now(), CopyProgress::default());
+    let mut poller = probe::Poller::new(global, POLL_INTERVAL);
     loop {
-        let waiting = match probe::cluster_view(global).await {
+        let waiting = match poller.next_view().await {
             Ok(view) => {
                 let (done, total) = copied.update(&assess(&view).moves);
                 progress.set_position(done, total);
@@ -74,7 +98,6 @@ pub async fn wait_until_settled(
                  continue in the background"
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -103,12 +126,11 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         let torn_down = group.state() == GroupState::TornDown;
         group.gid != 0 && !torn_down && (group.settled < config || has_left(group))
     };
-    let waiting: Vec<_> =
-        view.registry.groups.iter().filter(unsettled).map(|group| group.gid.to_string()).collect();
+    let waiting: Vec<u64> = view.registry.groups.iter().filter(unsettled).map(|group| group.gid).collect();
     if waiting.is_empty() {
         return None;
     }
-    let mut text = format!("waiting for group {}", waiting.join(", "));
+    let mut text = format!("waiting for {}", format::groups(waiting));
     let health = assess(view);
     let moves = &health.moves;
     if !moves.is_empty() {

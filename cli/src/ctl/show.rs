@@ -133,6 +133,11 @@ fn blockers_text(scheduler: &GetSchedulerStatusResponse) -> String {
     scheduler.blockers.iter().map(|blocker| format!("the scheduler is blocked: {blocker}\n")).collect()
 }
 
+/// Returns the scheduler's account of the cluster setting `groups-per-node`, unless that is off.
+pub fn auto_join(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
+    Some(scheduler.auto_join.as_str()).filter(|text| !text.is_empty())
+}
+
 /// Returns every node in the registry as JSON.
 pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> Vec<Value> {
     let node = |record: &NodeRecord| {
@@ -178,7 +183,8 @@ pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
             state.join(", "),
         ]);
     }
-    table::render(&rows) + &blockers_text(scheduler)
+    let auto_join = auto_join(scheduler).map(|text| format!("{text}\n")).unwrap_or_default();
+    table::render(&rows) + &auto_join + &blockers_text(scheduler)
 }
 
 #[cfg(test)]

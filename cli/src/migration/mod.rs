@@ -172,8 +172,8 @@ async fn retry(global: &GlobalArgs, client: &MigrationClient, id: u64, wait: boo
 }
 
 async fn list(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
-    let request = ListRequest::default();
-    let response = client.call_leader(|mut grpc| async move { grpc.list(request).await }).await?;
+    let call = client.call_leader(|mut grpc| async move { grpc.list(ListRequest::default()).await });
+    let response = call.await?;
     if global.json {
         let all: Vec<_> = response.jobs.iter().map(|job| show::json(job, &[])).collect();
         return output::json(&all.into());

@@ -1,5 +1,6 @@
 //! `flotilla node`: runs one node in the foreground until it receives a signal or fails.
 
+mod allocator;
 mod disk_stall;
 mod limits;
 pub mod log;
@@ -128,6 +129,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     options.log = Some(log::init(log_json)?);
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
+    allocator::purge_near_limit(options.settings.memory_limit_bytes)?;
     for warning in crate::env_vars::warnings() {
         tracing::warn!("{warning}");
     }

@@ -32,7 +32,7 @@ pub struct SettingFlags {
     #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "DURATION")]
     election_max_ms: Option<Millis>,
     /// Maximum time for which a leader with at least 8 concurrent writes delays a small log entry to batch
-    /// more writes into it, from 0 (disabled) to 100ms
+    /// more writes into it, from 0 (disabled) to 100ms. Multiplied by the number of waiting groups, up to 8
     #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "DURATION")]
     linger_ms: Option<Millis>,
     /// Number of Raft log entries that triggers a snapshot and log compaction

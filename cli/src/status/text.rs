@@ -21,6 +21,7 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
         text += &format!("\n{}", group_table(&health.groups));
     }
     text += &replica_change_lines(view);
+    text.extend(view.scheduler.as_ref().and_then(show::auto_join).map(|line| format!("{line}\n")));
     text += &format!("\n{}", shard_line(view, health));
     text.extend(view.backups.iter().map(backups::text));
     text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
@@ -104,9 +105,11 @@ fn group_table(groups: &[GroupHealth]) -> String {
             None if group.has_quorum => "unreachable".to_owned(),
             None => "no quorum".to_owned(),
         };
+        let frozen = if group.frozen { ", frozen" } else { "" };
+        let hibernating = if group.hibernating { ", hibernating" } else { "" };
         rows.add_row([
             if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() },
-            format!("{}{}", group.state, if group.frozen { ", frozen" } else { "" }),
+            format!("{}{frozen}{hibernating}", group.state),
             leader,
             number(Some(group.term).filter(|term| *term > 0)),
             number(group.config),

@@ -42,7 +42,13 @@ fn new_record(args: &UpArgs) -> ClusterRecord {
         args.shards.unwrap_or(SHARDS_DEFAULT),
         args.base_port.unwrap_or(ports::BASE_PORT_DEFAULT),
     );
-    ClusterRecord { secure: args.secure, ..record }
+    let groups_per_node = args.groups_per_node.unwrap_or(0);
+    let groups_max = u32::try_from(GROUPS_MAX).unwrap_or(u32::MAX);
+    let groups = match groups_per_node {
+        0 => record.groups,
+        _ => groups_per_node.saturating_mul(record.nodes).min(record.shards).clamp(1, groups_max),
+    };
+    ClusterRecord { secure: args.secure, groups, groups_per_node, ..record }
 }
 
 fn validate(record: &ClusterRecord) -> Result<()> {
@@ -70,6 +76,7 @@ fn check_flags_match(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
     }
     check_flag_matches(dir, "--nodes", args.nodes, record.nodes)?;
     check_flag_matches(dir, "--groups", args.groups, record.groups)?;
+    check_flag_matches(dir, "--groups-per-node", args.groups_per_node, record.groups_per_node)?;
     check_flag_matches(dir, "--shards", args.shards, record.shards)?;
     check_flag_matches(dir, "--base-port", args.base_port, record.base_port)
 }

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use flotilla_proto::ctrl_v1::settings::GROUPS_PER_NODE_MAX;
 
 use crate::GlobalArgs;
 use crate::args::with_default;
@@ -50,6 +51,11 @@ pub struct UpArgs {
     #[arg(long, value_name = "N")]
     #[arg(help = with_default("Number of initial groups, from 1 to 1024", GROUPS_DEFAULT))]
     groups: Option<u32>,
+    /// Instead of --groups, create this many groups per node, and let the controller create more for nodes
+    /// that you add [default: none]
+    #[arg(long, value_name = "N", conflicts_with = "groups")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(GROUPS_PER_NODE_MAX)))]
+    groups_per_node: Option<u32>,
     #[arg(long, value_name = "N")]
     #[arg(help = with_default("Number of shards, from 1 to 16384; cannot be changed later", SHARDS_DEFAULT))]
     shards: Option<u32>,
@@ -109,6 +115,14 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
 /// Fails if a port is in use, a process cannot be spawned, or a node's files cannot be created.
 pub async fn start_missing(dir: &ClusterDir, program: &Path) -> Result<()> {
     node::start_all(dir, program).await.map(drop)
+}
+
+/// Returns a value for `--endpoints`. It names only the first nodes, because a client connects to every
+/// endpoint.
+fn suggested_endpoints(dir: &ClusterDir) -> String {
+    const ENDPOINTS_MAX: usize = 5;
+    let address = |node| ports::for_node(dir.record.base_port, node).grpc.to_string();
+    dir.nodes().take(ENDPOINTS_MAX).map(address).collect::<Vec<_>>().join(",")
 }
 
 /// Stops the nodes that this `up` spawned, but not those that were already running.

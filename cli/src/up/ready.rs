@@ -39,9 +39,10 @@ pub async fn wait(
     let mut dead = BTreeSet::new();
     let endpoints: Vec<String> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
     let global = global.with(&endpoints, PROBE_TIMEOUT);
+    let mut poller = probe::Poller::new(&global, POLL_INTERVAL);
     loop {
         report_dead_nodes(dir, nodes, &mut dead, &progress)?;
-        let waiting = match poll(dir, &global).await? {
+        let waiting = match poll(dir, &global, &mut poller).await? {
             Readiness::Healthy => break,
             Readiness::Degraded(problem) => {
                 let since = *serving_since.get_or_insert_with(Instant::now);
@@ -58,7 +59,6 @@ pub async fn wait(
             return Err(timeout_error(timeout, &waiting));
         }
         progress.set_status(waiting);
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
     ensure_all_alive(&dead)
 }
@@ -116,8 +116,8 @@ fn report_dead_nodes(
     Ok(())
 }
 
-async fn poll(dir: &mut ClusterDir, global: &GlobalArgs) -> Result<Readiness> {
-    match probe::cluster_view(global).await {
+async fn poll(dir: &mut ClusterDir, global: &GlobalArgs, poller: &mut probe::Poller) -> Result<Readiness> {
+    match poller.next_view().await {
         Ok(view) => advance(dir, &view, global).await,
         // Waiting does not help if the running nodes have another protocol version, or if TLS fails.
         Err(error) if exit::exit_status(&error) != exit::ExitStatus::Unreachable => Err(error),
@@ -155,7 +155,9 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
             return Ok(Readiness::Waiting(format!("waiting for {missing} nodes to register")));
         }
         let missing = missing_groups(view, &dir.record);
-        if !missing.is_empty() {
+        let is_configured = dir.record.groups_per_node == 0
+            || view.registry.settings.is_some_and(|settings| settings.groups_per_node.is_some());
+        if !missing.is_empty() || !is_configured {
             let joined = Box::pin(join(dir, global, missing)).await;
             let message = joined.map_or_else(
                 |error| exit::format_chain(&error),
@@ -185,6 +187,7 @@ fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
     groups.filter(|group| view.registry.group(group.gid).is_none()).collect()
 }
 
+/// Joins `groups`, if there are any, and then sets `groups-per-node`, if the cluster is to have it.
 async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
         endpoints: global.endpoints.0.clone(),
@@ -195,7 +198,17 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
     let client = Client::connect_with(options.relay(global.relay), &global.credentials.environment())
         .await
         .context("cannot join the initial groups yet")?;
-    client.admin().join(groups).await.context("cannot join the initial groups yet")?;
+    if !groups.is_empty() {
+        client.admin().join(groups).await.context("cannot join the initial groups yet")?;
+    }
+    if dir.record.groups_per_node > 0 {
+        let value = dir.record.groups_per_node.to_string();
+        client
+            .admin()
+            .configure("groups-per-node", &value)
+            .await
+            .context("cannot set groups-per-node yet")?;
+    }
     Ok(())
 }
 

@@ -9,7 +9,6 @@ use flotilla_proto::ctrl_v1::access::ROOT;
 
 use crate::cert::CertsDir;
 use crate::cluster_dir::{ClusterDir, CreationStage, write_atomically};
-use crate::ports;
 
 /// The certificates of a local cluster are never renewed, so they last ten years.
 const LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -27,9 +26,8 @@ pub fn prepare(dir: &ClusterDir) -> Result<Credentials> {
     }
     let (ca_cert, (cert, key)) = (certs.ca_cert(), certs.files_of(&Subject::User(ROOT.to_owned())));
     let tls = Tls::client(&ca_cert, Some((&cert, &key)))?;
-    let endpoints = dir.nodes().map(|node| ports::for_node(dir.record.base_port, node).grpc.to_string());
     let exports = [
-        ("ENDPOINTS", endpoints.collect::<Vec<_>>().join(",")),
+        ("ENDPOINTS", super::suggested_endpoints(dir)),
         ("CA_CERT", ca_cert.display().to_string()),
         ("CERT", cert.display().to_string()),
         ("KEY", key.display().to_string()),

@@ -56,8 +56,7 @@ fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> 
         let file = if file.contains('/') { file } else { format!("./{file}") };
         text += &format!("  . {}\n", super::secure::quote(&file));
     } else if !nodes.iter().any(|local| default.contains(&local.ports.grpc.to_string())) {
-        let all: Vec<_> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
-        text += &format!("  export FLOTILLA_ENDPOINTS={}\n", all.join(","));
+        text += &format!("  export FLOTILLA_ENDPOINTS={}\n", super::suggested_endpoints(dir));
     }
     for command in ["put greeting hello", "get greeting", "status", "ctl query"] {
         text += &format!("  {program} {command}\n");

@@ -7,6 +7,7 @@ mod backpressure;
 mod causes;
 mod endpoints;
 mod fake;
+mod large_clusters;
 mod public_api;
 mod routing;
 mod scans;

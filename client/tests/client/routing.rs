@@ -323,5 +323,5 @@ async fn scan_fails_over_from_stalled_leader() {
     let mut scan =
         client.with_timeout(Duration::from_millis(1500)).scan(ScanRange::All, ScanOptions::default());
     assert_eq!(scan.next_page().await.unwrap(), None);
-    assert!(new.state.scans.load(Ordering::SeqCst) > 0);
+    assert!(!new.state.scans.lock().is_empty());
 }

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::fake::{FakeCluster, connect};
+use crate::fake::{FakeCluster, FakeNode, SHARDS, connect};
 use flotilla_client::{Client, ScanOptions, ScanRange};
-use flotilla_types::Bytes;
+use flotilla_types::{Bytes, shard_of_key};
 use tokio::time::timeout;
 
 async fn keys(client: &Client, range: ScanRange, options: ScanOptions) -> Vec<Bytes> {
@@ -82,14 +82,91 @@ async fn keys_only_omits_values() {
     assert!(page.iter().all(|(_, row)| row.value.is_empty() && row.version == 1 && row.gid == 1));
 }
 
-#[tokio::test]
-async fn small_limit_reads_each_shard_once() {
+/// Starts a cluster in which group 1 has the even shards and group 2 the odd ones, both on one node.
+async fn two_groups() -> (std::sync::Arc<FakeCluster>, FakeNode, Client) {
     let (cluster, node) = FakeCluster::single().await;
-    fill(&cluster, 3000);
+    cluster.add_group(2, &[&node]);
+    cluster.topology.send_modify(|(config, _)| {
+        config.num += 1;
+        config.shards = (0..SHARDS).map(|shard| u64::from(1 + shard % 2)).collect();
+    });
     let client = connect(&[&node]).await;
-    let options = ScanOptions { limit: Some(5), ..ScanOptions::default() };
-    assert_eq!(keys(&client, ScanRange::All, options).await.len(), 5);
-    assert_eq!(node.state.scans.load(Ordering::SeqCst), crate::fake::SHARDS as usize, "each shard once");
+    (cluster, node, client)
+}
+
+/// Returns the gid, shards and limit of the requests that `node` has received since the last call.
+fn take_requests(node: &FakeNode) -> Vec<(u64, Vec<u32>, u32)> {
+    let mut requests: Vec<_> =
+        node.state.scans.lock().drain(..).map(|it| (it.gid, it.shards, it.limit)).collect();
+    requests.sort();
+    requests
+}
+
+#[tokio::test]
+async fn short_scan_asks_each_group_once_for_little_more_than_its_share() {
+    let (cluster, node, client) = two_groups().await;
+    let all = fill(&cluster, 3000);
+    for (limit, asked) in [(10, 10), (100, 62)] {
+        let options = ScanOptions { limit: Some(limit), ..ScanOptions::default() };
+        assert_eq!(keys(&client, ScanRange::All, options).await, all[..limit]);
+        assert_eq!(take_requests(&node), [(1, vec![0, 2, 4, 6], asked), (2, vec![1, 3, 5, 7], asked)]);
+    }
+}
+
+#[tokio::test]
+async fn only_a_range_within_one_hashtag_asks_a_single_shard() {
+    let (cluster, node, client) = two_groups().await;
+    let mut all = ["u{a", "u{ab}1", "u{a}", "u{a}1", "u{a}2", "u{a~", "u{b}1", "u{}1", "u{}{a}1", "u{}{a}2"];
+    all.sort_unstable();
+    cluster.rows.lock().extend(all.map(|key| (Bytes::from(key), Bytes::new())));
+    let prefix = |prefix: &'static str| ScanRange::Prefix(prefix.into());
+    let range =
+        |start: &'static str, end: &'static str| ScanRange::Range { start: start.into(), end: end.into() };
+    let cases = [
+        (prefix("u{a}"), 2..5, true),
+        (prefix("u{a}2"), 4..5, true),
+        (range("u{a}1", "u{a~"), 3..5, true),
+        (range("u{a}", "u{a}2"), 2..4, true),
+        (prefix("u{a"), 0..6, false),
+        (prefix("u{}{a}"), 8..10, false),
+        (range("u{a}", "u{a~0"), 2..6, false),
+        (range("u{a}", ""), 2..10, false),
+    ];
+    for (range, expected, is_single) in cases {
+        assert_eq!(keys(&client, range.clone(), ScanOptions::default()).await, all[expected], "{range:?}");
+        let asked: Vec<u32> = take_requests(&node).into_iter().flat_map(|(_, shards, _)| shards).collect();
+        assert_eq!(asked == [shard_of_key(b"a", SHARDS).get()], is_single, "{range:?} asked {asked:?}");
+    }
+}
+
+#[tokio::test]
+async fn shards_that_a_page_omits_lose_and_repeat_no_rows() {
+    let (cluster, node, client) = two_groups().await;
+    let all = fill(&cluster, 600);
+    let mut scan = client.scan(ScanRange::All, ScanOptions { page: 50, ..ScanOptions::default() });
+    let mut got = Vec::new();
+    while let Some(page) = scan.next_page().await.unwrap() {
+        got.extend(page.into_iter().map(|(key, _)| key));
+        node.state.page_shards_max.store(if got.len() < 300 { 3 } else { 1 }, Ordering::SeqCst);
+    }
+    assert_eq!(got, all);
+    let requests = take_requests(&node);
+    // Shards 0 and 1 come first in their groups, so no page omits them.
+    assert!((2..SHARDS).all(|shard| requests.iter().any(|it| it.1 == [shard])), "{requests:?}");
+}
+
+#[tokio::test]
+async fn rows_of_one_shard_need_few_requests_among_many_groups() {
+    let (cluster, node, client) = two_groups().await;
+    node.state.page_shards_max.store(1, Ordering::SeqCst);
+    let tagged: Vec<Bytes> = (0..1000).map(|n| format!("{{a}}{n:04}").into()).collect();
+    let later = (0..100).map(|n| Bytes::from(format!("~{n}")));
+    cluster.rows.lock().extend(tagged.iter().cloned().chain(later).map(|key| (key, Bytes::new())));
+    let options = ScanOptions { limit: Some(1000), ..ScanOptions::default() };
+    assert_eq!(keys(&client, ScanRange::All, options).await, tagged);
+    let shard = shard_of_key(b"a", SHARDS).get();
+    let fetches = take_requests(&node).iter().filter(|it| it.1[0] == shard).count();
+    assert!(fetches <= 4, "{fetches} fetches");
 }
 
 #[tokio::test]

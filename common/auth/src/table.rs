@@ -55,13 +55,13 @@ pub const RPCS: &[(&str, Methods)] = &[
     ),
     (
         "flotilla.raft.v1.RaftService",
-        &[(Node, &["StreamAppend", "StreamHeartbeats", "Vote", "TransferLeader", "InstallSnapshot"])],
+        &[(Node, &["StreamAppends", "CheckLeaders", "Vote", "TransferLeader", "InstallSnapshot"])],
     ),
     (
         "flotilla.ctrl.v1.ShardCtrlerService",
         &[
             (User, &["Query", "WatchConfig", "Lock", "Unlock", "GetStatus", "GetSchedulerStatus"]),
-            (AdminRead, &["PlanRebalance", "GetAccess"]),
+            (AdminRead, &["PlanJoin", "PlanRebalance", "GetAccess"]),
             (Admin, &["Join", "Leave", "Move", "CancelMove", "MoveMany", "Configure", "ResetClock"]),
             (Admin, &["ChangeReplicas", "Drain", "RemoveNode", "TransferLeader", "ChangeAccess"]),
             (Node, &["Register", "Report", "ReportLoads", "NodeHeartbeat"]),

@@ -5,12 +5,16 @@
 //! Each request therefore states the address that it was sent to. A node that can tell that the request was
 //! meant for another one refuses it as [`misdirected`], like HTTP's status 421. [`Connections`] then opens a
 //! new connection, which resolves the name again.
+//!
+//! Connections that are no longer used are closed. Otherwise, as shards and replicas move, every node would
+//! end up connected to every other one, and each of those connections costs a file and periodic pings.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
@@ -19,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::net::{ConnectionClass, GrpcService, NetworkError};
+use crate::net::{CallError, ConnectionClass, GrpcService, NetworkError};
 
 /// The request metadata that holds the `host:port` to which the sender connected.
 pub const ADDRESS_METADATA: &str = "flotilla-address";
@@ -32,6 +36,8 @@ const MISDIRECTED_METADATA: &str = "flotilla-misdirected";
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between warnings about one connection.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum time without a call after which a connection is closed. It may stay open for twice as long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Marks `status` as the refusal of a request that reached the wrong node and was not executed.
 pub fn misdirected(mut status: Status) -> Status {
@@ -60,44 +66,59 @@ type Dial = dyn Fn(&str) -> Result<GrpcService, NetworkError> + Send + Sync;
 /// [`Network::connect`](crate::net::Network::connect) in production and in the simulator.
 pub struct Connections {
     dial: Arc<Dial>,
-    services: Mutex<HashMap<(String, ConnectionClass), GrpcService>>,
+    entries: Mutex<HashMap<(String, ConnectionClass), Entry>>,
+    /// When `close_idle` last looked at the connections.
+    checked_at: Mutex<Option<Instant>>,
+}
+
+struct Entry {
+    connection: Arc<Connection>,
+    /// The service that callers get. Every clone holds a reference to `connection`.
+    service: GrpcService,
 }
 
 impl Connections {
     /// Creates an empty set. `dial` returns a new connection to an address, which it opens on first use.
     pub fn new(dial: impl Fn(&str) -> Result<GrpcService, NetworkError> + Send + Sync + 'static) -> Self {
-        Self { dial: Arc::new(dial), services: Mutex::default() }
+        Self { dial: Arc::new(dial), entries: Mutex::default(), checked_at: Mutex::default() }
     }
 
     /// Returns the connection to `address` for `class`. The service stays valid when the connection is
-    /// replaced, so callers may keep it.
+    /// replaced or closed, so callers may keep it.
     ///
     /// # Errors
     /// Returns the error of `dial`.
     pub fn get(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
-        let mut services = self.services.lock();
-        if let Some(service) = services.get(&(address.to_owned(), class)) {
-            return Ok(service.clone());
+        let mut entries = self.entries.lock();
+        if let Some(entry) = entries.get(&(address.to_owned(), class)) {
+            return Ok(entry.service.clone());
         }
-        let current = Current { service: (self.dial)(address)?, opened_at: Instant::now(), warned_at: None };
+        let service = Some((self.dial)(address)?);
+        let current = Current { service, opened_at: Instant::now(), warned_at: None, was_used: true };
         let connection = Arc::new(Connection {
             address: address.to_owned(),
             dial: self.dial.clone(),
             current: Mutex::new(current),
+            calls: Arc::default(),
         });
-        let service = tower::service_fn(move |request: Request<Body>| {
-            let (connection, service) = (connection.clone(), connection.current.lock().service.clone());
-            async move {
-                let response = service.oneshot(request).await?;
-                if is_from_wrong_server(&response) {
-                    connection.replace();
-                }
-                Ok(response)
-            }
-        });
+        let called = connection.clone();
+        let service = tower::service_fn(move |request| called.clone().call(request));
         let service = with_metadata(BoxCloneSyncService::new(service), ADDRESS_METADATA, address);
-        services.insert((address.to_owned(), class), service.clone());
+        entries.insert((address.to_owned(), class), Entry { connection, service: service.clone() });
         Ok(service)
+    }
+
+    /// Closes the connections that have had no call in flight for [`IDLE_TIMEOUT`], and forgets those whose
+    /// service no caller holds. It does so at most once in that time, so it is cheap to call often.
+    pub(crate) fn close_idle(&self) {
+        let mut checked_at = self.checked_at.lock();
+        if checked_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT) {
+            return;
+        }
+        *checked_at = Some(Instant::now());
+        // The entry itself holds two references.
+        let is_held = |entry: &Entry| Arc::strong_count(&entry.connection) > 2;
+        self.entries.lock().retain(|_, entry| !entry.connection.close_if_idle() || is_held(entry));
     }
 }
 
@@ -105,15 +126,56 @@ struct Connection {
     address: String,
     dial: Arc<Dial>,
     current: Mutex<Current>,
+    /// Every call in flight holds a clone, until its response body is dropped.
+    calls: Arc<()>,
 }
 
 struct Current {
-    service: GrpcService,
+    /// `None` while the connection is closed.
+    service: Option<GrpcService>,
     opened_at: Instant,
     warned_at: Option<Instant>,
+    /// Whether a call has been in flight since the last check for idleness.
+    was_used: bool,
 }
 
 impl Connection {
+    async fn call(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, CallError> {
+        let in_flight = self.calls.clone();
+        let service = self.open().map_err(|error| CallError(error.into()))?;
+        let response = service.oneshot(request).await?;
+        if is_from_wrong_server(&response) {
+            self.replace();
+        }
+        Ok(response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                let _held = &in_flight;
+                frame
+            }))
+        }))
+    }
+
+    /// Returns the current connection, or a new one if it was closed.
+    fn open(&self) -> Result<GrpcService, NetworkError> {
+        let mut current = self.current.lock();
+        current.was_used = true;
+        if let Some(service) = &current.service {
+            return Ok(service.clone());
+        }
+        current.opened_at = Instant::now();
+        Ok(current.service.insert((self.dial)(&self.address)?).clone())
+    }
+
+    /// Closes the connection if it has not been used since the previous check. Returns whether it is closed.
+    fn close_if_idle(&self) -> bool {
+        let mut current = self.current.lock();
+        let has_calls = Arc::strong_count(&self.calls) > 1;
+        if !std::mem::replace(&mut current.was_used, has_calls) && !has_calls {
+            current.service = None;
+        }
+        current.service.is_none()
+    }
+
     /// Sends later calls over a new connection. The old one closes when its calls have ended.
     fn replace(&self) {
         let mut current = self.current.lock();
@@ -121,7 +183,7 @@ impl Connection {
             return;
         }
         let Ok(service) = (self.dial)(&self.address) else { return };
-        (current.service, current.opened_at) = (service, Instant::now());
+        (current.service, current.opened_at) = (Some(service), Instant::now());
         if current.warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             current.warned_at = Some(Instant::now());
             tracing::warn!(address = self.address, "the wrong server answered; resolving the address again");
@@ -136,4 +198,64 @@ pub fn is_from_wrong_server(response: &Response<Body>) -> bool {
     headers.contains_key(MISDIRECTED_METADATA)
         || response.status() != StatusCode::OK
         || headers.get("grpc-status").is_some_and(|code| code == UNIMPLEMENTED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns connections, and a function that counts the open ones.
+    fn connections() -> (Connections, impl Fn() -> usize) {
+        let token = Arc::new(());
+        let (weak, counted) = (Arc::downgrade(&token), token);
+        let connections = Connections::new(move |_| {
+            let open = weak.upgrade();
+            Ok(GrpcService::new(tower::service_fn(move |_| {
+                let _held = &open;
+                async { Ok(Response::new(Body::new(String::from("response")))) }
+            })))
+        });
+        (connections, move || Arc::strong_count(&counted) - 1)
+    }
+
+    async fn call(service: &GrpcService) -> Response<Body> {
+        service.clone().oneshot(Request::new(Body::empty())).await.unwrap()
+    }
+
+    async fn wait_and_close_idle(connections: &Connections) {
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        connections.close_idle();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connection_is_closed_and_reopened_by_the_next_call() {
+        let (connections, open) = connections();
+        let get = |address| connections.get(address, ConnectionClass::Client).unwrap();
+        let (busy, kept) = (get("busy:1"), get("kept:1"));
+        call(&kept).await;
+        call(&get("removed:1")).await;
+        connections.close_idle();
+        connections.close_idle();
+        assert_eq!(open(), 3, "the timeout has not passed");
+        call(&busy).await;
+        wait_and_close_idle(&connections).await;
+        assert_eq!((open(), connections.entries.lock().len()), (1, 2));
+        call(&kept).await;
+        call(&get("kept:1")).await;
+        assert_eq!(open(), 2, "old and new callers share the new connection");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_stays_open_while_a_response_is_streaming() {
+        let (connections, open) = connections();
+        let stream = call(&connections.get("peer:1", ConnectionClass::Append).unwrap()).await;
+        for _ in 0..3 {
+            wait_and_close_idle(&connections).await;
+        }
+        drop(stream);
+        wait_and_close_idle(&connections).await;
+        assert_eq!(open(), 1, "the stream may have ended just now");
+        wait_and_close_idle(&connections).await;
+        assert_eq!(open(), 0);
+    }
 }

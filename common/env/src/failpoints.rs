@@ -58,13 +58,15 @@ pub mod failpoint {
         FULL_LOG_PURGE = "greedy_purge";
         /// An append stream times out much earlier than configured.
         EARLY_APPEND_TIMEOUT = "early_append_timeout";
+        /// A group hibernates although it has been idle only briefly.
+        EARLY_HIBERNATION = "early_hibernation";
         /// A proposal is refused as overloaded before it is queued.
         REFUSED_PROPOSAL = "refused_proposal";
         /// A proposal is applied, but its caller is told that the outcome is unknown.
         LOST_PROPOSAL_RESPONSE = "lost_proposal_answer";
         /// The leader transfers its leadership to another voter.
         FORCED_LEADER_TRANSFER = "forced_hand_over";
-        /// The reconciler misses a wake-up and has to rely on its timer.
+        /// The reconciler misses a wake-up and has to rely on the node's periodic recheck.
         LOST_WAKE_UP = "lost_wake_up";
         /// The reconciler drops its running actions and derives them from the state again.
         RECONCILER_RESTART = "reconciler_restart";
@@ -92,6 +94,14 @@ pub mod probe {
         ELECTION_WON = "election_won";
         /// A leader transfer succeeded.
         LEADER_TRANSFERRED = "leader_transferred";
+        /// A leader began to hibernate.
+        GROUP_HIBERNATED = "group_hibernated";
+        /// A hibernating leader was woken.
+        GROUP_WOKEN = "group_woken";
+        /// A hibernating leader woke because no quorum had confirmed its checks.
+        HIBERNATION_LOST_QUORUM = "hibernation_lost_quorum";
+        /// A member that knows of a later term refused to confirm a leader's reads.
+        READ_CHECK_REFUSED = "read_check_refused";
         /// A snapshot was built.
         SNAPSHOT_BUILT = "snapshot_built";
         /// A snapshot from a leader was installed.

@@ -191,6 +191,7 @@ const CONCURRENT_STREAMS_MAX: u32 = 8192;
 #[async_trait]
 impl Network for TcpNetwork {
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        self.connections.close_idle();
         self.connections.get(address, class)
     }
 

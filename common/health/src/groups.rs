@@ -37,6 +37,8 @@ pub struct GroupHealth {
     pub bytes: u64,
     /// Whether the group is read-only.
     pub frozen: bool,
+    /// Whether the group has had no recent writes and has paused its Raft heartbeats. It serves as usual.
+    pub hibernating: bool,
     /// Whether a replica change is in progress.
     pub changing: bool,
     /// The replicas in the registry, followed by those that are being removed.
@@ -184,6 +186,7 @@ impl<'a> GroupView<'a> {
             config: self.state().map(|state| state.config),
             settled: self.state().map(|state| state.settled),
             frozen: self.is_frozen(),
+            hibernating: self.leader.is_some_and(|(_, leader)| leader.hibernating),
             changing: self.record.is_some_and(|record| record.change.is_some()),
             replicas: self.registered().map(replica).collect(),
             ..GroupHealth::default()

@@ -1,10 +1,14 @@
 //! The input of the diagnosis: what each node has reported.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupRecord, GroupState, Registry, ShardConfig};
 use flotilla_proto::kv_v1::{GetStatusResponse, ReplicaStatus};
 use flotilla_proto::migration_v1::GetBackupsResponse;
+
+/// The time that a program which polls the cluster lets pass for each node.
+const POLL_DELAY_PER_NODE: Duration = Duration::from_millis(10);
 
 /// The result of querying one node.
 #[derive(Clone, Debug)]
@@ -45,6 +49,12 @@ impl ClusterView {
     /// Returns the status of each reachable node.
     pub fn statuses(&self) -> impl Iterator<Item = &GetStatusResponse> {
         self.nodes.iter().filter_map(|probed| probed.status.as_ref().ok())
+    }
+
+    /// Returns how long to wait before collecting the next view: `shortest`, or longer in a large cluster, so
+    /// that polling asks at most 100 nodes per second.
+    pub fn poll_delay(&self, shortest: Duration) -> Duration {
+        shortest.max(POLL_DELAY_PER_NODE.saturating_mul(u32::try_from(self.nodes.len()).unwrap_or(u32::MAX)))
     }
 
     /// Returns the groups in the registry that are not torn down.

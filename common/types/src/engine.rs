@@ -2,7 +2,7 @@
 //! simulation and tests.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -45,6 +45,9 @@ pub type KvPair = (Bytes, Bytes);
 /// An iterator over key-value pairs in ascending key order.
 pub type KvPairs<'a> = Box<dyn Iterator<Item = Result<KvPair, EngineError>> + 'a>;
 
+/// The callback of [`Reader::scan_with`], which takes a key and its value.
+pub type PairVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+
 /// A read snapshot: all reads through one reader see the same state.
 pub trait Reader {
     /// Returns the value stored under `key`.
@@ -68,6 +71,23 @@ pub trait Reader {
 
     /// Returns the pairs with `start <= key < end` in ascending order. An empty `end` means unbounded.
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a>;
+
+    /// Calls `visit` with the pairs that [`Reader::scan`] returns, until it breaks. `visit` must not read
+    /// from the engine.
+    ///
+    /// This is cheaper for many short ranges, because an engine can use one iterator for all of them.
+    ///
+    /// # Errors
+    /// Returns an [`EngineError`] if the engine cannot read.
+    fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
+        for pair in self.scan(start, end) {
+            let (key, value) = pair?;
+            if visit(&key, &value).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// An ordered key-value store. A write is atomic and visible to every later read snapshot.

@@ -32,6 +32,11 @@ pub enum Mutant {
     /// A leader accepts a delayed reply to an earlier append as confirmation of its leadership for a later
     /// read.
     LateAckConfirmsRead,
+    /// A member confirms a leader check although it knows of a later term.
+    CheckIgnoresTerm,
+    /// A new leader serves reads at the commit index that it had as a follower, without first committing an
+    /// entry of its own term.
+    ReadBeforeFirstCommit,
     /// The task that served a batch of reads never ends.
     ReadTasksLeak,
     /// A snapshot is installed without its session rows.
@@ -83,7 +88,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 28] = [
+    pub const ALL: [Mutant; 30] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -91,6 +96,8 @@ impl Mutant {
         Mutant::FsyncErrorSwallowed,
         Mutant::StaleRead,
         Mutant::LateAckConfirmsRead,
+        Mutant::CheckIgnoresTerm,
+        Mutant::ReadBeforeFirstCommit,
         Mutant::ReadTasksLeak,
         Mutant::SessionsNotInSnapshot,
         Mutant::StaleAfterSnapshot,
@@ -124,6 +131,8 @@ impl Mutant {
             Mutant::FsyncErrorSwallowed => "fsync-error-swallowed",
             Mutant::StaleRead => "stale-read",
             Mutant::LateAckConfirmsRead => "late-ack-confirms-read",
+            Mutant::CheckIgnoresTerm => "check-ignores-term",
+            Mutant::ReadBeforeFirstCommit => "read-before-first-commit",
             Mutant::ReadTasksLeak => "read-tasks-leak",
             Mutant::SessionsNotInSnapshot => "sessions-not-in-snapshot",
             Mutant::StaleAfterSnapshot => "stale-after-snapshot",

@@ -9,7 +9,9 @@
 //! range of slots. Keys with the same `{hashtag}` share a shard, so one atomic batch can write them all.
 
 use std::fmt;
+use std::ops::Range;
 
+use crate::engine::prefix_end;
 use crate::ids::ShardId;
 
 /// The number of slots.
@@ -52,13 +54,22 @@ pub fn shard_of_key(key: &[u8], shards: u32) -> ShardId {
     slot_of_key(key).shard(shards)
 }
 
+/// Returns the shard of all keys in `start..end`, if they share a prefix that contains a complete hashtag. An
+/// empty `end` means unbounded.
+pub fn shard_of_range(start: &[u8], end: &[u8], shards: u32) -> Option<ShardId> {
+    let prefix = &start[..=find_hashtag(start)?.end];
+    (!end.is_empty() && end <= prefix_end(prefix).as_slice()).then(|| shard_of_key(prefix, shards))
+}
+
 fn hashtag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
-    let inside = &key[open + 1..];
-    match inside.iter().position(|&b| b == b'}') {
-        Some(close) if close > 0 => &inside[..close],
-        _ => key,
-    }
+    find_hashtag(key).map_or(key, |tag| &key[tag])
+}
+
+/// Returns the position of the hashtag, without its braces.
+fn find_hashtag(key: &[u8]) -> Option<Range<usize>> {
+    let start = key.iter().position(|&b| b == b'{')? + 1;
+    let len = key[start..].iter().position(|&b| b == b'}')?;
+    (len > 0).then_some(start..start + len)
 }
 
 /// CRC16/XMODEM: polynomial 0x1021, initial value 0, not reflected.

@@ -125,6 +125,12 @@ pub trait PerformanceHints<Command, Query> {
         false
     }
 
+    /// Whether [`StateMachine::actions`] is certain to return the same as for `before`, of which `self` is a
+    /// changed clone. The apply batch then does not wake the reconciler. It must be cheaper than `actions`.
+    fn has_same_actions(&self, _before: &Self) -> bool {
+        false
+    }
+
     /// Splits a command's bulk key-value pairs off for sideloading as an SST. Returns `None` if they total
     /// less than `bytes_min` bytes. Implement it together with [`PerformanceHints::is_sideloaded`].
     fn split_sideloaded(&self, _command: &Command, _bytes_min: usize) -> Option<Sideloaded<Command>> {

@@ -1,20 +1,23 @@
 //! This node's cache of the migration jobs, and the task that keeps it current.
 //!
 //! The task reads the local controller replica while that replica has a leader. Otherwise it long-polls
-//! another controller replica. The cache only accepts newer revisions, so the source does not matter.
+//! another controller replica. The cache only accepts newer revisions, so the source does not matter. A job
+//! lists every group, so a poll fetches only the jobs that have changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Job, JobState, RestoreRecord, tasks};
-use flotilla_proto::migration_v1::{ListRequest, ListResponse};
+use flotilla_proto::migration_v1::{JobVersion, ListRequest, ListResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::job_client::JobClient;
+use crate::controller::topology::Topology;
+use crate::controller::topology_watch::update_interval;
 use crate::replica::Replicas;
 
 /// The minimum time between two polls of a remote controller replica.
@@ -93,27 +96,42 @@ impl JobCache {
 }
 
 /// Keeps `jobs` up to date until the node stops.
-pub async fn watch_jobs(jobs: JobCache, replicas: Replicas, job_client: JobClient, own_address: String) {
+pub async fn watch_jobs(
+    jobs: JobCache,
+    replicas: Replicas,
+    topology: Topology,
+    job_client: JobClient,
+    own_address: String,
+) {
     let wait_ms = u64::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
     loop {
         match replicas.controller() {
             Some(group) if group.leader().is_some() => watch_local_replica(&group, &jobs).await,
             _ => {
                 let (polled_at, mut interval) = (Instant::now(), REMOTE_POLL_INTERVAL);
-                let request = ListRequest { stale: true, after_revision: jobs.current().revision, wait_ms };
+                let cached = jobs.current();
+                let known = cached.jobs.iter().map(|(id, job)| (*id, version(job))).collect();
+                let request = ListRequest { stale: true, after_revision: cached.revision, wait_ms, known };
                 if let Some(response) = job_client.list_stale(request, &own_address).await {
-                    jobs.update(response.revision, || snapshot_from_response(response));
+                    jobs.update(response.revision, || snapshot_from_response(response, &cached));
                     interval = jobs.current().poll_interval();
                 }
-                sleep_until(polled_at + interval).await;
+                sleep_until(polled_at + interval.max(update_interval(&topology.current().registry))).await;
             }
         }
     }
 }
 
-fn snapshot_from_response(response: ListResponse) -> JobsSnapshot {
-    let ListResponse { jobs, last_id, restore, .. } = response;
-    let by_id = Arc::new(jobs.into_iter().map(|job| (job.id, job)).collect());
+/// Returns the version by which a poll tells whether `job` has changed.
+pub(super) fn version(job: &Job) -> JobVersion {
+    JobVersion { revision: job.revision, updated_ms: job.updated_ms }
+}
+
+/// Completes `response` with the unchanged jobs of `known`, the snapshot that its request described.
+fn snapshot_from_response(response: ListResponse, known: &JobsSnapshot) -> JobsSnapshot {
+    let ListResponse { jobs, unchanged_ids, last_id, restore, .. } = response;
+    let unchanged = unchanged_ids.iter().filter_map(|id| known.jobs.get(id).cloned());
+    let by_id = Arc::new(jobs.into_iter().chain(unchanged).map(|job| (job.id, job)).collect());
     JobsSnapshot { last_id, jobs: by_id, latest_restore: restore.map(Arc::new), ..JobsSnapshot::default() }
 }
 

@@ -180,6 +180,7 @@ impl JobClient {
     /// `own_address`.
     pub async fn list_stale(&self, request: ListRequest, own_address: &str) -> Option<ListResponse> {
         for address in self.controller.addresses().into_iter().filter(|address| address != own_address) {
+            let request = request.clone();
             let call = |mut grpc: Grpc, cluster| async move {
                 grpc.list(with_identity(request, Some(cluster))).await
             };

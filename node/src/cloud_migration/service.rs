@@ -310,7 +310,7 @@ impl MigrationService for MigrationHandler {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let ListRequest { stale, after_revision, wait_ms } = request.into_inner();
+        let ListRequest { stale, after_revision, wait_ms, known } = request.into_inner();
         if stale && wait_ms > 0 {
             self.wait_for_revision(after_revision, Duration::from_millis(wait_ms).min(LONG_POLL_TIMEOUT_MAX))
                 .await;
@@ -318,10 +318,16 @@ impl MigrationService for MigrationHandler {
         let machine = self.replicas.controller().map(|group| group.machine());
         if stale && let Some(machine) = machine {
             // Take the revision and the jobs from the same version of the state machine.
-            let jobs = machine.migrations().values().cloned().collect();
-            let (revision, last_id) = (machine.migrations_revision(), machine.last_migration_id());
-            let restore = machine.latest_restore().map(|record| (**record).clone());
-            return Ok(Response::new(ListResponse { leader: None, jobs, revision, last_id, restore }));
+            let is_known = |job: &&Job| known.get(&job.id) == Some(&super::job_cache::version(job));
+            let all = machine.migrations().values();
+            return Ok(Response::new(ListResponse {
+                leader: None,
+                jobs: all.clone().filter(|job| !is_known(job)).cloned().collect(),
+                unchanged_ids: all.filter(is_known).map(|job| job.id).collect(),
+                revision: machine.migrations_revision(),
+                last_id: machine.last_migration_id(),
+                restore: machine.latest_restore().map(|record| (**record).clone()),
+            }));
         }
         let Some(cached) = self.read_jobs(stale).await? else {
             let redirect = Some(self.leader_hint());

@@ -4,10 +4,12 @@
 //! controller's leader can therefore answer a change when it is in force, and name the nodes where it is not.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, ChangeAccessResponse, Code, GetAccessResponse, WatchTopologyRequest, WatchTopologyResponse,
+    AdminResponse, ChangeAccessResponse, Code, GetAccessResponse, Registry, RegistryDelta,
+    WatchTopologyRequest, WatchTopologyResponse,
 };
 use flotilla_raft_store::ReadError;
 use flotilla_shardctrler::api::Query;
@@ -84,38 +86,57 @@ impl ControllerHandler {
         })
     }
 
-    /// Streams whatever in this node's cache is newer than `position`, until the node shuts down.
-    pub(super) fn topology_stream(&self, position: WatchTopologyRequest) -> Result<TopologyStream, Status> {
+    /// Streams whatever in this node's cache is newer than `position`, until the node shuts down. With
+    /// `deltas`, it sends only the changes to the registry where it can.
+    pub(super) fn topology_stream(
+        &self,
+        position: WatchTopologyRequest,
+        deltas: bool,
+    ) -> Result<TopologyStream, Status> {
         // The stream would outlast the check of the caller's bootstrap id.
         if self.topology.bootstrap().id() == 0 {
             return Err(Status::unavailable("this node is not initialised yet"));
         }
-        let state = (self.topology.watch(), position, self.replicas.shutdown_token().clone());
-        Ok(Box::pin(stream::unfold(state, |(mut topology_rx, mut position, stop)| async move {
-            let changed = async {
-                let is_newer = |cached: &TopologySnapshot| {
-                    cached.config.num > position.config
-                        || cached.registry.revision > position.revision
-                        || cached.access_revision() > Some(position.access_revision)
+        let (previous, stop) = (self.topology.current().registry, self.replicas.shutdown_token().clone());
+        let state = (self.topology.watch(), position, previous, stop);
+        Ok(Box::pin(stream::unfold(
+            state,
+            move |(mut topology_rx, mut position, previous, stop)| async move {
+                let changed = async {
+                    let is_newer = |cached: &TopologySnapshot| {
+                        cached.config.num > position.config
+                            || cached.registry.revision > position.revision
+                            || cached.access_revision() > Some(position.access_revision)
+                    };
+                    // The first update of a new node has to carry the registry, which names the bootstrap.
+                    let cached =
+                        topology_rx.wait_for(|cached| cached.registry.revision > 0 && is_newer(cached));
+                    Some(cached.await.ok()?.clone())
                 };
-                // The first update of a new node has to carry the registry, which names the bootstrap.
-                let cached = topology_rx.wait_for(|cached| cached.registry.revision > 0 && is_newer(cached));
-                Some(cached.await.ok()?.clone())
-            };
-            let cached = stop.run_until_cancelled(changed).await??;
-            let update = advance(&mut position, &cached);
-            Some((Ok(update), (topology_rx, position, stop)))
-        })))
+                let cached = stop.run_until_cancelled(changed).await??;
+                let update = advance(&mut position, deltas.then_some(&previous), &cached);
+                Some((Ok(update), (topology_rx, position, cached.registry, stop)))
+            },
+        )))
     }
 }
 
-/// Returns the parts of `cached` that are newer than `position`, and moves `position` past them.
-fn advance(position: &mut WatchTopologyRequest, cached: &TopologySnapshot) -> WatchTopologyResponse {
+/// Returns the parts of `cached` that are newer than `position`, and moves `position` past them. The registry
+/// becomes a delta if `previous` is the one that the watcher has.
+fn advance(
+    position: &mut WatchTopologyRequest,
+    previous: Option<&Arc<Registry>>,
+    cached: &TopologySnapshot,
+) -> WatchTopologyResponse {
+    let registry = Some(&*cached.registry).filter(|registry| registry.revision > position.revision);
+    let base = previous.filter(|previous| previous.revision == position.revision && position.revision > 0);
+    let registry_delta = base.zip(registry).and_then(|(base, new)| RegistryDelta::between(base, new));
     let has_config = cached.config.num > position.config || position.revision == 0;
     let access = cached.access.as_deref().filter(|rules| rules.revision > position.access_revision);
     let update = WatchTopologyResponse {
         config: has_config.then(|| (*cached.config).clone()),
-        registry: (cached.registry.revision > position.revision).then(|| (*cached.registry).clone()),
+        registry: registry.filter(|_| registry_delta.is_none()).cloned(),
+        registry_delta,
         access: access.cloned(),
     };
     position.config = position.config.max(cached.config.num);

@@ -216,7 +216,7 @@ impl ControllerClient {
         with_timeout(grpc.accept_plan(request)).await.map(drop)
     }
 
-    /// Reports the size and request rate of a group's shards to the controller's leader.
+    /// Reports the size and request rate of the shards that this node leads to the controller's leader.
     ///
     /// # Errors
     /// Fails if no leader replies.
@@ -236,7 +236,7 @@ impl ControllerClient {
     /// Fails if the config was not found and the RPC to the last address failed.
     pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Registry)>, Status> {
         let mut last = Ok(None);
-        let request = |registry| QueryRequest { num: Some(num.get()), registry, stale: true };
+        let request = |registry| QueryRequest { num: Some(num.get()), registry, stale: true, known: None };
         for address in self.addresses() {
             // Most polls find nothing and the registry can be large, so request it only once the
             // config exists.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
-use flotilla_proto::ctrl_v1::QueryRequest;
+use flotilla_proto::ctrl_v1::{QueryRequest, WatchConfigRequest};
 use flotilla_proto::identity::is_wrong_port;
 use flotilla_raft_store::Store;
 use flotilla_shardctrler::fence_reason;
@@ -100,9 +100,15 @@ impl FenceChecks {
             if !peer.fence_reason.is_empty() {
                 return Some(peer.fence_reason);
             }
-            let request = QueryRequest { num: None, registry: true, stale: true };
-            let known = self.client.query_at(&address, request).await.ok()?;
-            self.topology.update(known.config, known.registry);
+            let cached = self.topology.current();
+            let known = WatchConfigRequest {
+                config: cached.config.num,
+                revision: cached.registry.revision,
+                deltas: false,
+            };
+            let request = QueryRequest { num: None, registry: true, stale: true, known: Some(known) };
+            let newer = self.client.query_at(&address, request).await.ok()?;
+            self.topology.update(newer.config, newer.registry);
             None
         };
         let addresses: Vec<String> =

@@ -6,7 +6,8 @@
 //!
 //! * `service`: the gRPC service `ShardCtrlerService`, over the local controller replica if there is one.
 //! * `client`: calls to the controller's leader on other nodes.
-//! * `topology`: the cached config, registry and access rules. `topology_watch` keeps the cache current.
+//! * `topology`: the cached config, registry and access rules. `topology_watch` keeps the cache current,
+//!   and `config_poll` backs it up.
 //! * `access_service`: the service's calls for users and roles. `access_file` keeps the node's copy of them.
 //! * `bootstrap` creates the cluster, and `register` adds this node to it.
 //! * `bootstrap_id` keeps two clusters with the same cluster id apart, and `fencing` stops a node that does
@@ -18,6 +19,7 @@ pub mod bootstrap;
 pub mod bootstrap_id;
 mod change_ages;
 pub mod client;
+pub mod config_poll;
 mod events;
 pub mod fencing;
 pub mod register;

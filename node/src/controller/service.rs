@@ -14,9 +14,9 @@ use flotilla_proto::ctrl_v1::{
     ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
     LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeat, NodeHeartbeatRequest,
-    NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse,
-    Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse,
-    ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
+    NodeHeartbeatResponse, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse,
+    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, RemoveNodeRequest, ReportLoadsRequest,
+    ReportLoadsResponse, ReportRequest, ResetClockRequest, TransferLeaderRequest, TransferLocalLeaderRequest,
     TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
     WatchTopologyRequest,
 };
@@ -34,7 +34,7 @@ use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
 use crate::replica::group_client::GroupClient;
-use crate::scheduler::{Scheduler, admission, leader_transfer, node_admission, rebalance};
+use crate::scheduler::{Scheduler, admission, auto_join, leader_transfer, node_admission, rebalance};
 use crate::server::redact;
 use crate::server::status::role_name;
 
@@ -154,7 +154,9 @@ impl ControllerHandler {
         }
         let machine = group.machine();
         (response.latest, response.oldest) = (machine.latest_config().num, machine.oldest_config().get());
-        if request.registry {
+        if is_known(request, response.latest, machine.registry().revision) {
+            response.config = None;
+        } else if request.registry {
             response.registry = Some((**machine.registry()).clone());
         }
         Ok(response)
@@ -188,10 +190,16 @@ impl ControllerHandler {
         if !request.stale || !is_cached {
             return QueryResponse { leader: Some(self.leader_hint()), ..QueryResponse::default() };
         }
-        let registry = request.registry.then(|| (*cached.registry).clone());
-        let config = Some((*cached.config).clone());
+        let is_news = !is_known(request, cached.config.num, cached.registry.revision);
+        let registry = (is_news && request.registry).then(|| (*cached.registry).clone());
+        let config = is_news.then(|| (*cached.config).clone());
         QueryResponse { leader: None, config, latest: cached.config.num, oldest: cached.config.num, registry }
     }
+}
+
+/// Returns whether `request` asks for the latest topology, and its sender already has these versions of it.
+fn is_known(request: &QueryRequest, config: u64, revision: u64) -> bool {
+    request.num.is_none() && request.known.is_some_and(|it| it.config >= config && it.revision >= revision)
 }
 
 fn admin_response(response: flotilla_shardctrler::Response) -> Response<AdminResponse> {
@@ -239,6 +247,21 @@ impl ShardCtrlerService for ControllerHandler {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.join.map(Kind::Join)).await
+    }
+
+    async fn plan_join(
+        &self,
+        request: Request<PlanJoinRequest>,
+    ) -> Result<Response<PlanJoinResponse>, Status> {
+        let Some((_, group)) = self.confirmed_registry().await.zip(self.leader_replica()) else {
+            let leader = Some(self.leader_hint());
+            return Ok(Response::new(PlanJoinResponse { leader, ..PlanJoinResponse::default() }));
+        };
+        let (quota, count) = (ClientQuota::of(&request), request.into_inner().count);
+        let _turn = quota.turn(Work::Report).await;
+        flotilla_raft_store::blocking(|| {
+            auto_join::plan_join(&self.scheduler.liveness, &group.machine(), count).map(Response::new)
+        })
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<AdminResponse>, Status> {
@@ -311,7 +334,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchTopologyRequest>,
     ) -> Result<Response<TopologyStream>, Status> {
-        self.topology_stream(request.into_inner()).map(Response::new)
+        self.topology_stream(request.into_inner(), true).map(Response::new)
     }
 
     async fn report_loads(
@@ -323,12 +346,12 @@ impl ShardCtrlerService for ControllerHandler {
         };
         let (machine, request) = (group.machine(), request.into_inner());
         // Accept only registered groups and at most one entry per shard, which bounds the stored reports.
-        let incarnation = machine.registry().group(request.gid).map(|group| group.incarnation);
-        if incarnation == Some(request.incarnation)
-            && request.shards.len() <= machine.latest_config().shards.len()
-        {
-            self.scheduler.reports.record(request);
-        }
+        let (registry, shards) = (machine.registry(), machine.latest_config().shards.len());
+        let reports = request.groups.into_iter().take(registry.groups.len()).filter(|report| {
+            let incarnation = registry.group(report.gid).map(|group| group.incarnation);
+            incarnation == Some(report.incarnation) && report.shards.len() <= shards
+        });
+        self.scheduler.reports.record(reports.collect());
         Ok(Response::new(ReportLoadsResponse::default()))
     }
 
@@ -519,12 +542,13 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        let (caller, WatchConfigRequest { config, revision }) = (Caller::of(&request)?, request.into_inner());
-        let updates =
-            self.topology_stream(WatchTopologyRequest { config, revision, access_revision: u64::MAX })?;
-        Ok(Response::new(Box::pin(updates.map_ok(move |mut update| {
+        let caller = Caller::of(&request)?;
+        let WatchConfigRequest { config, revision, deltas } = request.into_inner();
+        let position = WatchTopologyRequest { config, revision, access_revision: u64::MAX };
+        Ok(Response::new(Box::pin(self.topology_stream(position, deltas)?.map_ok(move |mut update| {
             update.registry.iter_mut().filter(|_| !caller.is_admin()).for_each(redact::registry);
-            WatchConfigResponse { config: update.config, registry: update.registry }
+            let (config, registry, registry_delta) = (update.config, update.registry, update.registry_delta);
+            WatchConfigResponse { config, registry, registry_delta }
         }))))
     }
 

@@ -9,7 +9,6 @@
 //! cannot tell old ones from new ones, so it takes its first rules only from the controller's leader.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -65,7 +64,6 @@ impl TopologySnapshot {
 #[derive(Clone)]
 pub struct Topology {
     sender: Arc<watch::Sender<TopologySnapshot>>,
-    has_local_source: Arc<AtomicBool>,
     bootstrap: PinnedBootstrap,
     /// Why the node is not registered, while it is not.
     waiting_reason: Arc<Mutex<Option<String>>>,
@@ -118,7 +116,6 @@ impl Topology {
             access: Arc::new(Mutex::new(AccessStore { file: access_file, held_back: None })),
             sender: Arc::new(watch::Sender::new(cached)),
             access_file_state: Arc::default(),
-            has_local_source: Arc::default(),
             enforcer: Arc::default(),
             bootstrap,
             waiting_reason: Arc::default(),
@@ -180,16 +177,6 @@ impl Topology {
     /// Subscribes to changes of the cached topology.
     pub fn watch(&self) -> watch::Receiver<TopologySnapshot> {
         self.sender.subscribe()
-    }
-
-    /// Returns whether the cache is being updated directly from a local controller replica that has a leader.
-    pub fn has_local_source(&self) -> bool {
-        self.has_local_source.load(Ordering::Relaxed)
-    }
-
-    /// Sets the value that [`Self::has_local_source`] returns.
-    pub fn set_local_source(&self, has_local_source: bool) {
-        self.has_local_source.store(has_local_source, Ordering::Relaxed);
     }
 
     /// Stores `config` and `registry`, each only if it is newer than the cached one, and saves any change to
@@ -285,6 +272,7 @@ impl Topology {
         let message = WatchConfigResponse {
             config: Some((*cached.config).clone()),
             registry: Some((*cached.registry).clone()),
+            registry_delta: None,
         };
         let temporary = self.file.with_extension("new");
         let files = self.disk.files();

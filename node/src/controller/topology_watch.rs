@@ -6,15 +6,19 @@
 //! A stream that delivers nothing for a second is replaced by one to the controller's leader. The watched
 //! node may be partitioned, or may have been removed from the controller without knowing it, and two such
 //! nodes would watch each other forever.
+//!
+//! Every group reports every config, so the registry changes in bursts that grow with the cluster. Two things
+//! bound their cost: a stream carries deltas, and a node takes registries from its controller replica only
+//! once per [`update_interval`], which paces all streams that it serves.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_proto::ctrl_v1::WatchTopologyRequest;
+use flotilla_proto::ctrl_v1::{Registry, WatchTopologyRequest};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use crate::controller::client::ControllerClient;
@@ -29,6 +33,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a remote watch may be idle before it is reopened elsewhere. A node that is partitioned from the
 /// controller's quorum sends no updates, which looks the same as an unchanged topology.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the minimum time between two updates that every node receives: a millisecond per node, so that the
+/// controller sends about a thousand per second at most, whatever the size of the cluster.
+pub fn update_interval(registry: &Registry) -> Duration {
+    Duration::from_millis(registry.nodes.len() as u64)
+}
 
 /// The node to watch after a watch has ended.
 enum NextSource {
@@ -79,12 +89,7 @@ impl TopologyWatcher {
         loop {
             match self.replicas.controller() {
                 // A replica without a leader may be partitioned, so other nodes may have a newer topology.
-                Some(group) if group.leader().is_some() => {
-                    let topology = &self.topology;
-                    topology.set_local_source(true);
-                    watch_local_replica(&group, topology).await;
-                    topology.set_local_source(false);
-                }
+                Some(group) if group.leader().is_some() => watch_local_replica(&group, &self.topology).await,
                 _ => match self.watch_remote(address_index).await {
                     // `ControllerClient::addresses` lists the leader first.
                     NextSource::Leader => address_index = 0,
@@ -121,6 +126,8 @@ impl TopologyWatcher {
                 return NextSource::Another;
             }
         };
+        // Deltas refer to the stream's previous registry. The cache may get newer ones from elsewhere.
+        let mut base = cached.registry;
         loop {
             // Switch to the local replica as soon as it has a leader. Otherwise nodes that start together
             // could watch each other in a ring, with none of them reading its own replica.
@@ -133,8 +140,14 @@ impl TopologyWatcher {
             if self.faults.fires(failpoint::BROKEN_WATCH) {
                 return NextSource::Another;
             }
+            let registry = match update.registry_delta.map(|delta| delta.apply_to(&base)) {
+                Some(None) => return NextSource::Another,
+                Some(registry) => registry,
+                None => update.registry,
+            };
+            base = registry.clone().map_or(base, Arc::new);
             // A later update may consist of a config alone, which does not name its bootstrap.
-            if !self.topology.update(update.config, update.registry) {
+            if !self.topology.update(update.config, registry) {
                 return NextSource::Another;
             }
             if let Some(rules) = update.access {
@@ -164,21 +177,27 @@ impl TopologyWatcher {
 }
 
 async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
-    let mut raft_state = group.watch();
+    let (mut raft_state, mut next_update) = (group.watch(), Instant::now());
     loop {
         raft_state.mark_unchanged();
+        let mut deadline = group.store().aligned_deadline(POLL_INTERVAL);
         let machine = group.machine();
         if machine.is_bootstrapped() {
             let cached = topology.current();
             let registry = machine.registry();
-            let newer = machine.latest_config().num > cached.config.num
-                || registry.revision > cached.registry.revision;
-            if newer {
+            let has_registry = registry.revision > cached.registry.revision;
+            // A config is never held back, because each group needs each one.
+            if machine.latest_config().num > cached.config.num
+                || (has_registry && Instant::now() >= next_update)
+            {
                 topology.update(Some((**machine.latest_config()).clone()), Some((**registry).clone()));
+                next_update = Instant::now() + update_interval(registry);
+            } else if has_registry {
+                deadline = next_update;
             }
             topology.update_access(machine.access().clone());
         }
-        let changed = timeout_at(group.store().aligned_deadline(POLL_INTERVAL), raft_state.changed()).await;
+        let changed = timeout_at(deadline, raft_state.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {
             return;
         }

@@ -14,6 +14,7 @@
 
 mod scrub;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply};
-use flotilla_raft_store::{DiskPressure, Group, Store, StoreError};
+use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store, StoreError, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use tokio::sync::{Mutex, Semaphore};
@@ -131,21 +132,33 @@ impl DiskUpkeep {
     async fn reclaim(self, faults: Failpoints) {
         let mut pressure = self.store.space().watch();
         let mut warned_at: Option<Instant> = None;
+        // The states in which the previous pass has left nothing to reclaim.
+        let mut checked = BTreeSet::new();
         loop {
             let _ = timeout_at(self.store.aligned_deadline(RECLAIM_INTERVAL), pressure.changed()).await;
             let _reclaiming = self.reclaiming.lock().await;
             let (mut is_quiet, mut errors) = (true, Vec::new());
+            let mut unchanged = std::mem::take(&mut checked);
             if self.store.space().pressure() != DiskPressure::None {
+                unchanged.clear();
                 // This is the quickest way to free space, also for the compactions that follow.
                 errors.extend(self.store.compact_log(false).await.err());
             }
-            for (_, hosted) in self.replicas.all().into_iter().filter(|(_, hosted)| !hosted.has_stopped()) {
+            let running = self.replicas.all().into_iter().filter(|(_, hosted)| !hosted.has_stopped());
+            // One blocking section covers all replicas, so that an unchanged one costs no thread switch.
+            let states: Vec<_> =
+                blocking(|| running.map(|(id, it)| (StoredState::of(id, &it), it)).collect());
+            for (state, hosted) in states {
                 let reclaimed = match &hosted {
                     _ if faults.fires(failpoint::FORCED_COMPACTION) => compact(&hosted).await.map(|()| true),
+                    _ if unchanged.contains(&state) => Ok(true),
                     HostedReplica::Controller(group) => group.reclaim_space().await,
                     HostedReplica::Shards(group) => group.reclaim_space().await,
                 };
                 match reclaimed {
+                    Ok(true) if self.store.space().pressure() == DiskPressure::None => {
+                        checked.insert(state);
+                    }
                     Ok(was_quiet) => is_quiet &= was_quiet,
                     Err(StoreError::Stopped { .. }) => {}
                     Err(error) => errors.push(error),
@@ -161,6 +174,26 @@ impl DiskUpkeep {
                 warned_at = Some(Instant::now());
             }
         }
+    }
+}
+
+/// What changes when a replica gets dead data: by a write, a snapshot, or a flush or compaction of RocksDB.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StoredState {
+    replica: ReplicaId,
+    applied: Option<u64>,
+    snapshot: Option<u64>,
+    data_bytes: u64,
+}
+
+impl StoredState {
+    fn of(replica: ReplicaId, hosted: &HostedReplica) -> Self {
+        let status = match hosted {
+            HostedReplica::Controller(group) => group.status(),
+            HostedReplica::Shards(group) => group.status(),
+        };
+        let (applied, snapshot) = (status.raft_state.applied, status.snapshot);
+        Self { replica, applied, snapshot, data_bytes: status.data_bytes }
     }
 }
 

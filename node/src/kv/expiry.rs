@@ -20,7 +20,7 @@ use flotilla_shardkv::{Action, KvLimits, Outcome, ShardKv};
 use flotilla_types::{ShardId, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::replica::reconciler::ActionError;
 
@@ -41,6 +41,8 @@ const TURN_COMMANDS_MAX: f64 = 16.0;
 const TURN_TIME_MAX: Duration = Duration::from_millis(100);
 /// Keeps the wait for a shard's own turn finite when its rate has decayed to zero.
 const OWN_WAIT_SECONDS_MAX: f64 = 3600.0;
+/// The longest sleep until a shard's next key expires. The wall clock may be stepped meanwhile.
+const EXPIRY_SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// Paces the `Expire` commands of one node. Cheap to clone.
 #[derive(Clone, Default)]
@@ -93,11 +95,17 @@ impl ExpiryPacer {
         (pace.rate, pace.measured_at) = (pace.rate_at(now) + commands / RATE_SECONDS, now);
     }
 
-    /// Executes [`Action::Expire`]. If the shard has expired keys, this first waits for its turn.
+    /// Executes [`Action::Expire`]. It sleeps until the shard's next key expires or the group applies an
+    /// entry, which may bring an earlier one. If the shard then has expired keys, it waits for its turn.
     ///
     /// # Errors
     /// Fails if the turn has several commands and they cannot be committed.
     pub async fn expire(&self, group: &Group<ShardKv>, shard: ShardId) -> Result<Outcome, ActionError> {
+        let (mut raft_state, now_ms) = (group.watch(), group.command_timestamp().await);
+        raft_state.mark_unchanged();
+        if let Some(wait_ms) = group.machine().next_expiry_in_ms(shard, now_ms) {
+            let _ = timeout(Duration::from_millis(wait_ms).min(EXPIRY_SLEEP_MAX), raft_state.changed()).await;
+        }
         let due = |now_ms| group.machine().resolve(&Action::Expire { shard }, Outcome::Now(now_ms));
         if due(group.command_timestamp().await).is_some() {
             // The reconciler commits the turn's last command.
@@ -171,7 +179,7 @@ mod tests {
 
     use flotilla_proto::kv_v1::Put;
     use futures::future::join_all;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
 

@@ -5,23 +5,11 @@ use flotilla_auth::Permission;
 use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Query, QueryResult};
+use flotilla_shardkv::api::{Query, QueryResult, ScanQuery};
 use flotilla_types::{GroupId, ShardId};
 
 use super::command_router::{CommandRouter, timeout};
 use super::reply::{denied, propose_refusal, read_refusal};
-
-/// A validated request for one page of one shard.
-pub(super) struct ScanParams {
-    pub shard: ShardId,
-    /// Inclusive.
-    pub start: Bytes,
-    /// Exclusive. Empty means unbounded.
-    pub end: Bytes,
-    pub rows_max: usize,
-    pub keys_only: bool,
-    pub include_sealed: bool,
-}
 
 impl CommandRouter {
     pub(super) async fn get(
@@ -48,7 +36,7 @@ impl CommandRouter {
     pub(super) async fn scan(
         &self,
         gid: GroupId,
-        scan: ScanParams,
+        scan: ScanQuery,
         consistency: Consistency,
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
@@ -56,16 +44,8 @@ impl CommandRouter {
         let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
         checked.map_err(|status| denied(gid, &status))?;
         let group = self.group(gid)?;
-        self.loads.record_op(scan.shard, false);
-        let query = |now_ms| Query::Scan {
-            shard: scan.shard,
-            start: scan.start.clone(),
-            end: scan.end.clone(),
-            rows_max: scan.rows_max,
-            keys_only: scan.keys_only,
-            include_sealed: scan.include_sealed && consistency == Consistency::Stale,
-            now_ms,
-        };
+        scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, false));
+        let query = |now_ms| Query::Scan { scan: scan.clone(), now_ms };
         match tokio::time::timeout(timeout(timeout_ms), read(self, &group, query, consistency)).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
@@ -92,8 +72,8 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 /// Runs a query on the local replica, after a ReadIndex round unless the read is stale.
 ///
 /// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
-/// shard's replicated time, so that every later read sees the expiry too. One is enough, because that time
-/// never goes back.
+/// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
+/// because that time never goes back.
 async fn read(
     router: &CommandRouter,
     group: &Group<ShardKv>,
@@ -109,11 +89,16 @@ async fn read(
         }
         super::quota::read_local(&router.quota, &router.spawner, group, query(now_ms)).await
     };
-    let shard = match run_query().await? {
-        QueryResult::NeedsTick(shard) => shard,
+    let shards = match run_query().await? {
+        QueryResult::NeedsTick(shards) => shards,
         result => return Ok(result),
     };
-    let tick = Command { kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })) };
-    group.propose(tick).await.map_err(|error| propose_refusal(gid, error))?;
+    let tick = |shard: ShardId| Command {
+        kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
+    };
+    group
+        .propose_many(shards.into_iter().map(tick).collect())
+        .await
+        .map_err(|error| propose_refusal(gid, error))?;
     run_query().await
 }

@@ -11,13 +11,14 @@ use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
     Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
+    CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse, Op,
     Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
+use flotilla_shardkv::api::ScanQuery;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX};
+use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX, SHARDS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -26,7 +27,6 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::command_router::CommandRouter;
-use super::read::ScanParams;
 use super::reply::complete_for_client;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
@@ -112,9 +112,8 @@ impl ShardKvService for KvHandler {
         let mut response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
-                let shard = scan.shard;
                 let page = router.scan(gid, scan, request.consistency(), request.timeout_ms).await;
-                page.map_or_else(refusal_response, |page| page_response(shard, page))
+                page.map_or_else(refusal_response, page_response)
             }
             Err(reply) => refusal_response(reply),
         };
@@ -263,7 +262,7 @@ fn next_cursor(response: &GetShardsDataResponse) -> Option<flotilla_proto::kv_v1
     if chunk.last.is_some() { None } else { chunk.next }
 }
 
-fn parse_scan(request: &ScanRequest) -> Result<ScanParams, Reply> {
+fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
     let invalid = |message: String| Reply { gid: request.gid, ..Reply::refused(Code::Invalid, message) };
     let (mut start, end) = if request.prefix.is_empty() {
         (request.start.clone(), request.end.clone())
@@ -274,23 +273,22 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanParams, Reply> {
     };
     if !request.cursor.is_empty() {
         let cursor = ScanCursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
-        if cursor.shard != request.shard {
-            let message = format!(
-                "the cursor belongs to shard {}, but the scan is for shard {}",
-                cursor.shard, request.shard
-            );
-            return Err(invalid(message));
-        }
         start = start.max(cursor.key.into());
     }
+    if request.shards.len() > SHARDS_MAX as usize {
+        let shards = request.shards.len();
+        return Err(invalid(format!(
+            "the scan lists {shards} shards, but a cluster has at most {SHARDS_MAX}"
+        )));
+    }
     let limit = if request.limit == 0 { PAGE_ROWS_DEFAULT } else { request.limit as usize };
-    Ok(ScanParams {
-        shard: ShardId(request.shard),
+    Ok(ScanQuery {
+        shards: request.shards.iter().copied().map(ShardId).collect(),
         start,
         end,
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
-        include_sealed: request.include_sealed,
+        include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
     })
 }
 
@@ -298,8 +296,8 @@ fn refusal_response(reply: Reply) -> ScanResponse {
     ScanResponse { refusal: Some(reply), ..ScanResponse::default() }
 }
 
-fn page_response(shard: ShardId, page: ScanPage) -> ScanResponse {
-    let cursor = page.next.map(|key| ScanCursor { shard: shard.get(), key: key.to_vec() }.encode());
+fn page_response(page: ScanPage) -> ScanResponse {
+    let cursor = page.next.map(|key| ScanCursor { key: key.to_vec() }.encode());
     match cursor.transpose() {
         Ok(cursor) => ScanResponse {
             refusal: None,
@@ -307,6 +305,7 @@ fn page_response(shard: ShardId, page: ScanPage) -> ScanResponse {
             cursor: cursor.unwrap_or_default().into(),
             config: page.config,
             version: page.version,
+            omitted_shards: page.omitted_shards.into_iter().map(ShardId::get).collect(),
         },
         Err(error) => refusal_response(Reply::refused(Code::Invalid, error.to_string())),
     }

@@ -1,16 +1,17 @@
 //! The bidirectional `CommandStream` that the client library uses.
 //!
 //! Many commands are in flight at once. Replies carry the command's tag, are sent in completion order, and
-//! share a message when several are ready.
+//! share a message when several are ready, whichever groups they come from.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedCommand, TaggedReply};
 use flotilla_types::GroupId;
 use flotilla_types::limits::BATCH_OPS_MAX;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -32,7 +33,7 @@ const RESPONSE_QUEUE_MAX: usize = 4;
 const IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 /// The reply size that is assumed until the first reply is seen.
 const INITIAL_REPLY_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum number of replies that `coalesce` puts into one message.
+/// The number of replies at which `coalesce` stops adding more.
 const COALESCE_MAX: usize = 256;
 /// The size at which `coalesce` stops adding replies, which keeps a message well below the size limit.
 const COALESCE_BYTES: usize = 1024 * 1024;
@@ -59,6 +60,13 @@ pub fn serve(
 
 type ResponseSender = mpsc::Sender<Result<CommandStreamResponse, Status>>;
 
+/// The result of a single command or of a batch of writes.
+#[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
+enum Finished {
+    One(TaggedReply),
+    Batch(BatchOutcome),
+}
+
 async fn run(
     commands: CommandRouter,
     mut requests: Streaming<CommandStreamRequest>,
@@ -67,15 +75,14 @@ async fn run(
     stop: CancellationToken,
 ) {
     let mut pending = VecDeque::new();
-    let mut in_flight = FuturesUnordered::new();
-    // The batches in flight, and the number of writes in them.
-    let (mut batches, mut batched) = (FuturesUnordered::<BoxFuture<'_, BatchOutcome>>::new(), 0);
+    // The single commands and batches in flight, and the number of commands in them.
+    let (mut in_flight, mut running) = (FuturesUnordered::new(), 0);
+    let one = |routed| Either::Left(execute_one(&commands, routed));
     let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max };
-    let mut open = true;
-    while open || !in_flight.is_empty() || !batches.is_empty() {
+    let (mut open, mut stopped) = (true, pin!(stop.cancelled()));
+    while open || running > 0 {
         tokio::select! {
-            message = requests.message(),
-                if open && pending.is_empty() && in_flight.len() + batched < window.capacity()
+            message = requests.message(), if open && pending.is_empty() && running < window.capacity()
             => match message {
                 Ok(Some(message)) if message.commands.len() > BATCH_OPS_MAX => {
                     // A send error means that the client has disconnected.
@@ -88,33 +95,27 @@ async fn run(
                 Err(_) => return,
             },
             // On shutdown, stop reading requests but reply to those already received.
-            () = stop.cancelled(), if open => open = false,
+            () = &mut stopped, if open => open = false,
             Some(first) = in_flight.next() => {
-                let replies = coalesce(first, &mut in_flight, &mut window);
-                if !send(&responses, replies).await {
-                    return;
-                }
-            }
-            Some(BatchOutcome { replies, retries }) = batches.next() => {
-                batched -= replies.len() + retries.len();
-                in_flight.extend(retries.into_iter().map(|routed| execute_one(&commands, Ok(routed))));
-                replies.iter().for_each(|tagged| window.observe_reply(reply_size(tagged)));
+                let BatchOutcome { replies, retries } = coalesce(first, &mut in_flight, &mut window).await;
+                running -= replies.len();
+                in_flight.extend(retries.into_iter().map(|routed| one(Ok(routed))));
                 if !send(&responses, replies).await {
                     return;
                 }
             }
         }
-        let capacity = window.capacity().saturating_sub(in_flight.len() + batched).min(pending.len());
+        let capacity = window.capacity().saturating_sub(running).min(pending.len());
         if capacity == 0 {
             continue;
         }
+        running += capacity;
         let now = Instant::now();
         let routed = pending.drain(..capacity).map(|tagged| route(&commands, tagged, now));
         let key = |routed: &Result<RoutedCommand, _>| commands.batch_key(routed.as_ref().ok()?);
-        for batch in into_batches(routed, key, |single| in_flight.push(execute_one(&commands, single))) {
-            let batch: Vec<RoutedCommand> = batch.into_iter().filter_map(Result::ok).collect();
-            batched += batch.len();
-            batches.push(Box::pin(commands.execute_batch(batch)));
+        for batch in into_batches(routed, key, |single| in_flight.push(one(single))) {
+            let batch = commands.execute_batch(batch.into_iter().filter_map(Result::ok).collect());
+            in_flight.push(Either::Right(batch.map(Finished::Batch).boxed()));
         }
     }
 }
@@ -161,16 +162,16 @@ fn route(
 fn execute_one(
     commands: &CommandRouter,
     mut routed: Result<RoutedCommand, TaggedReply>,
-) -> impl Future<Output = TaggedReply> {
+) -> impl Future<Output = Finished> {
     async move {
-        match routed {
+        Finished::One(match routed {
             Ok(ref mut routed) => {
                 let reply = commands.execute(routed).await;
                 commands.record_command(routed, &reply, Instant::now());
                 TaggedReply { tag: routed.tag, reply: Some(reply) }
             }
             Err(refusal) => refusal,
-        }
+        })
     }
 }
 
@@ -178,26 +179,37 @@ fn reply_size(tagged: &TaggedReply) -> usize {
     tagged.reply.as_ref().map_or(0, prost::Message::encoded_len)
 }
 
-// Collects `first` and any other replies that are ready, without waiting.
-fn coalesce<F>(
-    first: TaggedReply,
+// Collects `first` and whatever else finishes before the node runs out of other work.
+//
+// The groups of a node finish their entries and reads together, but each in a task of its own, and the first
+// of those wakes this one. Yielding lets the others run, so that their replies share the message.
+async fn coalesce<F: Future<Output = Finished>>(
+    first: Finished,
     in_flight: &mut FuturesUnordered<F>,
     window: &mut FlowWindow,
-) -> Vec<TaggedReply>
-where
-    F: Future<Output = TaggedReply>,
-{
-    let (mut replies, mut bytes) = (Vec::new(), 0);
+) -> BatchOutcome {
+    if !in_flight.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    let (mut replies, mut retries, mut bytes) = (Vec::new(), Vec::new(), 0);
     let mut next = Some(first);
-    while let Some(tagged) = next {
-        let size = reply_size(&tagged);
-        window.observe_reply(size);
-        bytes += size;
-        replies.push(tagged);
+    while let Some(finished) = next {
+        let before = replies.len();
+        match finished {
+            Finished::One(tagged) => replies.push(tagged),
+            Finished::Batch(batch) => {
+                replies.extend(batch.replies);
+                retries.extend(batch.retries);
+            }
+        }
+        for size in replies[before..].iter().map(reply_size) {
+            window.observe_reply(size);
+            bytes += size;
+        }
         let has_capacity = replies.len() < COALESCE_MAX && bytes < COALESCE_BYTES;
         next = if has_capacity { in_flight.next().now_or_never().flatten() } else { None };
     }
-    replies
+    BatchOutcome { replies, retries }
 }
 
 #[cfg(test)]

@@ -66,6 +66,11 @@ fn encode_raft(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
         "1 if the replica leads its group and has a quorum.",
         by_replica(report, |replica| u64::from(replica.role == "leader")),
     )?;
+    page.gauges(
+        "flotilla_replica_hibernating",
+        "1 if the group has had no recent writes and has paused its Raft heartbeats.",
+        by_replica(report, |replica| u64::from(replica.hibernating)),
+    )?;
     page.gauges("flotilla_replica_term", "Raft term.", by_replica(report, |replica| replica.term))?;
     page.gauges(
         "flotilla_replica_committed_index",

@@ -89,6 +89,11 @@ fn encode_rocksdb(page: &mut Page<'_>, status: &NodeStatus) -> fmt::Result {
         "Memory that the block cache uses.",
         shared.block_cache_bytes,
     )?;
+    page.gauge(
+        "flotilla_rocksdb_write_buffer_bytes",
+        "Memory that the write caches and memtables of all replicas use.",
+        shared.write_buffer_bytes,
+    )?;
     page.counter(
         "flotilla_rocksdb_block_cache_hits_total",
         "Lookups of point reads that found their block in the cache.",

@@ -30,6 +30,7 @@ use crate::cloud_migration::worker::MigrationWorker;
 use crate::controller::bootstrap::BootstrapHandler;
 use crate::controller::bootstrap_id::BootstrapNetwork;
 use crate::controller::client::ControllerClient;
+use crate::controller::config_poll;
 use crate::controller::fencing::FenceChecks;
 use crate::controller::register;
 use crate::controller::service::ControllerHandler;
@@ -259,6 +260,8 @@ impl Wiring {
             self.spawn_essential("the HTTP server", &fatal, http::bind(address, server, api).await?);
         }
         self.spawn_essential("the replica manager", &fatal, manager.run());
+        let recheck = crate::replica::recheck::run(self.replicas.clone(), self.store.clone());
+        self.spawn_essential("the timer of the replicas' tasks", &fatal, recheck);
         let clock_watch = crate::clock::watch(self.replicas.clone(), self.store.clone());
         self.spawn_essential("the clock check", &fatal, clock_watch);
         let quorum_watch =
@@ -316,6 +319,9 @@ impl Wiring {
             faults: self.env.failpoints.clone(),
         };
         self.spawn_essential("the topology watcher", &fatal, watcher.run());
+        let (topology, replicas) = (self.topology.clone(), self.replicas.clone());
+        let poll = config_poll::run(topology, replicas, self.controller.clone(), self.store.clone());
+        self.spawn_essential("the config poll", &fatal, poll);
         let registration = register::keep_registered(
             self.identity.clone(),
             self.options.zone.clone(),
@@ -346,7 +352,8 @@ impl Wiring {
     fn start_migration_tasks(&self, fatal: &FatalErrorSender) {
         let (env, jobs, client, node) = (&self.env, &self.jobs, &self.job_client, self.identity.node);
         let address = self.identity.peer_address.clone();
-        let watcher = watch_jobs(jobs.clone(), self.replicas.clone(), client.clone(), address);
+        let watcher =
+            watch_jobs(jobs.clone(), self.replicas.clone(), self.topology.clone(), client.clone(), address);
         self.spawn_essential("the cloud migration watcher", fatal, watcher);
         let dumper = Dumper {
             store: self.store.clone(),

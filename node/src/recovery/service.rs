@@ -193,7 +193,7 @@ fn inspect_log<M: StateMachine>(group: &Group<M>) -> InspectedReplica {
     let voter_set = |voters: Vec<flotilla_types::MemberId>| VoterSet {
         members: voters.into_iter().map(|member| member.get()).collect(),
     };
-    let committed = group.watch().borrow().committed.unwrap_or(0);
+    let committed = group.status().raft_state.committed.unwrap_or(0);
     InspectedReplica {
         gid: id.gid.get(),
         incarnation: id.incarnation.get(),

@@ -131,7 +131,7 @@ impl NodeClient {
     pub async fn serving_config(mut self, gid: GroupId, shard: ShardId) -> Result<Option<ConfigNum>, Status> {
         let request = ScanRequest {
             gid: gid.get(),
-            shard: shard.get(),
+            shards: vec![shard.get()],
             limit: 1,
             keys_only: true,
             consistency: Consistency::Stale.into(),

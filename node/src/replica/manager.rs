@@ -241,6 +241,7 @@ impl ReplicaManager {
             StoreError::Io { what: format!("open replica {replica}"), source: std::io::Error::other(error) }
         })?;
         let budgets = Budgets::new(&self.settings);
+        budgets.warn_if_outgrown(replicas);
         self.store.set_log_memory_limits(budgets.log_queue_bytes, budgets.entry_cache_bytes / replicas);
         Ok(())
     }
@@ -324,11 +325,13 @@ impl ReplicaManager {
         wrap: fn(Group<M>) -> HostedReplica,
     ) -> RunningReplica {
         let tasks = self.env.spawner.child();
-        tasks.spawn(reconcile(group.clone(), executor, self.env.clone()));
+        let recheck = self.replicas.recheck.subscribe();
+        tasks.spawn(reconcile(group.clone(), executor, recheck.clone(), self.env.clone()));
         tasks.spawn(membership::reconcile(
             group.clone(),
             self.topology.clone(),
             self.controller.clone(),
+            recheck,
             self.env.failpoints.clone(),
         ));
         let (replicas, watched) = (self.replicas.clone(), group.clone());
@@ -385,11 +388,11 @@ fn obsolete_replicas(
         let member = replica.member.get();
         let is_listed =
             || record.replicas.iter().chain(record.removing_replicas()).any(|it| it.member == member);
-        (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
-            && member < next_member
-            && (record.state() == GroupState::TornDown || !is_listed())
+        member < next_member && (record.state() == GroupState::TornDown || !is_listed())
     };
-    on_disk.iter().copied().filter(is_obsolete).collect()
+    let (gid, incarnation) = (GroupId(record.gid), ConfigNum(record.incarnation));
+    let id = |member| ReplicaId { gid, incarnation, member: MemberId(member) };
+    on_disk.range(id(0)..=id(u64::MAX)).copied().filter(is_obsolete).collect()
 }
 
 async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {

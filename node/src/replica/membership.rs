@@ -11,85 +11,83 @@ use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::ctrl_v1::{Code, FinishReplicaChange, GroupRecord, Report};
 use flotilla_raft_store::{Group, Members, MembershipError, Peer, Role};
 use flotilla_types::{GroupId, MemberId, StateMachine};
-use tokio::time::timeout_at;
+use tokio::sync::watch;
+use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
 use super::manager::desired_members;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 
-/// How often the leader rechecks the membership, and so retries a failed change.
+/// How often the leader checks a membership that differs from the registry, and so retries a failed change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum lag, in log entries, at which a learner is promoted to voter.
 const PROMOTION_LAG_MAX: u64 = 1000;
 
 /// Reconciles the membership whenever this replica is the leader. Runs until the group stops.
+///
+/// `recheck` is the node's [safety net](super::recheck).
 pub async fn reconcile<M: StateMachine>(
     group: Group<M>,
     topology: Topology,
     controller: ControllerClient,
+    mut recheck: watch::Receiver<()>,
     faults: Failpoints,
 ) {
-    let mut topology_rx = topology.watch();
-    let mut raft_state = group.watch();
+    let (mut topology_rx, mut role) = (topology.watch(), group.watch_role());
     loop {
-        let role = raft_state.borrow_and_update().role;
-        let is_leader = role == Role::Leader;
-        if is_leader {
-            reconcile_once(&group, &topology, &controller).await;
-            if faults.fires(failpoint::FORCED_LEADER_TRANSFER) {
+        let is_leader = role.borrow_and_update().role == Role::Leader;
+        topology_rx.mark_unchanged();
+        recheck.mark_unchanged();
+        let must_poll = is_leader && reconcile_once(&group, &topology, &controller).await;
+        loop {
+            if is_leader && faults.fires(failpoint::FORCED_LEADER_TRANSFER) {
                 log_member_error(&group, group.transfer_leader_to_best().await.map(drop));
             }
-        }
-        // Only a change of role or of the registry matters here; applies do not.
-        let wait_for_change = async {
-            loop {
-                tokio::select! {
-                    changed = topology_rx.changed() => return changed.is_ok(),
-                    changed = raft_state.changed() => {
-                        if changed.is_err() || raft_state.borrow_and_update().role != role {
-                            return changed.is_ok();
-                        }
-                    }
-                }
+            let next_poll = group.store().aligned_deadline(POLL_INTERVAL);
+            let has_timer = must_poll || (is_leader && faults.is_enabled());
+            tokio::select! {
+                changed = role.changed() => if changed.is_err() { return },
+                Ok(()) = topology_rx.changed(), if is_leader => {}
+                Ok(()) = recheck.changed(), if is_leader => {}
+                // Without pending work, the timer serves only the failpoint.
+                () = sleep_until(next_poll), if has_timer => if !must_poll { continue },
             }
-        };
-        let next_poll = group.store().aligned_deadline(POLL_INTERVAL);
-        // Only the leader has anything to retry.
-        let keep_running = if is_leader {
-            timeout_at(next_poll, wait_for_change).await.unwrap_or(true)
-        } else {
-            wait_for_change.await
-        };
-        if !keep_running {
-            return;
+            break;
         }
     }
 }
 
+/// Takes the next step towards the registry's membership. Returns whether the caller must poll, because work
+/// may remain that no change of the role or the registry will announce.
 async fn reconcile_once<M: StateMachine>(
     group: &Group<M>,
     topology: &Topology,
     controller: &ControllerClient,
-) {
+) -> bool {
     let cached = topology.current();
     // A registry from before the recovery that forced this replica would add the lost members again.
     if group.forced_recovery() > cached.registry.recoveries.last().map_or(0, |last| last.id) {
-        return;
+        return false;
     }
     let id = group.id();
     let is_same_incarnation =
         |record: &&GroupRecord| (record.gid, record.incarnation) == (id.gid.get(), id.incarnation.get());
     let record = cached.registry.groups.iter().find(is_same_incarnation);
-    let Some(record) = record else { return };
-    if !record.initialised && id.gid != GroupId::CONTROLLER {
+    let Some(record) = record else { return false };
+    let must_report = !record.initialised && id.gid != GroupId::CONTROLLER;
+    if must_report {
         report_initialised(record, id.member, controller).await;
     }
     let desired = desired_members(record, &cached);
     let all_addresses_known = desired.len() == record.replicas.len();
     let members = group.members();
-    if !all_addresses_known {
-        return;
+    let is_settled = record.change.is_none()
+        && members.voters == desired
+        && members.learners.is_empty()
+        && !members.is_joint;
+    if !all_addresses_known || is_settled {
+        return must_report;
     }
     let voters: BTreeSet<MemberId> = members.voters.keys().copied().collect();
     let voters_differ = voters != desired.keys().copied().collect();
@@ -109,6 +107,7 @@ async fn reconcile_once<M: StateMachine>(
             log_member_error(group, group.update_peer_addresses(moved).await);
         }
     }
+    true
 }
 
 /// Removes learners that the registry no longer lists. While a voter change is pending, removes only those

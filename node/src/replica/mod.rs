@@ -6,6 +6,7 @@
 //!   that stopped after an I/O error, and deletes those that were removed from their group.
 //! * `reconciler` runs for each replica. On the leader it performs the I/O that the state machine asks for.
 //! * `membership` runs for each replica. On the leader it changes the Raft membership to match the registry.
+//! * `recheck` is the one timer that backs up those two, which otherwise sleep until an event wakes them.
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
 //! * `watcher` logs changes of leaders, quorums and reachability, and `quorum` explains a missing quorum.
 //! * `group_client` is the client by which one group calls another.
@@ -18,6 +19,7 @@ pub mod group_client;
 pub mod manager;
 mod membership;
 pub mod quorum;
+pub mod recheck;
 pub mod reconciler;
 mod shutdown;
 pub mod watcher;
@@ -47,6 +49,8 @@ pub struct Replicas {
     /// The leader of each group at the time of shutdown, for redirecting clients.
     leader_hints: Arc<RwLock<BTreeMap<GroupId, LeaderInfo>>>,
     open_count: Arc<AtomicU64>,
+    /// Wakes the tasks of the leaders; see [`recheck`].
+    recheck: watch::Sender<()>,
 }
 
 impl Replicas {

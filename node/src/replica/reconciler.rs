@@ -4,9 +4,10 @@
 //! wake --> actions() --> execute (bounded I/O) --> resolve() --> propose --> applied --> wake
 //! ```
 //!
-//! Each replica has one, which works while the replica is the leader. It wakes after an apply, a leader
-//! change or a finished action, and on a jittered timer. Its only input is the replicated state, so a new
-//! leader simply continues. A failed action is retried with backoff for as long as the state asks for it.
+//! Each replica has one, which works while the replica is the leader. It wakes after an apply that changes
+//! the actions, a leader change or a finished action, so neither ordinary writes nor an idle group cost it
+//! anything. Its only input is the replicated state, so a new leader simply continues. A failed action is
+//! retried with backoff for as long as the state asks for it.
 //!
 //! An executor can pipeline work that has many steps, such as a shard copy: the step that
 //! [`ActionExecutor::next_action`] returns runs while the previous outcome is still being committed.
@@ -18,12 +19,13 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::{failpoint, probe};
-use flotilla_raft_store::Group;
+use flotilla_raft_store::{Group, Role};
 use flotilla_types::StateMachine;
 use flotilla_types::limits::SHARDS_MAX;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
@@ -34,10 +36,6 @@ use crate::BACKOFF;
 const IN_FLIGHT_MAX: usize = 2 * SHARDS_MAX as usize;
 /// The minimum interval between two polls of the state machine while entries are being applied.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// The poll interval of an idle leader. It is only a safety net, because every change wakes the reconciler.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval of a replica that is not the leader, and so executes no actions.
-const FOLLOWER_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of pipelined steps whose outcomes are being committed at once.
 const PIPELINE_DEPTH_MAX: usize = 2;
 /// The maximum delay that the `SLOW_PROPOSAL` and `DOUBLE_PROPOSAL` failpoints inject.
@@ -50,7 +48,7 @@ pub struct ActionError(pub String);
 
 /// Performs the I/O for the actions of state machine `M`.
 pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
-    /// Executes one action. It must enforce its own timeout, and may be cancelled at any await.
+    /// Executes one action. It must enforce its own timeout for I/O, and may be cancelled at any await.
     ///
     /// # Errors
     /// Fails if this attempt did not produce an outcome. The reconciler retries with backoff.
@@ -96,7 +94,7 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
         let _ = action;
     }
 
-    /// Called on leaders and followers soon after the state has changed. It must be cheap.
+    /// Called on leaders and followers soon after the actions have changed. It must be cheap.
     fn on_polled(&self) {}
 
     /// Called when an attempt has failed, for status reporting. `failures` counts the consecutive failures.
@@ -124,12 +122,16 @@ struct Reconciler<M: StateMachine> {
 }
 
 /// Executes the state machine's actions whenever this replica is the leader. Runs until the group stops.
+///
+/// `recheck` is the node's [safety net](super::recheck).
 pub async fn reconcile<M: StateMachine>(
     group: Group<M>,
     executor: Arc<dyn ActionExecutor<M>>,
+    mut recheck: watch::Receiver<()>,
     env: Environment,
 ) {
-    let mut raft_state = group.watch();
+    let (mut role, mut actions) = (group.watch_role(), group.watch_actions());
+    let faults = env.failpoints.clone();
     let mut reconciler = Reconciler {
         group,
         executor,
@@ -139,25 +141,27 @@ pub async fn reconcile<M: StateMachine>(
         delayed: Vec::new(),
     };
     loop {
-        raft_state.mark_unchanged();
+        // The role comes from this channel, so that no change can fall between reading it and waiting.
+        let is_leader = role.borrow_and_update().role == Role::Leader;
+        actions.mark_unchanged();
+        recheck.mark_unchanged();
         let polled_at = Instant::now();
-        let wake = reconciler.poll(polled_at);
-        tokio::select! {
-            changed = raft_state.changed() => match changed {
-                Ok(()) if reconciler.env.failpoints.fires(failpoint::LOST_WAKE_UP) => {
-                    sleep_until(wake.min(polled_at + IDLE_INTERVAL)).await;
+        let retry_at = reconciler.poll(is_leader, polled_at);
+        loop {
+            tokio::select! {
+                changed = role.changed() => if changed.is_err() { return },
+                Ok(()) = actions.changed() => if faults.fires(failpoint::LOST_WAKE_UP) { continue },
+                Some((action, result)) = reconciler.running.next() => {
+                    reconciler.on_action_finished(action, result);
                 }
-                Ok(()) => {}
-                Err(_) => return,
-            },
-            Some((action, result)) = reconciler.running.next() => {
-                reconciler.on_action_finished(action, result);
-            }
-            () = sleep_until(wake) => {
-                if reconciler.env.failpoints.fires(failpoint::RECONCILER_RESTART) {
-                    reconciler.reset();
+                () = sleep_until(retry_at.unwrap_or(polled_at)), if retry_at.is_some() => {}
+                Ok(()) = recheck.changed(), if is_leader => {
+                    if faults.fires(failpoint::RECONCILER_RESTART) {
+                        reconciler.reset();
+                    }
                 }
             }
+            break;
         }
         reconciler.drive_until(polled_at + POLL_INTERVAL_MIN).await;
     }
@@ -177,15 +181,13 @@ impl<M: StateMachine> Reconciler<M> {
         }
     }
 
-    // Starts the actions that the state machine lists. Returns the latest time for the next poll.
-    fn poll(&mut self, now: Instant) -> Instant {
+    // Starts the actions that the state machine lists. Returns the time of the next retry, if there is one.
+    fn poll(&mut self, is_leader: bool, now: Instant) -> Option<Instant> {
         self.executor.on_polled();
-        let jitter = Duration::from_millis(self.env.random.below(250));
-        if !self.group.is_leader() {
+        if !is_leader {
             self.reset();
-            return now + FOLLOWER_INTERVAL + jitter;
+            return None;
         }
-        let idle = self.group.store().aligned_deadline(IDLE_INTERVAL + jitter);
         let actions = self.group.actions();
         self.delayed.retain(|delayed| actions.contains(&delayed.action));
         for action in actions {
@@ -197,11 +199,7 @@ impl<M: StateMachine> Reconciler<M> {
                 self.start(action);
             }
         }
-        self.delayed
-            .iter()
-            .map(|delayed| delayed.retry_at)
-            .filter(|retry_at| *retry_at > now)
-            .fold(idle, Instant::min)
+        self.delayed.iter().map(|delayed| delayed.retry_at).filter(|retry_at| *retry_at > now).min()
     }
 
     // Cancels all actions. The next poll on a leader derives them from the state again.

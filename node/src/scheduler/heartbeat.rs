@@ -71,18 +71,25 @@ impl HeartbeatSender {
 }
 
 fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_heartbeat::Group {
-    let is_leader = group.is_leader();
+    let follower = node_heartbeat::Group {
+        gid: id.gid.get(),
+        incarnation: id.incarnation.get(),
+        member: id.member.get(),
+        term: group.watch().borrow().term,
+        ..node_heartbeat::Group::default()
+    };
+    if !group.is_leader() {
+        return follower;
+    }
     let (active, voters) = (group.active_members(group.member_timeout()), group.members().voters);
     let lags = group.lag().into_iter();
     let lags = lags.filter(|(member, _)| active.contains(member) && voters.contains_key(member));
     let lags = lags.filter_map(|(member, lag)| Some((member.get(), lag?)));
     node_heartbeat::Group {
-        gid: id.gid.get(),
-        incarnation: id.incarnation.get(),
-        member: id.member.get(),
-        is_leader,
+        is_leader: true,
         term: group.watch().borrow().term,
         lags: lags.collect(),
         catching_up_member: group.is_catching_up_member(),
+        ..follower
     }
 }

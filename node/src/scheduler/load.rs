@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{ReportLoadsRequest, ShardLoad};
+use flotilla_proto::ctrl_v1::{GroupLoadReport, ReportLoadsRequest, ShardLoad};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use flotilla_raft_store::{ReplicaId, Store};
 use flotilla_shardkv::api::{Query, QueryResult};
@@ -140,7 +140,7 @@ impl LoadTracker {
     }
 }
 
-/// Samples the counters and sends one load report per group that this node leads. Runs until the node stops.
+/// Samples the counters and reports all groups that this node leads in one request. Runs until it stops.
 pub async fn report_loads(
     loads: LoadTracker,
     replicas: Replicas,
@@ -155,13 +155,13 @@ pub async fn report_loads(
         if tick % SAMPLES_PER_REPORT == 0 {
             let led: Vec<(ReplicaId, Vec<ShardStatus>)> =
                 replicas.all().into_iter().filter_map(led_shards).collect();
-            let reports: Vec<_> = led.iter().map(|(id, shards)| build_report(*id, shards, &loads)).collect();
+            let groups: Vec<_> = led.iter().map(|(id, shards)| build_report(*id, shards, &loads)).collect();
             loads.set_led_shards(
                 &led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect(),
             );
-            for report in reports {
+            if !groups.is_empty() {
                 // A lost report is not retried, because the next one replaces it.
-                drop(controller.report_loads(&report).await);
+                drop(controller.report_loads(&ReportLoadsRequest { groups }).await);
             }
         }
     }
@@ -179,14 +179,14 @@ fn led_shards((id, hosted): (ReplicaId, HostedReplica)) -> Option<(ReplicaId, Ve
 }
 
 /// Builds a group's load report. A shard without a measured rate is omitted until the next report.
-fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> ReportLoadsRequest {
+fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> GroupLoadReport {
     let measured = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
     let shards = measured.map(|(shard, rate)| ShardLoad {
         shard: shard.shard,
         bytes: shard.bytes,
         milli_ops: (rate * 1000.0) as u64,
     });
-    ReportLoadsRequest { gid: id.gid.get(), incarnation: id.incarnation.get(), shards: shards.collect() }
+    GroupLoadReport { gid: id.gid.get(), incarnation: id.incarnation.get(), shards: shards.collect() }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The scheduler, which runs on the leader of the controller.
 //!
 //! It moves replicas off lost and drained nodes, replaces replicas that have stopped, and balances replicas,
-//! leaders and (if enabled) shards.
+//! leaders and (if enabled) shards. If enabled, it also creates groups for new nodes (`auto_join`).
 //!
 //! ```text
 //!   every node --heartbeat, 1 s--> liveness --+                  +--> ChangeReplicas (proposed)
@@ -21,6 +21,7 @@
 //! planners are in `flotilla_shardctrler`.
 
 pub mod admission;
+pub mod auto_join;
 pub mod auto_rebalance;
 pub mod heartbeat;
 pub mod leader_transfer;
@@ -48,6 +49,7 @@ use flotilla_shardctrler::placement::{self, Health, StoppedReplicaHealth};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
+use self::auto_join::AutoJoiner;
 use self::liveness::Liveness;
 use self::rebalance::LoadReports;
 use self::stopped_replicas::StoppedReplicas;
@@ -120,6 +122,7 @@ impl Scheduler {
             leaders_unbalanced_since: None,
             replicas_unbalanced_since: None,
             stopped_replicas: StoppedReplicas::default(),
+            auto_joiner: AutoJoiner::default(),
         };
         while raft_state.wait_for(|raft_state| raft_state.role == Role::Leader).await.is_ok() {
             state.poll().await;
@@ -154,6 +157,8 @@ impl Scheduler {
             leader: None,
             nodes: health.iter().map(node).collect(),
             blockers: self.liveness.blockers(),
+            auto_join: auto_join::assess(&self.liveness, &machine)
+                .map_or_else(String::new, |it| it.to_string()),
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }
@@ -180,6 +185,7 @@ struct SchedulerLoop {
     leaders_unbalanced_since: Option<Instant>,
     replicas_unbalanced_since: Option<Instant>,
     stopped_replicas: StoppedReplicas,
+    auto_joiner: AutoJoiner,
 }
 
 impl SchedulerLoop {
@@ -192,7 +198,7 @@ impl SchedulerLoop {
         if self.term != term {
             // Liveness data from an earlier term is stale: heartbeats went to another leader in between.
             (self.term, self.leaders_unbalanced_since, self.replicas_unbalanced_since) = (term, None, None);
-            self.stopped_replicas = StoppedReplicas::default();
+            (self.stopped_replicas, self.auto_joiner) = Default::default();
             self.scheduler.liveness.enter_term(term);
         }
         let machine = self.group.machine();
@@ -200,6 +206,7 @@ impl SchedulerLoop {
         let nodes = machine.registry().nodes.iter().map(|record| record.node);
         if !self.scheduler.liveness.is_warming_up(nodes) {
             self.schedule_replicas(&machine).await;
+            self.auto_joiner.poll(&self.scheduler.liveness, &self.group).await;
         }
         self.balance_leaders(&self.group.machine()).await;
     }
@@ -222,10 +229,17 @@ impl SchedulerLoop {
         if self.scheduler.liveness.set_blockers(&plan.blockers) {
             plan.blockers.iter().for_each(|blocker| warn!(event = "scheduler_blocked", "{blocker}"));
         }
-        let balance = self.balance_replicas(machine, &health, &stopped, policy.balance_replicas_after);
-        let balance = balance.filter(|_| plan.changes.is_empty() && plan.changes_available > 0);
-        for change in plan.changes.into_iter().chain(balance) {
+        let mut available = if plan.changes.is_empty() { plan.changes_available } else { 0 };
+        for change in plan.changes {
             self.propose(change).await;
+        }
+        // Each move is planned from the registry that contains the previous one.
+        while let Some(change) =
+            self.balance_replicas(&self.group.machine(), &health, &stopped, policy.balance_replicas_after)
+            && available > 0
+            && self.propose(change).await
+        {
+            available -= 1;
         }
     }
 
@@ -253,15 +267,17 @@ impl SchedulerLoop {
         (since.elapsed() >= after).then_some(change)
     }
 
-    async fn propose(&self, change: ChangeReplicas) {
+    /// Returns whether the change was accepted.
+    async fn propose(&self, change: ChangeReplicas) -> bool {
         let ChangeReplicas { gid, add, remove, .. } = change;
         tracing::debug!(gid, add, remove, cause = ?change.cause(), "proposing a replica change");
         let command = Command { request_id: 0, now_ms: 0, kind: Some(Kind::ChangeReplicas(change)) };
         match self.group.propose(command).await {
-            Ok(response) if response.code() == Code::Ok => {}
+            Ok(response) if response.code() == Code::Ok => return true,
             Ok(response) => warn!(gid, message = response.message, "replica change refused"),
             Err(error) => warn!(gid, %error, "failed to propose the replica change"),
         }
+        false
     }
 
     async fn balance_leaders(&mut self, machine: &ShardCtrler) {
@@ -269,8 +285,7 @@ impl SchedulerLoop {
         let (policy, liveness) =
             (SchedulerPolicy::resolve(registry, &self.scheduler.settings), &self.scheduler.liveness);
         let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
-        let cost =
-            |group: &GroupRecord| self.scheduler.reports.leader_cost(group, &machine.latest_config().shards);
+        let cost = self.scheduler.reports.leader_costs(&machine.latest_config().shards);
         let pinned = liveness.groups_with_pinned_leader(
             active_groups.clone().flat_map(|group| &group.replicas).map(|replica| replica.node),
         );

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    GroupLoad, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ReportLoadsRequest, ShardLoad,
+    GroupLoad, GroupLoadReport, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ShardLoad,
 };
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::settings::REBALANCE_TOLERANCE_PERCENT_DEFAULT;
@@ -42,19 +42,27 @@ impl LoadReport {
 pub struct LoadReports(Arc<Mutex<BTreeMap<u64, LoadReport>>>);
 
 impl LoadReports {
-    /// Stores a group's report, and drops expired ones.
-    pub fn record(&self, request: ReportLoadsRequest) {
-        let ReportLoadsRequest { gid, incarnation, shards } = request;
-        let mut reports = self.0.lock();
-        reports.retain(|_, report| report.at.elapsed() < REPORT_MAX_AGE);
-        reports.insert(gid, LoadReport { incarnation, at: Instant::now(), shards });
+    /// Stores the reports of some groups, and drops expired ones.
+    pub fn record(&self, groups: Vec<GroupLoadReport>) {
+        let (mut reports, at) = (self.0.lock(), Instant::now());
+        reports.retain(|_, report| at.duration_since(report.at) < REPORT_MAX_AGE);
+        for GroupLoadReport { gid, incarnation, shards } in groups {
+            reports.insert(gid, LoadReport { incarnation, at, shards });
+        }
     }
 
-    /// Returns the load that the group's leader puts on its node, in thousandths of an operation per second.
+    /// Returns a function for the load that a group's leader puts on its node, in thousandths of an operation
+    /// per second.
     ///
-    /// `shards` is the owner of each shard. Returns `None` unless a current report covers all of the group's
-    /// shards, which is not the case just after a move or a leader change.
-    pub fn leader_cost(&self, group: &GroupRecord, shards: &[u64]) -> Option<u64> {
+    /// `shards` is the owner of each shard. The load is `None` unless a current report covers all of the
+    /// group's shards, which is not the case just after a move or a leader change.
+    pub fn leader_costs<'a>(&'a self, shards: &'a [u64]) -> impl Fn(&GroupRecord) -> Option<u64> + 'a {
+        let mut owned = BTreeMap::<u64, usize>::new();
+        shards.iter().for_each(|owner| *owned.entry(*owner).or_default() += 1);
+        move |group| self.leader_cost(group, shards, owned.get(&group.gid).copied().unwrap_or(0))
+    }
+
+    fn leader_cost(&self, group: &GroupRecord, shards: &[u64], owned: usize) -> Option<u64> {
         if group.gid == 0 {
             return Some(LEADER_MILLI_OPS);
         }
@@ -63,7 +71,7 @@ impl LoadReports {
         let is_own = |shard: &ShardLoad| shards.get(shard.shard as usize) == Some(&group.gid);
         let reported_count = reported.iter().filter(|shard| is_own(shard)).count();
         let sum = reported.iter().fold(LEADER_MILLI_OPS, |sum, shard| sum.saturating_add(shard.milli_ops));
-        (reported_count >= shards.iter().filter(|owner| **owner == group.gid).count()).then_some(sum)
+        (reported_count >= owned).then_some(sum)
     }
 
     /// Returns the load of each shard as reported by its owner, or a message for the operator if one is
@@ -186,13 +194,10 @@ mod tests {
                 bytes: 1,
                 milli_ops: *milli_ops,
             };
-            reports.record(ReportLoadsRequest {
-                gid: 7,
-                incarnation,
-                shards: shards.iter().map(load).collect(),
-            });
+            let shards = shards.iter().map(load).collect();
+            reports.record(vec![GroupLoadReport { gid: 7, incarnation, shards }]);
         };
-        let cost = || reports.leader_cost(&group, &[7, 8, 7]);
+        let cost = || reports.leader_costs(&[7, 8, 7])(&group);
         assert_eq!(cost(), None, "no report yet");
         report(3, &[(0, 5_000), (1, 1_000), (2, 4_000)]);
         assert_eq!(cost(), Some(LEADER_MILLI_OPS + 10_000), "an outgoing shard still counts");
@@ -205,7 +210,7 @@ mod tests {
         tokio::time::advance(REPORT_MAX_AGE).await;
         assert_eq!(cost(), None, "the report has expired");
         assert_eq!(
-            reports.leader_cost(&GroupRecord::default(), &[7, 8, 7]),
+            reports.leader_costs(&[7, 8, 7])(&GroupRecord::default()),
             Some(LEADER_MILLI_OPS),
             "the controller has only the fixed cost"
         );

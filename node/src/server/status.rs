@@ -45,14 +45,16 @@ impl NodeStatus {
         GetStatusResponse {
             memory_bytes: memory_bytes(),
             budgets: (*self.budgets).clone(),
-            storage_bytes: self.store.directory_bytes(),
+            storage_bytes: self.store.recent_directory_bytes(),
             setting_fallbacks: SETTINGS
                 .iter()
                 .filter_map(|setting| {
                     Some((setting.name.to_owned(), setting.value(&self.setting_fallbacks)?))
                 })
                 .collect(),
-            ..self.report(gid)
+            // Each replica's size may block. One hand-off of the worker thread serves them all, whereas one
+            // for each would start dozens of threads.
+            ..flotilla_raft_store::blocking(|| self.report(gid))
         }
     }
 
@@ -225,6 +227,7 @@ fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatu
         role: role.to_owned(),
         has_quorum,
         quorum_missing_ms: to_ms(quorum_missing_for),
+        hibernating: has_quorum && group.is_hibernating(),
         term: raft.raft_state.term,
         leader_member,
         leader_node,

@@ -13,7 +13,7 @@ use flotilla_raft_store::{Group, ReplicaId};
 use flotilla_shardkv::{Action, Outcome, ShardKv};
 use flotilla_types::ConfigNum;
 use futures::future::BoxFuture;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::MoveTarget;
@@ -22,14 +22,6 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::kv::expiry::ExpiryPacer;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
-
-/// How long to wait for the topology watch to deliver the next config before querying the controller.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many intervals one `FetchConfig` action waits before it ends and is started again.
-const POLLS_PER_ACTION: u32 = 30;
-/// How many intervals pass between two queries to the controller if a local controller replica updates the
-/// topology. That replica may lag, so the queries cannot be omitted altogether.
-const POLLS_PER_REMOTE_CHECK: u32 = 10;
 
 /// How long one `AwaitRestore` action waits before it fails and is started again.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -194,44 +186,31 @@ impl Inner {
     // Whether the controller has recorded this group as initialised, and this member has not been superseded.
     // Until then the group applies no config and so serves nothing: a member that starts with an empty
     // disk could still initialise the group again, which would lose any data in it.
-    fn is_recorded_as_initialised(&self) -> bool {
-        let cached = self.topology.current();
-        let mut records = cached.registry.groups.iter();
-        records.any(|record| {
+    fn is_recorded_as_initialised(&self, registry: &Registry) -> bool {
+        registry.groups.iter().any(|record| {
             let same =
                 (record.gid, record.incarnation) == (self.replica.gid.get(), self.replica.incarnation.get());
             same && record.initialised && !record.is_superseded_member(self.replica.member.get())
         })
     }
 
-    // Waits for config `num`. The topology watch normally delivers it, and polling the controller is
-    // the fallback.
+    // Waits for config `num`, for as long as it takes. An idle leader spends all its time here. The node
+    // keeps the topology cache current, so the group asks the controller only for a config that the cache
+    // has passed.
     async fn fetch_config(&self, num: ConfigNum) -> Result<Outcome, ActionError> {
-        if !self.is_recorded_as_initialised() {
-            return Err(ActionError(
-                "the controller has not recorded this group as initialised yet".to_owned(),
-            ));
+        let mut topology_rx = self.topology.watch();
+        let available = topology_rx.wait_for(|cached| {
+            cached.config.num >= num.get() && self.is_recorded_as_initialised(&cached.registry)
+        });
+        let cached = available.await.map_err(|_| ActionError("the node is stopping".to_owned()))?.clone();
+        if cached.config.num == num.get() {
+            return self.check_incarnation((*cached.config).clone(), &cached.registry);
         }
-        for poll in 1..=POLLS_PER_ACTION {
-            let mut topology_rx = self.topology.watch();
-            let available = topology_rx.wait_for(|cached| cached.config.num >= num.get());
-            match timeout_at(self.group.store().aligned_deadline(POLL_INTERVAL), available).await {
-                Ok(Ok(cached)) if cached.config.num == num.get() => {
-                    return self.check_incarnation((*cached.config).clone(), &cached.registry);
-                }
-                Err(_) if self.topology.has_local_source() && poll % POLLS_PER_REMOTE_CHECK != 0 => continue,
-                // The topology is past this config, or an update may have been lost: ask the
-                // controller.
-                _ => {}
-            }
-            let response = self.controller.config(num).await;
-            let response =
-                response.map_err(|status| ActionError(format!("controller: {}", status.message())))?;
-            if let Some((config, registry)) = response {
-                return self.check_incarnation(config, &registry);
-            }
+        match self.controller.config(num).await {
+            Ok(Some((config, registry))) => self.check_incarnation(config, &registry),
+            Ok(None) => Ok(Outcome::Config(None)),
+            Err(status) => Err(ActionError(format!("controller: {}", status.message()))),
         }
-        Ok(Outcome::Config(None))
     }
 
     // A group that has left may join again under the same gid, while a replica of the old incarnation is

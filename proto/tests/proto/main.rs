@@ -11,6 +11,8 @@ use prost::Message;
 use prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto};
 use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage};
 
+mod registry_delta;
+
 fn pool() -> DescriptorPool {
     DescriptorPool::decode(DESCRIPTORS).expect("valid descriptors")
 }
@@ -116,7 +118,14 @@ fn replies_match_proto() {
     assert_matches_proto("flotilla.kv.v1.Reply", &reply);
     assert_matches_proto(
         "flotilla.kv.v1.ScanRow",
-        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1, expires_at_ms: 2, omitted_bytes: 3 },
+        &kv::ScanRow {
+            key: bytes("k"),
+            value: bytes("v"),
+            version: 1,
+            expires_at_ms: 2,
+            omitted_bytes: 3,
+            config: 4,
+        },
     );
     let cursor = kv::TransferCursor {
         phase: 2,
@@ -287,6 +296,7 @@ fn registry_matches_proto() {
         balance_leaders_after_ms: Some(7),
         snapshot_bytes_per_second: Some(8),
         balance_replicas_after_ms: Some(9),
+        groups_per_node: Some(10),
     };
     assert_matches_proto("flotilla.ctrl.v1.ClusterSettings", &settings);
     let removed = ctrl::RemovedDisk { node: 1, disk: 2, replaced: true };

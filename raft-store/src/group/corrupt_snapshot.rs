@@ -9,7 +9,7 @@ use std::sync::Arc;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::members::transfer_blocker;
+use super::members::{start_transfer, transfer_blocker};
 use crate::blocking::blocking;
 use crate::error::{error_chain, is_corrupt};
 use crate::log::replica_log::ReplicaLog;
@@ -49,7 +49,7 @@ async fn transfer_leadership(raft: &Raft, log: &ReplicaLog, peers: &PeerClients)
     for member in members.voter_ids().filter(|member| *member != peers.local.member) {
         if transfer_blocker(raft, log, peers, member).await.is_none() {
             // This fails only if the replica has stopped.
-            let _ = raft.trigger().transfer_leader(member).await;
+            let _ = start_transfer(raft, peers, member).await;
             return;
         }
     }

@@ -4,30 +4,32 @@
 //! all its groups, and the heartbeats for one peer node share a message.
 //!
 //! While all members reply, the leader skips two of every three ticks. The interval is limited by the
-//! leader's lease, which expires `election_ms_max` after the last heartbeat that a quorum acknowledged.
+//! leader's lease, which expires `election_ms_max` after the last heartbeat that a quorum acknowledged. A
+//! group that stays idle [hibernates](super::hibernation).
 
 use std::time::Duration;
 
+use flotilla_env::failpoints::failpoint;
 use flotilla_types::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::hibernation::HibernatingLeader;
 use super::options::RaftTimings;
 use crate::raft_types::Raft;
 use crate::transport::peer_client::PeerClients;
+use crate::transport::read_index_acks::has_quorum;
 
 /// The heartbeat interval while all members reply, with default timings.
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_millis(RaftTimings::IDLE_HEARTBEAT_MS);
-/// How long after a tick a heartbeat still belongs to that tick. Allows for timer and scheduling delays.
-const TICK_WINDOW: Duration = Duration::from_millis(5);
 
 /// Sends heartbeats while this replica is the leader. Runs until the replica stops.
 pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let origin = peers.heartbeat_origin;
     let [interval, idle_interval] =
         [peers.timings.heartbeat_ms, peers.timings.idle_heartbeat_ms()].map(Duration::from_millis);
-    let mut deadline = origin;
+    let (mut deadline, mut active_at, mut last_entry) = (origin, Instant::now(), None);
     // Server metrics change only with the role, vote or membership, so a follower sleeps from one election to
     // the next.
     let mut server_metrics = raft.server_metrics();
@@ -38,34 +40,83 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             }
             deadline = next_tick(origin, interval, Instant::now());
         }
-        sleep_until(deadline).await;
+        // Even an expired timer would wait for the next millisecond, and a write is waiting for a woken
+        // group.
+        if deadline > Instant::now() {
+            sleep_until(deadline).await;
+        }
         // The heartbeats tell the followers whether this leader has a quorum.
         peers.quorum.refresh(&raft);
-        let start_sequence = peers.read_index_acks.next_sequence();
-        // openraft ignores the trigger if this replica has lost leadership in the meantime.
+        let (start_sequence, now) = (peers.read_index_acks.next_sequence(), Instant::now());
+        deadline = next_tick(origin, interval, now);
+        let last = peers.log.bounds().last;
+        if peers.hibernation.take_activity() | (std::mem::replace(&mut last_entry, last) != last) {
+            active_at = now;
+        }
+        if is_suspended(peers.quorum.time_since_quorum(), &peers.timings) {
+            continue;
+        }
+        // openraft ignores the trigger if this replica has lost its leadership, or is transferring it.
         if raft.trigger().heartbeat().await.is_err() {
             return;
         }
-        let now = Instant::now();
-        deadline = next_tick(origin, interval, now);
         let members = server_metrics.borrow_watched().membership_config.clone();
         let others = members.nodes().map(|(member, _)| *member).filter(|id| *id != peers.local.member);
         let others: Vec<MemberId> = others.collect();
         if timeout_at(deadline, peers.read_index_acks.wait_for_all(&others, start_sequence)).await.is_ok() {
             deadline = next_tick(origin, idle_interval, now);
         }
+        let is_idle = now - active_at >= peers.timings.idle_before_hibernation()
+            || peers.faults.fires(failpoint::EARLY_HIBERNATION);
+        if is_idle && let Some(leader) = ready_to_hibernate(&raft, &peers, start_sequence, now) {
+            peers.quorum.on_quorum(now);
+            tokio::select! {
+                biased;
+                // The role, the vote or the membership has changed, or the replica has stopped.
+                _ = server_metrics.changed() => {}
+                () = peers.hibernate(leader) => {}
+            }
+            deadline = origin;
+        }
     }
+}
+
+/// Returns the state in which this leader may hibernate, if its whole log is committed and a quorum has
+/// acknowledged the heartbeat that it sent at `since`.
+fn ready_to_hibernate(
+    raft: &Raft,
+    peers: &PeerClients,
+    start_sequence: u64,
+    since: Instant,
+) -> Option<HibernatingLeader> {
+    let (metrics, bounds) = (raft.server_metrics().borrow_watched().clone(), peers.log.bounds());
+    let (vote, last, membership) = (bounds.vote?, bounds.last?, metrics.membership_config);
+    let (voters, term) = (membership.get_joint_config(), vote.leader_id.term);
+    // The checks of reads count as acknowledgements too. They must not let a leader hibernate whose transfer
+    // has failed: it accepts no writes, and its followers have to miss it.
+    let is_ready = (metrics.state, metrics.vote) == (ServerState::Leader, vote)
+        && peers.quorum.missing_for().is_none()
+        && (bounds.committed, last.leader_id.term) == (Some(last), term)
+        && matches!(&voters[..], [voters] if voters.contains(&metrics.id))
+        && has_quorum(&peers.read_index_acks.watch().borrow(), metrics.id, term, start_sequence, voters);
+    is_ready.then_some(HibernatingLeader { vote, last, membership, since, checked_at: since })
+}
+
+/// Returns whether a leader whose last quorum was `age` ago must not send heartbeats now.
+///
+/// A leader that has lost its quorum may still reach some members. Renewing its lease there would keep a
+/// connected quorum from electing a new leader, so it alternately suspends and sends its heartbeats. This is
+/// the rule of openraft's `quorum_loss_probe_interval`, which would mistake hibernation for a lost quorum.
+fn is_suspended(age: Option<Duration>, timings: &RaftTimings) -> bool {
+    let since_expiry = age.and_then(|age| age.checked_sub(Duration::from_millis(timings.election_ms_max)));
+    since_expiry
+        .is_some_and(|time| (time.as_millis() / u128::from(timings.quorum_probe_ms())).is_multiple_of(2))
 }
 
 /// Returns the idle heartbeat tick closest to `delay` from now. Periodic work scheduled for that instant
 /// causes no extra wake-up.
 pub(crate) fn aligned_deadline(origin: Instant, delay: Duration) -> Instant {
     next_tick(origin, IDLE_INTERVAL, Instant::now() + delay.saturating_sub(IDLE_INTERVAL / 2))
-}
-
-/// Returns whether `now` is within [`TICK_WINDOW`] after a tick.
-pub(crate) fn is_at_tick(origin: Instant, interval: Duration, now: Instant) -> bool {
-    next_tick(origin, interval, now) > now + interval.saturating_sub(TICK_WINDOW)
 }
 
 /// Returns the first tick strictly after `now`. Ticks are `interval` apart, starting at `origin`.
@@ -86,8 +137,15 @@ mod tests {
         for (now, expected) in [(0, 100), (99, 100), (100, 200), (101, 200), (1999, 2000)] {
             assert_eq!(at(now), Duration::from_millis(expected), "at {now} ms");
         }
-        let at_tick = |ms| is_at_tick(origin, interval, origin + Duration::from_millis(ms));
-        assert_eq!([99, 100, 104, 105, 199, 201].map(at_tick), [false, true, true, false, false, true]);
+    }
+
+    #[test]
+    fn leader_without_quorum_alternately_suspends_and_sends_heartbeats() {
+        let suspended = |ms| is_suspended(Some(Duration::from_millis(ms)), &RaftTimings::default());
+        assert_eq!(
+            [0, 649, 650, 3249, 3250, 5849, 5850].map(suspended),
+            [false, false, true, true, false, false, true]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -135,6 +135,7 @@ impl LogCompactor {
         let entries = applied.saturating_sub(self.snapshot_next_index());
         entries >= staggered(self.limits.snapshot_entries).max(1)
             || (entries > 0 && self.log.appended_bytes() >= staggered(self.limits.snapshot_log_bytes))
+            || (entries > 0 && self.log.share.exceeds_log_share(self.limits.snapshot_log_bytes))
             || (entries >= FAILPOINT_SNAPSHOT_ENTRIES && self.peers.faults.fires(failpoint::EARLY_SNAPSHOT))
     }
 
@@ -211,7 +212,7 @@ impl LogCompactor {
         let is_new_leader = purged.map(|id| id.leader_id.term) < vote.map(|vote| vote.leader_id.term);
         let purged = purged.map_or(0, |id| id.index);
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let active = active_members(&metrics, MEMBER_INACTIVE_TIMEOUT);
+        let active = active_members(&metrics, &self.peers, MEMBER_INACTIVE_TIMEOUT);
         let mut members = metrics.replication.unwrap_or_default();
         members.remove(&self.peers.local.member);
         // A new leader has no match index for a member that has not replied yet. That member may be the

@@ -39,6 +39,10 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
             }
         }
         sleep_until(aligned_deadline(peers.heartbeat_origin, POLL_INTERVAL)).await;
+        // The checks of a hibernating leader compare the logs too, and wake it within this time.
+        if peers.hibernation.duration() > Some(peers.timings.quorum_timeout()) {
+            continue;
+        }
         let members = raft.server_metrics().borrow_watched().membership_config.clone();
         let is_joint = members.membership().get_joint_config().len() > 1;
         let current_joint = is_joint.then(|| *members.log_id());
@@ -128,6 +132,7 @@ async fn remove_reverted_member(raft: &Raft, peers: &PeerClients, member: Member
     let members = [member].into();
     let change =
         if is_voter { ChangeMembers::RemoveVoters(members) } else { ChangeMembers::RemoveNodes(members) };
+    peers.wake(raft).await;
     if let Err(error) = raft.change_membership(change, false).await {
         tracing::warn!(replica = %peers.local, %member, %error, "cannot remove the reverted member");
     }

@@ -81,6 +81,7 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// The same as [`Group::change_members`].
     pub async fn add_learner(&self, member: MemberId, peer: Peer) -> Result<(), MembershipError> {
+        self.inner.peers.wake(self.raft()).await;
         self.raft().add_learner(member, peer, false).await.map(drop).map_err(membership_error)
     }
 
@@ -95,6 +96,7 @@ impl<M: StateMachine> Group<M> {
     /// - [`MembershipError::Unknown`] if the membership change may or may not take effect.
     /// - [`MembershipError::Stopped`] if the replica has stopped.
     pub async fn change_members(&self, voters: BTreeSet<MemberId>) -> Result<(), MembershipError> {
+        self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.raft().change_membership(change, false).await.map(drop).map_err(membership_error);
         changed.inspect(|()| self.inner.faults.hit(probe::REPLICA_REPLACED))
@@ -106,6 +108,7 @@ impl<M: StateMachine> Group<M> {
     /// [`MembershipError::Refused`] if one of `members` is a voter. Otherwise the same as
     /// [`Group::change_members`].
     pub async fn remove_learners(&self, members: BTreeSet<MemberId>) -> Result<(), MembershipError> {
+        self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::RemoveNodes(members);
         self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
     }
@@ -124,6 +127,7 @@ impl<M: StateMachine> Group<M> {
         if let Some(unknown) = peers.keys().find(|id| !known(id)) {
             return Err(MembershipError::Refused(format!("{unknown} is not a member")));
         }
+        self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::SetNodes(peers);
         self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
     }
@@ -156,7 +160,7 @@ impl<M: StateMachine> Group<M> {
     pub fn active_members(&self, timeout: Duration) -> BTreeSet<MemberId> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        active_members(&metrics, timeout)
+        active_members(&metrics, &self.inner.peers, timeout)
     }
 
     /// Returns how long a member may go without replying before the leader considers it inactive.
@@ -197,7 +201,7 @@ impl<M: StateMachine> Group<M> {
             let message = format!("cannot transfer leadership to member {member}: {reason}");
             return Err(MembershipError::Refused(message));
         }
-        self.raft().trigger().transfer_leader(member).await.map_err(|_| MembershipError::Stopped)?;
+        start_transfer(self.raft(), &self.inner.peers, member).await?;
         let timeout = Duration::from_millis(self.inner.timings.leader_transfer_ms_max);
         // The new leader is known once its first append has arrived.
         let has_new_leader = |current: &super::status::RaftState| {
@@ -264,6 +268,18 @@ impl<M: StateMachine> Group<M> {
     }
 }
 
+/// Starts a leader transfer and ends the hibernation. The leader accepts no writes from now on, so if the
+/// transfer fails, the followers must miss its heartbeats and elect another.
+pub(super) async fn start_transfer(
+    raft: &Raft,
+    peers: &PeerClients,
+    to: MemberId,
+) -> Result<(), MembershipError> {
+    let started = raft.trigger().transfer_leader(to).await;
+    peers.hibernation.interrupt();
+    started.map_err(|_| MembershipError::Stopped)
+}
+
 /// Returns why `member` cannot take over leadership now, or `None` if it can.
 ///
 /// The member is queried directly. Its match index is not reliable, because it may since have restarted from
@@ -295,12 +311,18 @@ pub(super) async fn transfer_blocker(
 }
 
 /// See [`Group::active_members`].
-pub(super) fn active_members(metrics: &RaftMetrics<C>, timeout: Duration) -> BTreeSet<MemberId> {
+pub(super) fn active_members(
+    metrics: &RaftMetrics<C>,
+    peers: &PeerClients,
+    timeout: Duration,
+) -> BTreeSet<MemberId> {
     let Some(heartbeats) = &metrics.heartbeat else { return BTreeSet::new() };
     let others = heartbeats
         .iter()
         .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() <= timeout));
-    others.map(|(member, _)| *member).chain([metrics.id]).collect()
+    let hibernating =
+        peers.hibernation.confirmed_within(timeout).into_iter().filter(|id| heartbeats.contains_key(id));
+    others.map(|(member, _)| *member).chain(hibernating).chain([metrics.id]).collect()
 }
 
 fn membership_error(error: RaftError<C, ClientWriteError<C>>) -> MembershipError {

@@ -19,7 +19,7 @@
 //! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`],
 //!   [`quorum`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
-//! * Heartbeats and elections: [`heartbeat`], [`ticks`], [`fast_failover`].
+//! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
 //! * Recovery from damaged disks: [`log_reversion`], [`corrupt_snapshot`]. From a lost quorum: [`force`].
 
 use std::sync::Arc;
@@ -45,13 +45,15 @@ use crate::transport::clock_skew::{PeerClocks, SkewStatus};
 use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
+mod actions;
 mod commit_index;
 mod corrupt_snapshot;
 pub(crate) mod disk_space;
 mod fast_failover;
 pub mod force;
 pub(crate) mod heartbeat;
-mod linger;
+pub(crate) mod hibernation;
+pub(crate) mod linger;
 mod log_compaction;
 mod log_reversion;
 pub mod members;
@@ -105,6 +107,7 @@ pub(crate) struct GroupInner<M: StateMachine> {
     handler: Arc<GroupHandler>,
     clocks: Arc<PeerClocks>,
     raft_state: watch::Receiver<RaftState>,
+    role: watch::Receiver<RaftState>,
     stop_reason: watch::Receiver<Option<String>>,
     spawner: Spawner,
     faults: Failpoints,
@@ -318,7 +321,9 @@ impl<M: StateMachine> Group<M> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let is_sole_voter = metrics.membership_config.membership().voter_ids().eq([self.id().member]);
-        is_sole_voter || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= timeout)
+        is_sole_voter
+            || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= timeout)
+            || self.inner.handler.hibernation_lease().is_some_and(|at| at.elapsed() <= timeout)
     }
 
     /// Returns whether this replica is a follower that has missed a heartbeat from its leader.
@@ -337,7 +342,13 @@ impl<M: StateMachine> Group<M> {
         (self.inner.handler.snapshot_permit.available_permits() > 0).then_some(lag)
     }
 
-    /// Returns a watch channel of the replica's Raft state.
+    /// Like [`Group::watch`], but changes only with the role, the term, the leader, the vote or the Raft
+    /// membership. Its indexes are those of the last such change.
+    pub fn watch_role(&self) -> watch::Receiver<RaftState> {
+        self.inner.role.clone()
+    }
+
+    /// Returns a watch channel of the replica's Raft state, which changes with every apply.
     pub fn watch(&self) -> watch::Receiver<RaftState> {
         self.inner.raft_state.clone()
     }
@@ -351,7 +362,11 @@ impl<M: StateMachine> Group<M> {
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
         ReplicaStatus {
-            raft_state: RaftState { leader: self.leader(), ..self.inner.raft_state.borrow().clone() },
+            raft_state: RaftState {
+                leader: self.leader(),
+                committed: index(&metrics.local_committed),
+                ..self.inner.raft_state.borrow().clone()
+            },
             last_log: metrics.last_log_index,
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),

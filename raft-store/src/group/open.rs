@@ -9,7 +9,7 @@ use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::disk_space::DeadDataEstimator;
 use super::log_compaction::{LogCompactor, stagger_phase};
@@ -31,8 +31,8 @@ use crate::state::range_gc::run_range_gc;
 use crate::state::state_machine::RaftStateMachineImpl;
 use crate::state::view::Replica;
 use crate::store::Store;
-use crate::transport::handler::{GroupHandler, LastContact};
-use crate::transport::peer_client::PeerClients;
+use crate::transport::handler::{GroupHandler, LastContact, PENDING_APPENDS_MAX};
+use crate::transport::peer_client::{PeerClients, PeerState};
 use crate::transport::sst_staging::SstStager;
 
 impl<M: StateMachine> Group<M> {
@@ -59,18 +59,17 @@ impl<M: StateMachine> Group<M> {
         if let Some(forced) = forced {
             super::force::force_membership(id, &log, forced).await?;
         }
-        let peers = new_peer_clients(id, store, env, &timings);
-        let (clocks, read_index_acks) = (peers.clocks.clone(), peers.read_index_acks.clone());
+        let peers = new_peer_clients(id, log.clone(), store, env, &timings);
+        let clocks = peers.clocks.clone();
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: error_chain(&error) })?;
-        let (raft_state, stop_reason) = spawn_status_tasks(env, &raft, &replica, peers.quorum.clone());
+        let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, peers.quorum.clone());
         let spawner = env.spawner.child();
-        let writer = store.writer.clone();
         let (proposals, proposal_task) =
-            ProposalQueue::new(raft.clone(), raft_state.clone(), &limits, &timings, writer, faults.clone());
+            ProposalQueue::new(raft.clone(), raft_state.clone(), &limits, store, peers.clone());
         spawner.spawn(proposal_task);
-        let leadership = LeadershipCheck::new(raft.clone(), read_index_acks, raft_state.clone(), &timings);
+        let leadership = LeadershipCheck::new(raft.clone(), peers.clone(), raft_state.clone(), role.clone());
         let (reads, read_task) =
             ReadQueue::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read_task);
@@ -88,19 +87,19 @@ impl<M: StateMachine> Group<M> {
             raft: raft.clone(),
             replica: replica.clone(),
             clock: env.clock.clone(),
-            random: env.random.clone(),
+            peers: peers.clone(),
+            append_permits: Semaphore::new(PENDING_APPENDS_MAX),
             stop: spawner.token().child_token(),
             first_member: log.fence().first_new_member.into(),
             stager: SstStager::default(),
             space: store.space.clone(),
-            snapshot_permit: tokio::sync::Semaphore::new(1),
+            snapshot_permit: Semaphore::new(1),
             chunk_timeout: Duration::from_millis(timings.snapshot_chunk_ms_max),
             leader_contact: LastContact::default(),
-            quorum: peers.quorum.clone(),
             vote_requested: LastContact::default(),
             closed_streams: watch::Sender::new(0),
         });
-        spawn_peer_tasks(&handler, &log, &peers, &spawner);
+        spawn_peer_tasks(&handler, env, &spawner);
         let (store, claim) = (store.clone(), Mutex::new(Some(claim)));
         let inner = GroupInner {
             dead_data: Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())),
@@ -115,6 +114,7 @@ impl<M: StateMachine> Group<M> {
             handler,
             clocks,
             raft_state,
+            role,
             stop_reason,
             spawner,
             faults,
@@ -141,16 +141,23 @@ fn start_raft(
     Box::pin(Runtime::scope(seed, Box::pin(raft)))
 }
 
-fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> PeerClients {
-    PeerClients {
+fn new_peer_clients(
+    id: ReplicaId,
+    log: Arc<ReplicaLog>,
+    store: &Store,
+    env: &Environment,
+    timings: &RaftTimings,
+) -> PeerClients {
+    PeerClients(Arc::new(PeerState {
         network: env.network.clone(),
         cluster: store.identity().cluster,
         local: id,
+        log,
         timings: timings.clone(),
         heartbeat_origin: store.heartbeat_origin,
         addresses: store.addresses.clone(),
         snapshot_limiter: store.snapshot_limiter.clone(),
-        heartbeat_senders: store.heartbeat_senders.clone(),
+        streams: store.streams.clone(),
         spawner: env.spawner.clone(),
         clock: env.clock.clone(),
         clocks: Arc::default(),
@@ -158,14 +165,17 @@ fn new_peer_clients(id: ReplicaId, store: &Store, env: &Environment, timings: &R
         read_index_acks: Arc::default(),
         quorum: Arc::new(QuorumTracker::new(timings)),
         snapshot_progress: Arc::default(),
+        hibernation: Default::default(),
+        hibernating_groups: store.hibernating_groups.clone(),
         faults: env.failpoints.clone(),
-    }
+    }))
 }
 
 /// Spawns the tasks for heartbeats, election ticks, fast failover, and the detection of reverted logs and
 /// corrupt snapshots.
-fn spawn_peer_tasks(handler: &GroupHandler, log: &Arc<ReplicaLog>, peers: &PeerClients, spawner: &Spawner) {
-    let raft = &handler.raft;
+fn spawn_peer_tasks(handler: &Arc<GroupHandler>, env: &Environment, spawner: &Spawner) {
+    let GroupHandler { raft, peers, .. } = &**handler;
+    let log = &peers.log;
     spawner.spawn(log_reversion::run(raft.clone(), peers.clone()));
     spawner.spawn(corrupt_snapshot::run(
         raft.clone(),
@@ -175,7 +185,7 @@ fn spawn_peer_tasks(handler: &GroupHandler, log: &Arc<ReplicaLog>, peers: &PeerC
         handler.stop.clone(),
     ));
     spawner.spawn(heartbeat::run(raft.clone(), peers.clone()));
-    spawner.spawn(ticks::run(raft.clone(), handler.leader_contact.clone(), peers.clone()));
+    spawner.spawn(ticks::run(handler.clone(), env.random.clone()));
     spawner.spawn(fast_failover::run(
         raft.clone(),
         log.clone(),
@@ -185,7 +195,9 @@ fn spawn_peer_tasks(handler: &GroupHandler, log: &Arc<ReplicaLog>, peers: &PeerC
     ));
 }
 
-type StatusWatchers = (watch::Receiver<RaftState>, watch::Receiver<Option<String>>);
+/// The Raft state with every change, the same with only the changes of role, and the stop reason.
+type StatusWatchers =
+    (watch::Receiver<RaftState>, watch::Receiver<RaftState>, watch::Receiver<Option<String>>);
 
 /// Spawns the tasks that publish the Raft state and the stop reason, and that stop the replica on a storage
 /// failure. They use the node's spawner, because they must outlive the group's tasks to report the stop.
@@ -196,13 +208,20 @@ fn spawn_status_tasks<M: StateMachine>(
     quorum: Arc<QuorumTracker>,
 ) -> StatusWatchers {
     let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
+    let (role_sender, role) = watch::channel(RaftState::default());
     let (stopped_sender, stopped) = watch::channel(None);
     let (failure, faults) = (replica.failure.subscribe(), env.failpoints.clone());
-    let publish =
-        publish_raft_state(raft.clone(), raft_state_sender, stopped_sender, failure, quorum, faults);
+    let publish = publish_raft_state(
+        raft.clone(),
+        (raft_state_sender, role_sender),
+        stopped_sender,
+        failure,
+        quorum,
+        faults,
+    );
     env.spawner.spawn(publish);
     env.spawner.spawn(stop_on_storage_failure(raft.clone(), replica.clone()));
-    (raft_state, stopped)
+    (raft_state, role, stopped)
 }
 
 /// Shuts Raft down when the data database fails, so that the replica neither serves nor votes.
@@ -257,7 +276,7 @@ async fn open_storage<M: StateMachine>(
         return Err(StoreError::corrupt(name(), "its data exists but the Raft log has no record of it"));
     }
     let mut log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), entry_cache_bytes_max)?;
-    log.faults = faults.clone();
+    (log.faults, log.share) = (faults.clone(), store.replica_budgets.add_replica());
     let purged = log.bounds().purged;
     if purged.is_some() && !store.has_data(id) {
         return Err(StoreError::corrupt(

@@ -44,8 +44,7 @@ pub struct RaftTimings {
     /// The upper bound of the randomized election timeout, and the duration of the leader lease. Followers
     /// reject vote requests during the lease; reads never rely on it.
     pub election_ms_max: u64,
-    /// The timeout of an AppendEntries request. When it expires, the replication stream is closed and
-    /// reopened.
+    /// The timeout of an AppendEntries request. When it expires, replication to that member starts again.
     pub append_ms_max: u64,
     /// The longest gap between two chunks before a snapshot transfer is aborted.
     pub snapshot_chunk_ms_max: u64,
@@ -60,7 +59,8 @@ pub struct RaftTimings {
     /// How long a leader transfer waits for the new leader, for example during a graceful shutdown.
     pub leader_transfer_ms_max: u64,
     /// The longest interval for which a leader with many concurrent writers delays a small entry, so that
-    /// more writes can join it. 0 disables lingering.
+    /// more writes can join it. It is multiplied by the number of waiting groups, up to 8. 0 disables
+    /// lingering.
     pub linger_ms_max: u64,
 }
 
@@ -75,7 +75,7 @@ impl RaftTimings {
     /// it, otherwise `heartbeat_ms`.
     ///
     /// If one heartbeat times out, the next must still be sent within the leader lease. Once the lease has
-    /// expired, openraft suspends heartbeats for a while (`quorum_loss_probe_interval`).
+    /// expired, the leader suspends its heartbeats for a while.
     pub(crate) fn idle_heartbeat_ms(&self) -> u64 {
         let idle_ms = Self::IDLE_HEARTBEAT_MS / Self::HEARTBEAT_MS * self.heartbeat_ms;
         let next_try_ms = idle_ms + self.heartbeat_reply_ms_max() + self.heartbeat_ms;
@@ -90,6 +90,12 @@ impl RaftTimings {
     /// Returns for how long contact with a quorum or with the leader counts as recent.
     pub(crate) fn quorum_timeout(&self) -> std::time::Duration {
         std::time::Duration::from_millis(2 * self.election_ms_max)
+    }
+
+    /// Returns for how long a group must be idle before it hibernates. A group that is written less often
+    /// pays an extra round trip for each write.
+    pub(crate) fn idle_before_hibernation(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(5 * self.election_ms_max)
     }
 
     /// Returns for how long a leader without a quorum alternately suspends and sends its heartbeats.
@@ -133,7 +139,8 @@ pub struct GroupLimits {
     pub entries_in_flight_max: usize,
     /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,
-    /// The maximum total size of the proposals that are queued or in flight.
+    /// The maximum total size of the proposals that are queued or in flight. All groups of a node together
+    /// may have twice as much.
     pub queue_bytes_max: usize,
     /// The maximum number of queued reads.
     pub queue_reads_max: usize,
@@ -143,7 +150,7 @@ pub struct GroupLimits {
     /// first snapshot earlier, so that members do not all build snapshots at the same time.
     pub snapshot_entries: u64,
     /// The number of bytes appended since the last snapshot that triggers a new one. Staggered like
-    /// `snapshot_entries`.
+    /// `snapshot_entries`. Replicas take snapshots earlier while all on the node exceed 16 times as much.
     pub snapshot_log_bytes: u64,
     /// The maximum number of entries that a purge keeps for slightly lagging followers. A leader may keep
     /// more for a member that is offline or receiving a snapshot.
@@ -199,7 +206,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         install_snapshot_timeout: timings.snapshot_install_ms_max,
         // The initial delay after a replication failure, doubled on each further failure. Keep it short: it
         // precedes the first request of the next stream, so if another member is down, all writes wait for
-        // it. `transport::append_stream` has its own backoff for unreachable peers.
+        // it. `transport::replication` has its own backoff for unreachable peers.
         backoff: "10ms".to_owned(),
         // Replicate entries in parallel with the leader's own fsync.
         broadcast_submitted_on_append: Some(true),
@@ -208,9 +215,8 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         // A restarted leader that resumed its term would use its old no-op entry as the read index, so reads
         // could be stale.
         enable_leader_restore: Some(false),
-        // A leader that has lost its quorum but still reaches some members must not keep renewing its lease
-        // there, which would prevent a connected quorum from electing a new leader.
-        quorum_loss_probe_interval: Some(timings.quorum_probe_ms()),
+        // `group::heartbeat` implements this itself.
+        quorum_loss_probe_interval: None,
         // A member that lost its disk rejoins with a new id, so a follower's log must never shrink.
         // `group::log_reversion` handles a disk restored from an old copy.
         allow_log_reversion: Some(false),

@@ -26,16 +26,21 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::linger::Linger;
-use super::options::{GroupLimits, RaftTimings};
+use super::linger::{Linger, NodeLinger};
+use super::options::GroupLimits;
 use super::status::{RaftState, Role};
 use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
 use crate::metrics::StoreMetrics;
 use crate::raft_types::{C, Commands, Raft};
+use crate::store::Store;
+use crate::transport::peer_client::PeerClients;
 
 /// The retry delay suggested in [`ProposeError::Overloaded`].
 const RETRY_AFTER_MS: u64 = 20;
+
+/// What a group may queue even if other groups, such as some without a quorum, have used up the node's limit.
+const QUEUE_BYTES_GUARANTEED: usize = 128 * 1024;
 
 type ProposeResult<M> = Result<Vec<<M as StateMachine>::Response>, ProposeError>;
 
@@ -49,13 +54,15 @@ struct Proposal<M: StateMachine> {
     may_linger: bool,
     queued_at: Instant,
     reply: oneshot::Sender<ProposeResult<M>>,
-    _permit: OwnedSemaphorePermit,
+    /// The proposal's part of the group's limit and of the node's.
+    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
 /// The sending side of a group's proposal queue, which is bounded by count and by bytes.
 pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
     byte_permits: Arc<Semaphore>,
+    node_byte_permits: Arc<Semaphore>,
     raft_state: watch::Receiver<RaftState>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
@@ -68,19 +75,25 @@ impl<M: StateMachine> ProposalQueue<M> {
         raft: Raft,
         raft_state: watch::Receiver<RaftState>,
         limits: &GroupLimits,
-        timings: &RaftTimings,
-        writer: Arc<LogWriter>,
-        faults: Failpoints,
+        store: &Store,
+        peers: PeerClients,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
         let byte_permits = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
-        let timeout = Duration::from_millis(timings.propose_ms_max);
-        let (limits, metrics) = (limits.clone(), writer.metrics.clone());
-        let proposals =
-            Self { queue, byte_permits, raft_state, limits: limits.clone(), writer, faults: faults.clone() };
-        let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, faults };
-        let linger = Linger::new(Duration::from_millis(timings.linger_ms_max), Instant::now());
-        (proposals, batcher.run(linger, metrics))
+        let timeout = Duration::from_millis(peers.timings.propose_ms_max);
+        let (limits, writer, faults) = (limits.clone(), store.writer.clone(), peers.faults.clone());
+        let node_byte_permits = store.replica_budgets.proposal_bytes(limits.queue_bytes_max);
+        let proposals = Self {
+            queue,
+            byte_permits,
+            node_byte_permits,
+            raft_state,
+            limits: limits.clone(),
+            writer,
+            faults,
+        };
+        let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers };
+        (proposals, batcher.run(store.linger.clone(), store.writer.metrics.clone()))
     }
 
     /// Proposes `commands` in one entry and waits for their responses.
@@ -121,10 +134,15 @@ impl<M: StateMachine> ProposalQueue<M> {
             return Err(overloaded());
         }
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let _permit = self.byte_permits.clone().try_acquire_many_owned(permits).map_err(|_| overloaded())?;
+        let acquire =
+            |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(permits).map_err(|_| overloaded());
+        let own = acquire(&self.byte_permits)?;
+        let queued_bytes = self.limits.queue_bytes_max - self.byte_permits.available_permits();
+        let shared = (queued_bytes > QUEUE_BYTES_GUARANTEED).then(|| acquire(&self.node_byte_permits));
+        let _permits = (own, shared.transpose()?);
         let (reply, reply_receiver) = oneshot::channel();
         let proposal =
-            Proposal { commands, sst, bytes, may_linger, queued_at: Instant::now(), reply, _permit };
+            Proposal { commands, sst, bytes, may_linger, queued_at: Instant::now(), reply, _permits };
         match self.queue.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(overloaded()),
@@ -171,16 +189,19 @@ struct ProposalBatcher<M: StateMachine> {
     pending: VecDeque<Proposal<M>>,
     limits: GroupLimits,
     timeout: Duration,
-    faults: Failpoints,
+    peers: PeerClients,
 }
 
 impl<M: StateMachine> ProposalBatcher<M> {
-    async fn run(mut self, mut linger: Linger, metrics: Arc<StoreMetrics>) {
+    async fn run(mut self, node_linger: Arc<NodeLinger>, metrics: Arc<StoreMetrics>) {
+        let linger_max = Duration::from_millis(self.peers.timings.linger_ms_max);
+        let mut linger = Linger::new(node_linger.clone(), linger_max);
         let mut in_flight = FuturesUnordered::new();
         let in_flight_max = self.limits.entries_in_flight_max.max(1);
         loop {
             let has_capacity = in_flight.len() < in_flight_max;
-            let deadline = self.linger_deadline(&linger);
+            let released = node_linger.released();
+            let deadline = self.linger_deadline(&mut linger);
             let can_propose = has_capacity && deadline.is_none() && !self.pending.is_empty();
             tokio::select! {
                 biased;
@@ -195,10 +216,11 @@ impl<M: StateMachine> ProposalBatcher<M> {
                 () = std::future::ready(()), if can_propose => {
                     // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
+                    self.peers.wake(&self.raft).await;
                     let entry = self.next_entry();
+                    let (commands, now) = (count_commands(&entry), Instant::now());
+                    linger.on_sent(commands, now);
                     if !entry.is_empty() {
-                        let (commands, now) = (count_commands(&entry), Instant::now());
-                        linger.on_sent(commands, now);
                         let written = propose_entry(self.raft.clone(), entry, self.timeout);
                         in_flight.push(written.map(move |is_applied| (commands, now.elapsed(), is_applied)));
                     }
@@ -208,6 +230,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                     // A waiting caller keeps the queue open, so no caller is waiting for `pending` any more.
                     None => break,
                 },
+                () = released, if deadline.is_some() => {}
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {}
             }
         }
@@ -216,7 +239,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
 
     /// Returns until when the pending proposals linger. Returns `None` if there are none, or if they should
     /// be proposed as soon as an in-flight slot is free.
-    fn linger_deadline(&self, linger: &Linger) -> Option<Instant> {
+    fn linger_deadline(&self, linger: &mut Linger) -> Option<Instant> {
         if self.pending.is_empty() || !self.pending.iter().all(|proposal| proposal.may_linger) {
             return None;
         }
@@ -228,7 +251,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
     /// drops those whose caller has cancelled.
     fn next_entry(&mut self) -> Vec<Proposal<M>> {
         let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
-        let tiny = self.faults.fires(failpoint::TINY_ENTRY);
+        let tiny = self.peers.faults.fires(failpoint::TINY_ENTRY);
         let now = Instant::now();
         while let Some(proposal) = self.pending.pop_front().or_else(|| self.receiver.try_recv().ok()) {
             if now.saturating_duration_since(proposal.queued_at) > self.timeout {

@@ -10,7 +10,8 @@
 //!   all members, and a voter without a leader asks the other voters for pre-votes, so the replicas that lack
 //!   a quorum know who is missing. A follower with a leader sends no requests.
 //!
-//! These facts are only reported. No decision of Raft depends on them.
+//! These facts are reported, and a leader without a quorum suspends its heartbeats. Safety does not depend on
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,6 +84,17 @@ impl QuorumTracker {
     /// Records that a quorum has just elected this replica.
     pub fn on_elected(&self) {
         self.state.lock().quorum_at = Some(Instant::now());
+    }
+
+    /// Records that a quorum has answered requests that this leader sent at `at`.
+    pub fn on_quorum(&self, at: Instant) {
+        let mut state = self.state.lock();
+        state.quorum_at = state.quorum_at.max(Some(at));
+    }
+
+    /// Returns the time since the replica last had a quorum, or `None` if it never had one.
+    pub fn time_since_quorum(&self) -> Option<Duration> {
+        self.state.lock().quorum_at.map(|at| at.elapsed())
     }
 
     /// Takes the time of a quorum's last acknowledgement from openraft, if this replica is the leader.

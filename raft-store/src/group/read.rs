@@ -1,8 +1,9 @@
 //! Linearizable reads with batched ReadIndex (section 6.4 of Ongaro's dissertation).
 //!
 //! 1. The read task takes all queued reads as one batch.
-//! 2. It gets a read index from openraft, and waits until a quorum has acknowledged a heartbeat or append
-//!    that was sent after the batch was taken.
+//! 2. It sends a [leader check](crate::transport::leader_check) to the other voters, and waits until a quorum
+//!    has acknowledged a check, heartbeat or append that was sent after the batch was taken. The read index
+//!    is the commit index, once that belongs to the leader's term.
 //! 3. It waits until the state machine has applied the read index.
 //! 4. Each caller runs its query against the applied state. It may do so at any later time, because that
 //!    state only moves forward. A read therefore takes no memory for its result until its caller wants it.
@@ -16,19 +17,19 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Mutant};
-use openraft::ReadPolicy;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::options::{GroupLimits, RaftTimings};
-use super::propose::leader_hint;
 use super::status::{RaftState, Role};
 use crate::error::{ReadError, error_chain};
-use crate::raft_types::{C, Raft};
+use crate::raft_types::{Raft, Vote};
 use crate::state::view::Replica;
-use crate::transport::read_index_acks::{ReadIndexAcks, has_quorum};
+use crate::transport::leader_check::sender::Check;
+use crate::transport::peer_client::PeerClients;
+use crate::transport::read_index_acks::has_quorum;
 
 const RETRY_AFTER_MS: u64 = 20;
 
@@ -60,14 +61,7 @@ impl ReadQueue {
 
     /// Waits until the applied state includes every write that was committed before the call.
     pub async fn barrier(&self) -> Result<(), ReadError> {
-        {
-            let raft_state = self.leadership.raft_state.borrow();
-            match raft_state.role {
-                Role::Leader => {}
-                Role::Stopped => return Err(ReadError::Stopped),
-                _ => return Err(ReadError::NotLeader { leader: raft_state.leader.clone() }),
-            }
-        }
+        self.leadership.check_role()?;
         let (reply, reply_receiver) = oneshot::channel();
         match self.queue.try_send(reply) {
             Ok(()) => reply_receiver.await.unwrap_or(Err(ReadError::Stopped)),
@@ -104,66 +98,112 @@ async fn run<M: StateMachine>(
 /// Confirms this replica's leadership with a quorum.
 pub(crate) struct LeadershipCheck {
     raft: Raft,
-    read_index_acks: Arc<ReadIndexAcks>,
+    peers: PeerClients,
     raft_state: watch::Receiver<RaftState>,
-    /// The timeout for the quorum's acknowledgements. It is no longer than openraft's own, because later
-    /// reads queue behind this round.
+    /// Changes just after `raft_state` does, but only with the role.
+    role: watch::Receiver<RaftState>,
+    /// The timeout for the quorum's acknowledgements. It is short, because later reads queue behind a round.
     timeout: Duration,
 }
 
 impl LeadershipCheck {
-    /// `read_index_acks` must be the instance in which the replica's peer clients record replies.
     pub fn new(
         raft: Raft,
-        read_index_acks: Arc<ReadIndexAcks>,
+        peers: PeerClients,
         raft_state: watch::Receiver<RaftState>,
-        timings: &RaftTimings,
+        role: watch::Receiver<RaftState>,
     ) -> Arc<Self> {
-        let timeout = Duration::from_millis(timings.election_ms_max);
-        Arc::new(Self { raft, read_index_acks, raft_state, timeout })
+        let timeout = Duration::from_millis(peers.timings.election_ms_max);
+        Arc::new(Self { raft, peers, raft_state, role, timeout })
+    }
+
+    fn check_role(&self) -> Result<(), ReadError> {
+        let raft_state = self.raft_state.borrow();
+        if raft_state.role == Role::Leader { Ok(()) } else { Err(not_leader(&raft_state)) }
     }
 
     /// Waits until a quorum has acknowledged this leader after the call began. Returns the read index, which
     /// is at least the index of every entry committed before the call.
     pub async fn confirm(&self) -> Result<u64, ReadError> {
-        if mutants::is_injected(Mutant::LateAckConfirmsRead) {
-            return self.mutant_confirm_by_any_reply().await;
-        }
-        let start_sequence = self.read_index_acks.next_sequence();
-        // This sends heartbeats. Its success alone does not prove leadership: see
-        // `transport::read_index_acks`.
-        let (read_log_id, _) = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await.map_err(read_error)?;
-        let acked = self.wait_for_quorum_acks(read_log_id.log_id().leader_id.term, start_sequence);
-        let acked = tokio::time::timeout(self.timeout, acked).await;
-        acked.unwrap_or(Err(ReadError::NoQuorum)).map(|()| read_log_id.index())
+        self.check_role()?;
+        let start_sequence = self.peers.read_index_acks.next_sequence();
+        let term = self.send_checks()?.leader_id.term;
+        let acked = tokio::time::timeout(self.timeout, self.wait_for_quorum_acks(term, start_sequence));
+        acked.await.unwrap_or(Err(ReadError::NoQuorum))?;
+        self.read_index(term).await
     }
 
-    /// The deliberately wrong version of `confirm` for [`Mutant::LateAckConfirmsRead`], under which append
-    /// streams count late replies as fresh.
+    /// Sends a check to the other voters, and returns this leader's vote.
+    fn send_checks(&self) -> Result<Vote, ReadError> {
+        let (vote, membership) = match &*self.raft.server_metrics().borrow_watched() {
+            metrics if metrics.state == ServerState::Leader => {
+                (metrics.vote, metrics.membership_config.clone())
+            }
+            _ => return Err(ReadError::NotLeader { leader: None }),
+        };
+        let voters = membership.get_joint_config();
+        for (&member, peer) in membership.nodes() {
+            if member != self.peers.local.member && voters.iter().any(|set| set.contains(&member)) {
+                let check = Check { peers: self.peers.clone(), member, vote, hibernating_at: None };
+                self.peers.streams.checks.send(peer, check);
+            }
+        }
+        Ok(vote)
+    }
+
+    /// Returns the commit index of the leader of `term`. Waits until that leader has committed an entry of
+    /// its own, because it does not know before then what its predecessors committed.
     ///
-    /// It bypasses openraft's ReadIndex, which would reject most late replies and hide the bug. It still
-    /// waits for a commit in the current term, because omitting that would be a different bug.
-    async fn mutant_confirm_by_any_reply(&self) -> Result<u64, ReadError> {
-        let (start_sequence, term) = (self.read_index_acks.next_sequence(), self.raft_state.borrow().term);
-        self.raft.trigger().heartbeat().await.map_err(|_| ReadError::Stopped)?;
-        self.wait_for_quorum_acks(term, start_sequence).await?;
-        let mut committed = self.raft.watch_commit_progress();
-        let committed_in_term =
-            committed.wait_until(|id| id.as_ref().is_some_and(|id| id.leader_id.term >= term));
-        let last = committed_in_term.await.map_err(|_| ReadError::Stopped)?;
-        Ok(last.map_or(0, |id| id.index))
+    /// Fails if this replica knows of a later term. It is part of the quorum, so this is its own check.
+    async fn read_index(&self, term: u64) -> Result<u64, ReadError> {
+        loop {
+            let mut progress = self.raft.watch_commit_progress();
+            let bounds = self.peers.log.bounds();
+            let committed = bounds.committed.max(progress.get());
+            if bounds.vote.is_none_or(|vote| vote.leader_id.term != term)
+                || committed.is_some_and(|id| id.leader_id.term > term)
+            {
+                return Err(ReadError::NotLeader { leader: None });
+            }
+            let accept_old_commit = mutants::is_injected(Mutant::ReadBeforeFirstCommit);
+            if let Some(committed) = committed.filter(|id| id.leader_id.term == term || accept_old_commit) {
+                // openraft may tell a follower of a commit just before it tells the log.
+                return Ok(committed.index.max(self.peers.read_index_acks.sent_commit()));
+            }
+            tokio::select! {
+                biased;
+                error = self.deposed(term) => return Err(error),
+                in_term = progress.wait_until(|id| id.as_ref().is_some_and(|id| id.leader_id.term >= term)) => {
+                    in_term.map_err(|_| ReadError::Stopped)?;
+                }
+            }
+        }
+    }
+
+    /// Waits until this replica is no longer the leader of `term`, and returns the error for its reads.
+    async fn deposed(&self, term: u64) -> ReadError {
+        let mut role = self.role.clone();
+        loop {
+            role.mark_unchanged();
+            match &*self.raft_state.borrow() {
+                current if current.role != Role::Leader || current.term > term => return not_leader(current),
+                _ => {}
+            }
+            if role.changed().await.is_err() {
+                return ReadError::Stopped;
+            }
+        }
     }
 
     /// Waits until a quorum has acknowledged requests of `term` that were sent after `start_sequence` was
     /// taken. Fails if this replica loses leadership or stops.
     async fn wait_for_quorum_acks(&self, term: u64, start_sequence: u64) -> Result<(), ReadError> {
-        let (mut acks, mut server_metrics) = (self.read_index_acks.watch(), self.raft.server_metrics());
-        let mut raft_state = self.raft_state.clone();
-        let deposed = raft_state.wait_for(|current| current.role != Role::Leader || current.term > term);
-        let mut deposed = std::pin::pin!(deposed);
+        let (mut acks, mut server_metrics) = (self.peers.read_index_acks.watch(), self.raft.server_metrics());
+        let mut deposed = std::pin::pin!(self.deposed(term));
         loop {
-            let voters = server_metrics.borrow_and_update().membership_config.get_joint_config().clone();
-            if has_quorum(&acks.borrow_and_update(), *self.raft.node_id(), term, start_sequence, &voters) {
+            let membership = server_metrics.borrow_and_update().membership_config.clone();
+            let voters = membership.get_joint_config();
+            if has_quorum(&acks.borrow_and_update(), *self.raft.node_id(), term, start_sequence, voters) {
                 return Ok(());
             }
             tokio::select! {
@@ -171,10 +211,7 @@ impl LeadershipCheck {
                 Ok(()) = acks.changed() => {}
                 // The set of voters may change during the wait.
                 Ok(()) = server_metrics.changed() => {}
-                current = &mut deposed => return Err(match current.as_deref() {
-                    Err(_) | Ok(RaftState { role: Role::Stopped, .. }) => ReadError::Stopped,
-                    Ok(current) => ReadError::NotLeader { leader: current.leader.clone() },
-                }),
+                error = &mut deposed => return Err(error),
             }
         }
     }
@@ -231,12 +268,9 @@ pub(crate) fn run_query<M: StateMachine>(
     })
 }
 
-fn read_error(error: RaftError<C, LinearizableReadError<C>>) -> ReadError {
-    match error {
-        RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
-            ReadError::NotLeader { leader: leader_hint(forward) }
-        }
-        RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => ReadError::NoQuorum,
-        RaftError::Fatal(_) => ReadError::Stopped,
+fn not_leader(raft_state: &RaftState) -> ReadError {
+    match raft_state.role {
+        Role::Stopped => ReadError::Stopped,
+        _ => ReadError::NotLeader { leader: raft_state.leader.clone() },
     }
 }

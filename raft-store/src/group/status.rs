@@ -45,7 +45,8 @@ pub struct RaftState {
     pub voted_for: Option<LeaderInfo>,
     /// The applied index, or `None` if nothing has been applied.
     pub applied: Option<u64>,
-    /// The commit index, or `None` if no entry is known to be committed.
+    /// The commit index at the time of the last apply, or `None` if no entry is known to be committed.
+    /// [`super::Group::status`] has the current one.
     pub committed: Option<u64>,
     /// The number of terms whose leader this replica has seen since it was opened, without the first.
     pub leader_changes: u64,
@@ -90,28 +91,33 @@ fn raft_state(
 
 /// Publishes openraft's metrics as [`RaftState`] until the replica stops, then publishes the stop reason.
 ///
-/// The task watches the server, commit and apply channels separately. The combined metrics channel is updated
-/// on every openraft event, including ticks, and would wake the task several times per entry.
+/// `sender` gets every change. `role_sender` gets only those of the server metrics, so that its receivers
+/// sleep while entries are applied. openraft's combined metrics channel is updated on every event, and would
+/// wake this task several times per entry.
 pub(crate) async fn publish_raft_state(
     raft: Raft,
-    sender: watch::Sender<RaftState>,
+    (sender, role_sender): (watch::Sender<RaftState>, watch::Sender<RaftState>),
     stopped: watch::Sender<Option<String>>,
     failure: watch::Receiver<Option<StorageFailure>>,
     quorum: Arc<QuorumTracker>,
     faults: Failpoints,
 ) {
     let (mut server_metrics, metrics) = (raft.server_metrics(), raft.metrics());
-    let (mut applied, mut committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
+    let (mut applied, committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
     // Do not keep Raft alive: this task ends when Raft's channels close.
     drop(raft);
     let (mut last_term_with_leader, mut leader_changes) = (None, 0);
+    let mut published_metrics = None;
     loop {
-        let mut current = raft_state(&server_metrics.borrow_watched(), applied.get(), committed.get());
+        let current_metrics = server_metrics.borrow_watched().clone();
+        let mut current = raft_state(&current_metrics, applied.get(), committed.get());
         if current.leader.is_some() {
             let last_term = last_term_with_leader.replace(current.term);
             leader_changes += u64::from(last_term.is_some_and(|term| term != current.term));
         }
         current.leader_changes = leader_changes;
+        let role_state = (published_metrics.as_ref() != Some(&current_metrics)).then(|| current.clone());
+        published_metrics = Some(current_metrics);
         sender.send_if_modified(|previous| {
             let changed = *previous != current;
             if current.role == Role::Leader && previous.role != Role::Leader {
@@ -121,20 +127,21 @@ pub(crate) async fn publish_raft_state(
             *previous = current;
             changed
         });
+        if let Some(state) = role_state {
+            role_sender.send_replace(state);
+        }
         let changed = tokio::select! {
             biased;
             changed = server_metrics.changed() => changed,
-            changed = committed.changed() => changed,
             changed = applied.changed() => changed,
         };
         if changed.is_err() {
             break;
         }
     }
-    sender.send_modify(|progress| {
-        progress.role = Role::Stopped;
-        (progress.leader, progress.voted_for) = (None, None);
-    });
+    for sender in [&sender, &role_sender] {
+        sender.send_modify(|state| (state.role, state.leader, state.voted_for) = (Role::Stopped, None, None));
+    }
     let reason = match &metrics.borrow_watched().running_state {
         Ok(()) => "the Raft task has exited".to_owned(),
         Err(fatal) => crate::error::error_chain(fatal),

@@ -18,7 +18,12 @@ pub(crate) struct EntryCache {
     /// The first index that the cache may serve. Earlier entries still count toward `bytes`, but some of them
     /// have had their SSTs evicted.
     readable_from: u64,
+    /// The index after the last entry that was evicted for lack of space.
+    evicted_end: Option<u64>,
 }
+
+/// The approximate memory that a cached entry takes besides its payload.
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = size_of::<CachedEntry>() + 64;
 
 struct CachedEntry {
     entry: Entry,
@@ -80,6 +85,7 @@ impl EntryCache {
     pub fn truncate(&mut self, index: u64) {
         self.sst_indexes.retain(|sst_index| *sst_index < index);
         self.readable_from = self.readable_from.min(index);
+        self.evicted_end = self.evicted_end.min(Some(index));
         while self.entries.back().is_some_and(|cached| cached.entry.log_id.index >= index) {
             self.bytes -= self.entries.pop_back().map_or(0, |cached| cached.bytes);
         }
@@ -96,9 +102,13 @@ impl EntryCache {
     /// [`CACHED_SSTS_MAX`] remain. Stops early at an entry that is not durable yet.
     pub fn evict(&mut self, bytes_max: usize, durable_sequence: u64) {
         while self.bytes > bytes_max
-            && self.entries.front().is_some_and(|cached| cached.op_sequence <= durable_sequence)
+            && let Some(cached) = self.entries.pop_front_if(|cached| cached.op_sequence <= durable_sequence)
         {
-            self.bytes -= self.entries.pop_front().map_or(0, |cached| cached.bytes);
+            self.bytes -= cached.bytes;
+            self.evicted_end = Some(cached.entry.log_id.index + 1);
+        }
+        if self.entries.capacity() > 4 * self.entries.len().max(64) {
+            self.entries.shrink_to(2 * self.entries.len());
         }
         while self.sst_indexes.len() > CACHED_SSTS_MAX {
             let index = self.sst_indexes[0];
@@ -113,8 +123,8 @@ impl EntryCache {
         }
     }
 
-    /// Returns the first index of the longest suffix that fits in `bytes_max`, or `None` if the whole cache
-    /// fits.
+    /// Returns the first index of the longest suffix of the log that fits in `bytes_max`, which must not
+    /// exceed the cache's limit. Returns `None` if all entries that were ever cached fit.
     pub fn suffix_start(&self, bytes_max: usize) -> Option<u64> {
         let mut bytes = 0;
         for cached in self.entries.iter().rev() {
@@ -123,7 +133,7 @@ impl EntryCache {
                 return Some(cached.entry.log_id.index + 1);
             }
         }
-        None
+        self.evicted_end
     }
 }
 
@@ -149,6 +159,15 @@ mod tests {
         assert!(entries.iter().all(|entry| matches!(entry.payload, Payload::Normal(_))));
         assert_eq!(cache.first_index(), entries.first().map(|entry| entry.log_id.index));
         entries.iter().map(|entry| entry.log_id.index).collect()
+    }
+
+    #[test]
+    fn evicted_entries_are_not_part_of_a_suffix_that_fits() {
+        let mut cache = EntryCache::default();
+        (1..=2).for_each(|index| push(&mut cache, index));
+        assert_eq!(cache.suffix_start(20), None);
+        cache.evict(5, 2);
+        assert_eq!((cache.first_index(), cache.suffix_start(5)), (None, Some(3)));
     }
 
     #[test]

@@ -23,14 +23,15 @@ use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;
 
 use super::engine::LogEngine;
-use super::entry_cache::EntryCache;
+use super::entry_cache::{ENTRY_OVERHEAD_BYTES, EntryCache};
 use super::keys::LogKey;
 use super::record::{RecoveryFence, ReplicaLogRecord, decode_record, encode_record};
 use super::writer::{Completion, LogOp, LogWriter};
 use crate::convert;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
-use crate::raft_types::{Entry, LogId, Vote};
+use crate::raft_types::{Entry, LogId, Payload, Vote};
+use crate::replica_budgets::{ReplicaBudgets, ReplicaShare};
 
 /// The default size limit of one read from the log.
 pub(crate) const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -53,6 +54,8 @@ pub(crate) struct ReplicaLog {
     /// The sequence number of this replica's last durable operation. Set by the log writer.
     durable_sequence: Arc<AtomicU64>,
     pub faults: Failpoints,
+    /// The replica's part of the node's budgets. It counts the bytes appended since the last snapshot.
+    pub share: ReplicaShare,
 }
 
 #[derive(Default)]
@@ -72,12 +75,10 @@ struct ReplicaLogState {
     op_sequence: u64,
     /// Incremented by every truncation and purge, so that a concurrent read can detect them.
     generation: u64,
-    /// Bytes appended since the last snapshot or restart.
-    appended_bytes: u64,
     /// Bytes appended since the last [`ReplicaLog::take_recent_bytes`], with SSTs at their full size.
     recent_bytes: u64,
     /// The earlier snapshot intervals that are not fully purged. Each is the index after the interval's last
-    /// entry, and the interval's `appended_bytes`.
+    /// entry, and the bytes appended in the interval.
     snapshot_spans: VecDeque<(u64, u64)>,
     /// The index and size of each sideloaded SST that was appended since the restart and is still in the log.
     ssts: VecDeque<(u64, u64)>,
@@ -116,7 +117,8 @@ impl ReplicaLog {
             ..ReplicaLogState::default()
         };
         let (state, durable_sequence, faults) = (state.into(), Arc::default(), Failpoints::none());
-        let log = Self { id, engine, writer, entry_cache_bytes_max, state, durable_sequence, faults };
+        let share = Arc::<ReplicaBudgets>::default().add_replica();
+        let log = Self { id, engine, writer, entry_cache_bytes_max, state, durable_sequence, faults, share };
         log.verify_bounds()?;
         Ok(log)
     }
@@ -211,7 +213,7 @@ impl ReplicaLog {
         }
         let mut ops = Vec::new();
         let (mut cached, mut appended_bytes) = (Vec::new(), 0);
-        for entry in entries {
+        for mut entry in entries {
             let key = LogKey::Entry(self.id, entry.log_id.index).encode();
             let mut stored = convert::entry_to_pb(&entry);
             let sst = std::mem::take(&mut stored.sst);
@@ -222,6 +224,13 @@ impl ReplicaLog {
             }
             let value = encode_record(&key, &stored);
             appended_bytes += value.len() + sst_bytes / SST_BYTES_DIVISOR;
+            // A follower's entry is a slice of a message with the entries of many groups. In the cache, it
+            // would keep that whole message in memory.
+            if let Payload::Normal(commands) = &mut entry.payload
+                && commands.batch.len() <= READ_BYTES_MAX
+            {
+                commands.batch = Bytes::copy_from_slice(&commands.batch);
+            }
             cached.push((entry, value.len() + sst_bytes, sst_bytes));
             ops.push(WriteOp::Put { key: key.into(), value });
         }
@@ -232,14 +241,23 @@ impl ReplicaLog {
         {
             state.first_index = entry.log_id.index;
         }
-        state.appended_bytes += appended_bytes as u64;
+        self.share.add_appended_bytes(appended_bytes as u64);
         for (entry, bytes, sst_bytes) in cached {
             state.ssts.extend((sst_bytes > 0).then_some((entry.log_id.index, sst_bytes as u64)));
             state.last = Some(entry.log_id);
             state.recent_bytes += bytes as u64;
-            state.entry_cache.push(entry, bytes, op_sequence);
+            state.entry_cache.push(entry, bytes + ENTRY_OVERHEAD_BYTES, op_sequence);
         }
         self.submit(&mut state, ops, done);
+    }
+
+    /// Evicts the entries that exceed the cache's limit and have become durable since the last write. A large
+    /// entry would otherwise stay in memory until the replica writes again.
+    pub fn trim_entry_cache(&self) {
+        self.evict(&mut self.state.lock());
+    }
+
+    fn evict(&self, state: &mut ReplicaLogState) {
         state.entry_cache.evict(self.entry_cache_limit(), self.durable_sequence.load(Ordering::Acquire));
     }
 
@@ -332,6 +350,7 @@ impl ReplicaLog {
             done,
             durable: Some((self.durable_sequence.clone(), state.op_sequence)),
         });
+        self.evict(state);
     }
 
     /// Returns the entries in `range`, up to about `bytes_max` in total. The first entry is returned even if
@@ -416,7 +435,7 @@ impl ReplicaLog {
     /// Returns the bytes appended since the last [`ReplicaLog::reset_appended_bytes`], or since the replica
     /// was opened. SST sizes are divided by [`SST_BYTES_DIVISOR`].
     pub fn appended_bytes(&self) -> u64 {
-        self.state.lock().appended_bytes
+        self.share.appended_bytes()
     }
 
     /// Returns the bytes appended since the previous call.
@@ -427,7 +446,7 @@ impl ReplicaLog {
     /// Starts a new snapshot interval.
     pub fn reset_appended_bytes(&self) {
         let mut state = self.state.lock();
-        let span = (next_index(&state.last), std::mem::take(&mut state.appended_bytes));
+        let span = (next_index(&state.last), self.share.take_appended_bytes());
         state.snapshot_spans.push_back(span);
     }
 
@@ -436,7 +455,7 @@ impl ReplicaLog {
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state.lock();
         let snapshot_spans = state.snapshot_spans.iter().filter(|(end, _)| *end > index + 1);
-        state.appended_bytes + snapshot_spans.map(|(_, bytes)| bytes).sum::<u64>()
+        self.appended_bytes() + snapshot_spans.map(|(_, bytes)| bytes).sum::<u64>()
     }
 
     /// Estimates the size of the whole log like [`ReplicaLog::bytes_after`], but adds the full size of its

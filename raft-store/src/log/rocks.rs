@@ -10,7 +10,8 @@ use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 use rocksdb::{
-    DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions, WriteOptions,
+    BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions,
+    WriteOptions,
 };
 
 use super::engine::{LogEngine, ScanVisitor};
@@ -42,6 +43,9 @@ const WRITE_BUFFERS_TO_MERGE: i32 = 4;
 const L0_COMPACTION_TRIGGER: i32 = 8;
 /// Large enough that the size of L0 alone never triggers a compaction.
 const LEVEL_BASE_BYTES: u64 = 8 * 1024 * 1024 * 1024;
+/// The index of every SST stays in memory, outside any budget. With blocks of this size it takes about a
+/// thousandth of the log.
+const BLOCK_BYTES: usize = 32 * 1024;
 /// A log directory smaller than this is compacted only on request.
 const COMPACTION_DIR_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// The most that a requested flush is assumed to write. It follows a purge, which leaves few entries.
@@ -130,7 +134,12 @@ fn jittered_write_buffer_bytes(mean: usize) -> usize {
 }
 
 fn options(write_buffer_bytes: usize) -> Options {
+    let mut block_based = BlockBasedOptions::default();
+    block_based.set_block_size(BLOCK_BYTES);
+    // Entries are read once, and the other keys only when a replica opens.
+    block_based.disable_cache();
     let mut options = common_options();
+    options.set_block_based_table_factory(&block_based);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
@@ -160,8 +169,6 @@ impl LogEngine for RocksLog {
     fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_upper_bound(end);
-        // Entries are scanned once, and a cached block would hide a corrupt one from the scrub.
-        bounds.fill_cache(false);
         for pair in self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds) {
             let (key, value) = pair.map_err(rocks_error_to_io)?;
             if !visit(&key, &value)? {

@@ -18,8 +18,8 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use flotilla_env::Environment;
@@ -114,7 +114,9 @@ struct WriterShared {
     write_steps: Arc<AtomicU64>,
     /// Wakes the writer in thread mode. `wake_task` does the same in task mode.
     wake_thread: Condvar,
-    wake_task: Notify,
+    wake_task: Arc<Notify>,
+    /// Whether [`DeferredWakeUps`] is running.
+    defers_wake_ups: AtomicBool,
     batch_writer: Mutex<BatchWriter>,
     /// Set once the writer task has ended. From then on, `submit` writes the operation itself.
     write_inline: AtomicBool,
@@ -170,7 +172,8 @@ impl LogWriter {
             queued_bytes: AtomicUsize::new(0),
             write_steps: Arc::default(),
             wake_thread: Condvar::new(),
-            wake_task: Notify::new(),
+            wake_task: Arc::default(),
+            defers_wake_ups: AtomicBool::new(false),
             batch_writer,
             write_inline: AtomicBool::new(false),
             poisoned: watch::Sender::default(),
@@ -178,6 +181,10 @@ impl LogWriter {
         let worker = shared.clone();
         let thread = match mode {
             LogWriterMode::Thread => {
+                if tokio::runtime::Handle::try_current().is_ok() {
+                    shared.defers_wake_ups.store(true, Ordering::SeqCst);
+                    env.spawner.spawn(DeferredWakeUps(Arc::downgrade(&shared)).run(shared.wake_task.clone()));
+                }
                 let name = "flotilla-log".to_owned();
                 Some(std::thread::Builder::new().name(name).spawn(move || worker.run())?)
             }
@@ -205,7 +212,7 @@ impl LogWriter {
 
     /// Queues an operation. If the writer is closed, completes the operation with an error instead.
     pub fn submit(&self, op: LogOp) {
-        let bytes = op.bytes();
+        let (bytes, is_append) = (op.bytes(), matches!(op.done, Completion::Flushed(_)));
         {
             let mut queue = self.shared.queue.lock();
             if queue.closed {
@@ -217,6 +224,9 @@ impl LogWriter {
         }
         if self.shared.write_inline.load(Ordering::Acquire) {
             return self.shared.drain();
+        }
+        if is_append && self.shared.defers_wake_ups.load(Ordering::SeqCst) {
+            return self.shared.wake_task.notify_one();
         }
         self.shared.wake_thread.notify_one();
         self.shared.wake_task.notify_one();
@@ -286,6 +296,31 @@ impl LogWriter {
 impl Drop for LogWriter {
     fn drop(&mut self) {
         self.close();
+    }
+}
+
+/// Wakes the writer thread for an append only once the runtime has run the other tasks that are ready. The
+/// entries that several groups append together then share an fsync, instead of the first one starting its
+/// own.
+struct DeferredWakeUps(Weak<WriterShared>);
+
+impl DeferredWakeUps {
+    async fn run(self, wake_task: Arc<Notify>) {
+        loop {
+            wake_task.notified().await;
+            tokio::task::yield_now().await;
+            let Some(shared) = self.0.upgrade().filter(|shared| !shared.queue.lock().closed) else { return };
+            shared.wake_thread.notify_one();
+        }
+    }
+}
+
+impl Drop for DeferredWakeUps {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.defers_wake_ups.store(false, Ordering::SeqCst);
+            shared.wake_thread.notify_one();
+        }
     }
 }
 

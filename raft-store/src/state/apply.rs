@@ -81,7 +81,7 @@ impl ApplyBatch {
     }
 
     /// Returns whether the batch may be cheap enough to apply on an async worker thread.
-    fn is_small(&self) -> bool {
+    pub fn is_small(&self) -> bool {
         // Ingesting an SST involves file I/O.
         self.bytes <= INLINE_BYTES_MAX && !self.ends_with_sst && !self.has_large_command
     }
@@ -94,16 +94,23 @@ fn has_large_command(batch: &Bytes) -> bool {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Applies a batch and sends the responses to its proposers.
+    /// Like [`Replica::apply`], but on the async worker thread, and only if that is cheap. Leaves the entries
+    /// that it has not applied in `pending`.
+    pub fn apply_inline(&self, pending: &mut ApplyBatch) -> Result<(), EngineError> {
+        if pending.is_small() && self.expensive_apply_at.lock().is_none_or(|at| at.elapsed() >= INLINE_PAUSE)
+        {
+            self.apply_some(&mut pending.entries, true, true)?;
+        }
+        Ok(())
+    }
+
+    /// Applies a batch off the async worker thread, and sends the responses to its proposers.
     ///
     /// # Errors
     /// Fails if the engine fails, an entry is out of order or does not decode, the state machine fails,
     /// or the replica is closed. The new state is not published then, and the replica must stop.
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
         let (is_small, mut entries) = (pending.is_small(), pending.entries);
-        if is_small && self.expensive_apply_at.lock().is_none_or(|at| at.elapsed() >= INLINE_PAUSE) {
-            self.apply_some(&mut entries, is_small, true)?;
-        }
         while !entries.is_empty() {
             blocking(|| self.apply_some(&mut entries, is_small, false))?;
         }
@@ -182,7 +189,8 @@ impl<M: StateMachine> Replica<M> {
         check_keys(&batch)?;
         applied.write_to(&mut batch);
         let next_index = crate::log::replica_log::next_index(&applied.last);
-        let gc_epoch = machine.gc_epoch();
+        let (gc_epoch, has_same_actions) = (machine.gc_epoch(), machine.has_same_actions(&before.machine));
+        debug_assert!(!has_same_actions || machine.actions() == before.machine.actions());
         before.db.engine.set_bulk_loading(machine.is_bulk_loading());
         if let Some((sst, prefix, log_key)) = sst {
             // Ingest before the batch that records the entry as applied. This needs no view lock, because the
@@ -205,6 +213,7 @@ impl<M: StateMachine> Replica<M> {
         };
         drop(old);
         self.applied_next.send_replace(next_index);
+        self.actions_changed.send_if_modified(|()| !has_same_actions);
         self.gc_trigger.send_if_modified(|(_, current)| std::mem::replace(current, gc_epoch) != gc_epoch);
         Ok(replies)
     }

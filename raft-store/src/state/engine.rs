@@ -88,6 +88,12 @@ pub trait EngineHints: Engine {
     /// holds a lock. Stops waiting for background work once `is_closed` returns true.
     fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
 
+    /// If the node's write buffers exceed their budget, returns a future that the caller should await before
+    /// it writes. The future does not keep the database open.
+    fn wait_for_memory(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Tells the engine the current value of [`flotilla_types::PerformanceHints::is_bulk_loading`].
     fn set_bulk_loading(&self, _loading: bool) {}
 

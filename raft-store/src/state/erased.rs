@@ -38,6 +38,8 @@ pub(crate) trait ErasedReplica: Send + Sync {
     /// Checks that an encoded `CommandBatch` decodes as [`Self::apply`] requires.
     fn check_commands(&self, batch: Bytes) -> Result<(), EngineError>;
 
+    fn apply_inline(&self, batch: &mut ApplyBatch) -> Result<(), EngineError>;
+
     fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError>;
 
     fn build_snapshot(&self) -> io::Result<SnapshotHandle>;
@@ -76,6 +78,10 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
         decode_batch(batch)?
             .into_iter()
             .try_for_each(|command| decode_strict::<M::Command>(command).map(drop))
+    }
+
+    fn apply_inline(&self, batch: &mut ApplyBatch) -> Result<(), EngineError> {
+        Replica::apply_inline(self, batch)
     }
 
     fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError> {

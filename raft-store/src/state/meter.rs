@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::engine::KvPairs;
+use flotilla_types::engine::{KvPairs, PairVisitor};
 use flotilla_types::{EngineError, Reader};
 use tokio::time::Instant;
 
@@ -115,5 +115,17 @@ impl Reader for MeteredReader<'_> {
             self.add(key.len() + value.len())?;
             Ok((key, value))
         }))
+    }
+
+    fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
+        if self.deadline.get().is_some() {
+            return Err(self.interrupt());
+        }
+        let mut bytes = 0;
+        self.inner.scan_with(start, end, &mut |key, value| {
+            bytes += key.len() + value.len();
+            visit(key, value)
+        })?;
+        self.add(bytes)
     }
 }

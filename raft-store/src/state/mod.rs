@@ -25,7 +25,7 @@
 //! # Limits
 //!
 //! All databases of a node share one block cache and one memtable budget, but each has its own files and
-//! memtables. The design suits tens of replicas per node, not thousands.
+//! memtables. The design suits up to a few hundred replicas per node, not thousands.
 //!
 //! # Modules
 //!
@@ -34,7 +34,8 @@
 //! - [`state_machine`] adapts a replica to openraft, through [`erased`].
 //! - [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
 //! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`],
-//!   [`shared_resources`] and a [`write_cache`].
+//!   [`shared_resources`], a [`write_cache`], and the node's budget of [`write_buffers`].
+//! - [`shared_iterator`]: reads the many short ranges of a client's scan.
 //! - [`sst_builder`] and [`ingest_queue`]: build and ingest sideloaded SSTs.
 //! - [`range_gc`], [`delete_files_in_range`] and [`manual_compaction`]: delete garbage and reclaim its space.
 
@@ -49,10 +50,12 @@ pub(crate) mod manual_compaction;
 pub(crate) mod meter;
 pub(crate) mod range_gc;
 pub(crate) mod rocks;
+mod shared_iterator;
 pub(crate) mod shared_resources;
 pub(crate) mod snapshot;
 mod sst_builder;
 pub(crate) mod state_machine;
 mod tuning;
 pub(crate) mod view;
+mod write_buffers;
 pub(crate) mod write_cache;

@@ -3,12 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::engine::{KvPair, KvPairs};
+use flotilla_types::engine::{KvPair, KvPairs, PairVisitor};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -19,11 +17,13 @@ use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
 use super::manual_compaction::ManualCompactor;
+use super::shared_iterator::SharedIterator;
 use super::shared_resources::{SharedResources, WRITE_CACHE_BYTES_RANGE};
 use super::sst_builder;
 use super::tuning;
 use super::view::StorageFailure;
-use super::write_cache::{Generation, WriteCache};
+use super::write_buffers::Registration;
+use super::write_cache::WriteCache;
 use crate::blocking::blocking;
 use crate::log::sideload::SideloadDir;
 use crate::open_files::OpenFilesShare;
@@ -41,8 +41,7 @@ const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct RocksDataEngine {
     cached_db: Arc<CachedDb>,
     shared: SharedResources,
-    /// Started by the first write-back, and stopped when the database closes.
-    worker: Mutex<Option<WriteBackWorker>>,
+    registration: Arc<Registration>,
     compactor: Arc<ManualCompactor>,
     /// The directory of the log's sideloaded SSTs, from which ingestion hard-links them.
     sideload_dir: SideloadDir,
@@ -51,8 +50,8 @@ pub(crate) struct RocksDataEngine {
     _open_files: OpenFilesShare,
 }
 
-/// The database and its buffered writes, shared with the write-back thread.
-struct CachedDb {
+/// The database and its buffered writes, shared with the node's [write-back thread](super::write_buffers).
+pub(super) struct CachedDb {
     db: Arc<DB>,
     cache: RwLock<WriteCache>,
     ingest_queue: Arc<IngestQueue>,
@@ -104,9 +103,9 @@ impl RocksDataEngine {
         let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache, counters });
         let bulk_loading = AtomicBool::new(false);
         Self {
+            registration: shared.write_buffers.register(cached_db.clone()),
             cached_db,
             shared: shared.clone(),
-            worker: Mutex::new(None),
             compactor,
             sideload_dir,
             bulk_loading,
@@ -136,42 +135,7 @@ impl RocksDataEngine {
             }
             cache.rotate()
         };
-        let mut worker = self.worker.lock();
-        if worker.is_none() {
-            *worker = WriteBackWorker::start(self.cached_db.clone()).ok();
-        }
-        let Some(worker) = &*worker else { return self.cached_db.drain() };
-        // If the channel is full, the pending wake-up writes this generation too.
-        let _ = worker.wake.try_send(outdated);
-        Ok(())
-    }
-}
-
-/// The thread that writes a database's immutable cache generation back to RocksDB.
-struct WriteBackWorker {
-    /// Wakes the thread, and gives it an outdated generation to free off the write path.
-    wake: SyncSender<Option<Arc<Generation>>>,
-    thread: JoinHandle<()>,
-}
-
-impl WriteBackWorker {
-    fn start(cached_db: Arc<CachedDb>) -> std::io::Result<Self> {
-        let (wake, wakeups) = sync_channel(1);
-        let run = move || {
-            for outdated in wakeups {
-                drop(outdated);
-                let _writeback = cached_db.writeback_lock.lock();
-                // A failure is recorded in the cache, and the next write reports it.
-                let _ = cached_db.write_back();
-            }
-        };
-        let thread = std::thread::Builder::new().name("flotilla-cache".to_owned()).spawn(run)?;
-        Ok(Self { wake, thread })
-    }
-
-    fn stop(self) {
-        drop(self.wake);
-        let _ = self.thread.join();
+        if self.shared.write_buffers.wake(outdated) { Ok(()) } else { self.cached_db.drain() }
     }
 }
 
@@ -180,10 +144,8 @@ impl Drop for RocksDataEngine {
         // Draining saves applying these writes again after a reopen. A failure is harmless, because the Raft
         // log still has their entries.
         let _ = self.cached_db.drain();
-        if let Some(worker) = self.worker.get_mut().take() {
-            // The database must be closed when this returns, so the worker must drop its handle first.
-            worker.stop();
-        }
+        // The database must be closed when this returns, so the write-back thread must release it first.
+        self.shared.write_buffers.unregister(&self.registration);
         self.cached_db.ingest_queue.close();
         self.compactor.close();
         if *self.bulk_loading.get_mut() {
@@ -194,6 +156,44 @@ impl Drop for RocksDataEngine {
 }
 
 impl CachedDb {
+    /// Returns the memory that emptying the write cache would free.
+    pub fn cache_bytes(&self) -> usize {
+        if self.ingest_queue.check_healthy().is_ok() { self.cache.read().bytes() } else { 0 }
+    }
+
+    /// Returns the size of the memtables that are not flushed yet. May block on the disk.
+    pub fn memtable_bytes(&self) -> usize {
+        self.db.property_int_value("rocksdb.cur-size-all-mem-tables").ok().flatten().unwrap_or(0) as usize
+    }
+
+    /// Writes back the immutable generation, and returns whether there was one. A failure is recorded, and
+    /// the next write reports it.
+    pub fn write_back_immutable(&self) -> bool {
+        let has_immutable = self.cache.read().immutable.is_some();
+        if has_immutable {
+            let _writeback = self.writeback_lock.lock();
+            let _ = self.write_back();
+        }
+        has_immutable
+    }
+
+    /// Writes back all cached writes and frees their memory. A failure is recorded, and the next write
+    /// reports it.
+    pub fn empty_cache(&self) {
+        let _ = self.drain();
+        let mut cache = self.cache.write();
+        let _outdated =
+            (cache.flushed.take(), cache.active.is_empty().then(|| std::mem::take(&mut cache.active)));
+        drop(cache);
+    }
+
+    /// Writes the memtables to SSTs, and waits for that.
+    pub fn flush_memtables(&self) -> Result<(), EngineError> {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.db.flush_opt(&options).map_err(rocks_error_context("flush the memtable"))
+    }
+
     fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
@@ -264,7 +264,10 @@ impl CachedDb {
     fn drained_snapshot(&self, fill_cache: bool) -> Box<dyn Reader + '_> {
         let _writeback = self.writeback_lock.lock();
         match self.drain_locked() {
-            Ok(()) => Box::new(RocksReader { snapshot: self.db.snapshot(), fill_cache }),
+            Ok(()) => {
+                let iterator = SharedIterator::new(&self.db, fill_cache);
+                Box::new(RocksReader { iterator, snapshot: self.db.snapshot(), fill_cache })
+            }
             Err(error) => Box::new(FailedReader(StorageFailure::from_error(&error))),
         }
     }
@@ -289,6 +292,7 @@ impl Engine for RocksDataEngine {
             let mut cache = self.cached_db.cache.write();
             cache.check_healthy()?;
             cache.active.extend(batch);
+            self.shared.write_buffers.on_write(&self.registration, cache.bytes());
             if cache.active.bytes() <= *WRITE_CACHE_BYTES_RANGE.start() {
                 return Ok(());
             }
@@ -300,9 +304,7 @@ impl Engine for RocksDataEngine {
 impl DataEngine for RocksDataEngine {
     fn flush(&self) -> Result<(), EngineError> {
         self.cached_db.drain()?;
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        self.cached_db.db.flush_opt(&options).map_err(rocks_error_context("flush the memtable"))
+        self.cached_db.flush_memtables()
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
@@ -378,6 +380,17 @@ impl EngineHints for RocksDataEngine {
         }
     }
 
+    fn wait_for_memory(&self) -> Option<BoxFuture<'static, ()>> {
+        self.shared.write_buffers.wait_for_space().map(|wait| {
+            let counters = self.shared.counters.clone();
+            Box::pin(async move {
+                let started = tokio::time::Instant::now();
+                wait.await;
+                counters.add_stall(started.elapsed());
+            }) as BoxFuture<'static, ()>
+        })
+    }
+
     fn set_bulk_loading(&self, bulk_loading: bool) {
         if self.bulk_loading.swap(bulk_loading, Ordering::Relaxed) == bulk_loading {
             return;
@@ -443,6 +456,8 @@ impl Reader for LatestReader<'_> {
 
 /// A reader of a RocksDB read snapshot. It does not consult the write cache, which must be drained first.
 struct RocksReader<'a> {
+    /// Declared first, so that it is dropped before the read snapshot that it reads.
+    iterator: SharedIterator<'a>,
     snapshot: Snapshot<'a>,
     fill_cache: bool,
 }
@@ -456,6 +471,10 @@ impl Reader for RocksReader<'_> {
         let Some(mut options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
         options.fill_cache(self.fill_cache);
         to_pairs(self.snapshot.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
+    }
+
+    fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
+        self.iterator.scan_with(&self.snapshot, start, end, visit)
     }
 }
 
@@ -699,7 +718,7 @@ mod tests {
 
     #[test]
     fn write_cache_memory_is_bounded_and_shared() {
-        let shared = SharedResources::new(1 << 20, 64 << 20);
+        let shared = SharedResources::new(1 << 20, 128 << 20);
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(shared.write_cache_bytes_max(), 16 << 20);
         let open = |name: usize| {

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{RaftSnapshotBuilder, Snapshot};
@@ -23,6 +24,14 @@ pub(crate) struct RaftStateMachineImpl {
     pub log: Arc<ReplicaLog>,
 }
 
+impl RaftStateMachineImpl {
+    /// Waits while the node's write buffers exceed their budget.
+    async fn wait_for_memory(&self) {
+        let wait = self.replica.db().engine.wait_for_memory();
+        OptionFuture::from(wait).await;
+    }
+}
+
 impl RaftStateMachine<C> for RaftStateMachineImpl {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = ReplicaSnapshotBuilder;
@@ -37,11 +46,16 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
         S: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + Send,
     {
         loop {
-            let mut batch = ApplyBatch::default();
+            // Wait before reading the entries, which would take memory in every waiting replica.
+            self.wait_for_memory().await;
+            let (mut batch, mut turn) = (ApplyBatch::default(), None);
             while !batch.is_full()
                 && let Some(item) = entries.next().await
             {
                 batch.push(item?);
+                if turn.is_none() && !batch.is_small() {
+                    turn = self.log.share.large_apply_turn().await;
+                }
             }
             if batch.entries.is_empty() {
                 return Ok(());
@@ -52,12 +66,23 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
                 self.log.wait_durable(index).await?;
             }
             let (is_full, started) = (batch.is_full(), tokio::time::Instant::now());
-            self.replica.apply(batch).map_err(engine_error_to_io)?;
-            self.log.writer.metrics.apply.observe(started.elapsed());
-            // While a replica catches up, the next batch is always ready.
-            if is_full {
-                tokio::task::yield_now().await;
+            self.replica.apply_inline(&mut batch).map_err(engine_error_to_io)?;
+            if !batch.entries.is_empty() {
+                if turn.is_none() {
+                    turn = self.log.share.large_apply_turn().await;
+                }
+                self.wait_for_memory().await;
+                self.replica.apply(batch).map_err(engine_error_to_io)?;
+                self.log.trim_entry_cache();
             }
+            drop(turn);
+            self.log.writer.metrics.apply.observe(started.elapsed());
+            // A batch that is not full has ended the stream.
+            if !is_full {
+                return Ok(());
+            }
+            // While a replica catches up, the next batch is always ready.
+            tokio::task::yield_now().await;
         }
     }
 

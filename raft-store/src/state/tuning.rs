@@ -4,7 +4,9 @@
 //! most of the work although only reads benefit from it, so it is [deferred](defer_compaction) until the bulk
 //! load ends.
 
-use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager,
+};
 
 use crate::rocks::common_options;
 
@@ -13,6 +15,8 @@ pub(super) const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 /// RocksDB stops writes when this many memtables are full. With four or more it would first throttle writes,
 /// to 16 MB/s and then progressively less, which costs more time than waiting for the flush that ends a stop.
 const WRITE_BUFFERS_MAX: i32 = 3;
+/// A memtable grows in blocks of this size. With RocksDB's default, one write would take 1 MiB of the budget.
+const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 const BLOCK_BYTES: usize = 16 * 1024;
 /// Twice RocksDB's default. The keys of an incoming shard arrive in order and overlap no older data, yet each
 /// compaction still rewrites existing SSTs. Fewer, larger compactions reduce that write amplification.
@@ -29,7 +33,7 @@ const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// 3 produced no smaller blocks and took two to three times as long. Compression is most of the CPU cost of a
 /// restore or a shard move.
 const BOTTOMMOST_ZSTD: [i32; 4] = [-14, 1, 0, 0];
-/// The size of the memtable's bloom filter, as a fraction of the memtable's size.
+/// The size of the memtable's bloom filter in a node's first database, as a fraction of the memtable's size.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 
 /// Returns the SST format options. SSTs are sent between nodes, so the previous release must be able to read
@@ -39,6 +43,10 @@ fn block_based_options() -> BlockBasedOptions {
     block_based.set_format_version(6);
     block_based.set_block_size(BLOCK_BYTES);
     block_based.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    // The filter of one SST with small values takes megabytes. Unpartitioned, it would be read from the disk
+    // in full by every get that does not find it in the block cache.
+    block_based.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    block_based.set_partition_filters(true);
     block_based
 }
 
@@ -57,21 +65,32 @@ pub(crate) fn sst_writer_options() -> Options {
 }
 
 /// Returns the options for a data database that uses the node's shared block cache and memtable budget.
-pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
+/// `databases` is the number of open databases, including this one.
+pub(crate) fn options(
+    cache: &Cache,
+    buffers: &WriteBufferManager,
+    memtable_bytes: usize,
+    databases: usize,
+) -> Options {
     let mut block_based = block_based_options();
     block_based.set_block_cache(cache);
     block_based.set_cache_index_and_filter_blocks(true);
     let mut options = common_options();
     options.set_block_based_table_factory(&block_based);
     options.set_write_buffer_manager(buffers);
+    options.set_write_buffer_size(memtable_bytes);
+    options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+    // Each compaction of L0 rewrites the base level, which therefore must not be much larger than L0.
+    options.set_max_bytes_for_level_base(memtable_bytes as u64 * L0_COMPACTION_TRIGGER as u64);
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
     options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(L0_STOP_TRIGGER);
     // A key that misses the write cache usually misses the memtable too, and a bloom filter check is cheaper
-    // than a skip-list search.
+    // than a skip-list search. Even an empty memtable has the whole filter in memory, and the more databases
+    // share the budget, the fewer keys a memtable gets before it is flushed.
     options.set_memtable_whole_key_filtering(true);
-    options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
+    options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO / databases as f64);
     options.set_level_compaction_dynamic_level_bytes(true);
     // L0 files are compacted soon, and compressing them took a fifth of the cost of a restore.
     options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);

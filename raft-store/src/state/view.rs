@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::engine::{KvPairs, Reader};
+use flotilla_types::engine::{KvPairs, PairVisitor, Reader};
 use flotilla_types::{EngineError, StateMachine, WriteBatch};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
@@ -85,6 +85,11 @@ impl Reader for StateMachineReader<'_> {
         let Range { start, end } = clamp_to_state_machine_keys(start, end);
         self.0.scan(start, end)
     }
+
+    fn scan_with(&self, start: &[u8], end: &[u8], visit: &mut PairVisitor<'_>) -> Result<(), EngineError> {
+        let Range { start, end } = clamp_to_state_machine_keys(start, end);
+        self.0.scan_with(start, end, visit)
+    }
 }
 
 /// The state machine at one applied position, and the database that holds its data.
@@ -143,6 +148,8 @@ pub(crate) struct Replica<M: StateMachine> {
     pub snapshot: Mutex<Option<Arc<StoredSnapshot>>>,
     /// The index after the last applied entry.
     pub applied_next: watch::Sender<u64>,
+    /// Changes after a state machine was published whose actions may differ from the previous one's.
+    pub actions_changed: watch::Sender<()>,
     /// Wakes range GC. Holds the number of snapshots installed since the replica was opened, and the
     /// [`StateMachine::gc_epoch`].
     pub gc_trigger: watch::Sender<(u64, u64)>,
@@ -185,6 +192,7 @@ impl<M: StateMachine> Replica<M> {
             view: RwLock::new(view),
             snapshot: Mutex::new(snapshot),
             applied_next: watch::Sender::new(next_index),
+            actions_changed: watch::Sender::new(()),
             gc_trigger: watch::Sender::new((0, gc_epoch)),
             space_freed: watch::Sender::new(0),
             allows_gaps: false,
@@ -297,6 +305,7 @@ impl<M: StateMachine> Replica<M> {
         // Closing a database and deleting its files is slow, so do it after releasing the lock.
         drop(old);
         self.applied_next.send_replace(next_index);
+        self.actions_changed.send_replace(());
         self.gc_trigger.send_modify(|(db, epoch)| (*db, *epoch) = (*db + 1, gc_epoch));
         Ok(())
     }

@@ -67,6 +67,13 @@ impl WriteCache {
         self.active.get(key).or_else(older)
     }
 
+    /// Returns the approximate memory usage of all generations, or 0 if a failure keeps them from being
+    /// freed.
+    pub fn bytes(&self) -> usize {
+        let older = self.immutable.iter().chain(&self.flushed).map(|older| older.bytes());
+        if self.failure.is_some() { 0 } else { self.active.bytes() + older.sum::<usize>() }
+    }
+
     pub fn check_healthy(&self) -> Result<(), EngineError> {
         self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("write to the data database")))
     }

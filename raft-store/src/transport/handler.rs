@@ -3,32 +3,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::{Clock, Random};
+use flotilla_env::Clock;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::mutants::{self, Mutant};
-use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt};
 use openraft::Snapshot;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
-use crate::group::quorum::QuorumTracker;
 use crate::log::replica_log::next_index;
-use crate::raft_types::{C, Commands, Payload, Raft, Runtime};
+use crate::raft_types::{C, Commands, LogId, Payload, Raft, Vote};
 use crate::space::DiskSpace;
 use crate::state::erased::ErasedReplica;
+use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::accepts_leader;
 use crate::transport::sst_staging::SstStager;
 
 /// How long the refusal of a snapshot that does not fit is delayed. The leader would retry it at once.
 const SNAPSHOT_REFUSAL_DELAY: Duration = Duration::from_secs(1);
+/// The most appends that may await one replica's replies. A leader sends far fewer at a time, so more pile up
+/// only if the replica is stuck.
+pub(crate) const PENDING_APPENDS_MAX: usize = 256;
 
 /// Serves the Raft RPCs of one replica.
 pub(crate) struct GroupHandler {
@@ -36,8 +37,9 @@ pub(crate) struct GroupHandler {
     pub replica: Arc<dyn ErasedReplica>,
     /// The wall clock reported in append and vote replies, for the leader's clock skew check.
     pub clock: Arc<dyn Clock>,
-    /// Seeds for the tasks that openraft spawns for a stream.
-    pub random: Arc<dyn Random>,
+    pub peers: PeerClients,
+    /// One permit for each append that may await its reply.
+    pub append_permits: Semaphore,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
     /// The lowest member id whose requests are accepted. A recovery has fenced the members below it.
@@ -46,25 +48,15 @@ pub(crate) struct GroupHandler {
     /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
     pub space: Arc<DiskSpace>,
     /// A single permit, held while a snapshot is being received and installed.
-    pub snapshot_permit: tokio::sync::Semaphore,
+    pub snapshot_permit: Semaphore,
     pub chunk_timeout: Duration,
     /// When this replica last accepted an append or a heartbeat from a leader.
     pub leader_contact: LastContact,
-    pub quorum: Arc<QuorumTracker>,
     /// When a candidate last requested a vote. Pre-votes do not count.
     pub vote_requested: LastContact,
     /// The number of incoming streams that have closed. Fast failover watches it, because a leader's streams
     /// close when its process dies.
     pub closed_streams: watch::Sender<u64>,
-}
-
-/// Increments `closed_streams` on drop, so that a stream is counted however it ends.
-struct StreamCloseGuard(watch::Sender<u64>);
-
-impl Drop for StreamCloseGuard {
-    fn drop(&mut self) {
-        self.0.send_modify(|count| *count += 1);
-    }
 }
 
 /// The time of the last message from a leader or candidate. openraft's metrics cannot replace it: they keep
@@ -83,39 +75,9 @@ impl LastContact {
         self.last().is_some_and(|at| at.elapsed() <= timeout)
     }
 
-    fn record(&self) {
-        *self.0.lock() = Some(Instant::now());
+    fn record(&self, at: Instant) {
+        *self.0.lock() = Some(at);
     }
-
-    /// Records a contact, unless the append was rejected because its leader is stale.
-    fn record_append(&self, result: &StreamAppendResult<C>, quorum: &QuorumTracker) {
-        if accepts_leader(result) {
-            let now = Instant::now();
-            *self.0.lock() = Some(now);
-            quorum.on_leader_accepted(now);
-        }
-    }
-}
-
-/// The injected bug [`Mutant::AckBeforeQuorum`]: acknowledges entries before they are appended to the log.
-fn mutant_ack_before_append(
-    raft: Raft,
-    requests: BoxStream<'static, AppendEntriesRequest<C>>,
-) -> impl Stream<Item = Result<pb::AppendReply, Status>> {
-    requests.then(move |request| {
-        let raft = raft.clone();
-        async move {
-            let previous = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-            let fits = previous.map(|id| id.index) <= raft.metrics().borrow_watched().last_log_index;
-            if fits {
-                tokio::spawn(async move { raft.append_entries(request).await.is_ok() });
-                return Ok(convert::append_reply_to_pb(&Ok(last), 0));
-            }
-            let response = raft.append_entries(request).await.map_err(stopped_status)?;
-            Ok(convert::append_reply_to_pb(&response.into_stream_result(previous, last), 0))
-        }
-    })
 }
 
 fn stopped_status(error: impl std::fmt::Display) -> Status {
@@ -123,33 +85,73 @@ fn stopped_status(error: impl std::fmt::Display) -> Status {
 }
 
 impl GroupHandler {
-    pub fn stream_append(
-        &self,
-        requests: BoxStream<'static, AppendEntriesRequest<C>>,
-    ) -> BoxStream<'static, Result<pb::AppendReply, Status>> {
-        if mutants::is_injected(Mutant::AckBeforeQuorum) {
-            return mutant_ack_before_append(self.raft.clone(), requests).boxed();
-        }
-        // End both directions when the group stops. openraft reads the requests in a separate task, so ending
-        // only the replies is not enough.
-        let requests = requests.take_until(self.stop.clone().cancelled_owned());
-        let raft = self.raft.clone();
-        let open = async move {
-            let replies: BoxStream<'static, _> = raft.stream_append(requests).boxed();
-            replies
+    /// Passes an append or a heartbeat to Raft when it is first polled, and returns the reply. Returns `None`
+    /// if the replica has stopped or is stuck.
+    pub async fn append(&self, request: AppendEntriesRequest<C>) -> Option<pb::AppendReply> {
+        let _permit = self.append_permits.try_acquire().ok()?;
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        let result = match self.mutant_acks_before_append(&request) {
+            true => {
+                let raft = self.raft.clone();
+                tokio::spawn(async move { raft.append_entries(request).await.is_ok() });
+                Ok(last)
+            }
+            false => self.raft.append_entries(request).await.ok()?.into_stream_result(previous, last),
         };
-        let replies = stream::once(Runtime::scope(self.random.next_u64(), open)).flatten();
-        let (leader_contact, clock, close_guard) =
-            (self.leader_contact.clone(), self.clock.clone(), StreamCloseGuard(self.closed_streams.clone()));
-        let (space, quorum) = (self.space.clone(), self.quorum.clone());
-        let replies = replies.map(move |reply| {
-            let _close_guard = &close_guard;
-            let result = reply.map_err(stopped_status)?;
-            leader_contact.record_append(&result, &quorum);
-            let disk_pressure = space.pressure().into();
-            Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, clock.now_ms()) })
-        });
-        replies.take_until(self.stop.clone().cancelled_owned()).boxed()
+        if accepts_leader(&result) {
+            self.on_leader_accepted(Instant::now());
+        }
+        let disk_pressure = self.space.pressure().into();
+        Some(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, self.clock.now_ms()) })
+    }
+
+    /// The injected bug [`Mutant::AckBeforeQuorum`] acknowledges entries before they are appended to the log.
+    fn mutant_acks_before_append(&self, request: &AppendEntriesRequest<C>) -> bool {
+        mutants::is_injected(Mutant::AckBeforeQuorum)
+            && !request.entries.is_empty()
+            && next_index(&request.prev_log_id) <= self.peers.log.next_index()
+    }
+
+    fn on_leader_accepted(&self, now: Instant) {
+        self.leader_contact.record(now);
+        self.peers.quorum.on_leader_accepted(now);
+    }
+
+    /// Answers a [leader check](super::leader_check) by the leader with `vote`.
+    ///
+    /// The log's copy of the vote changes before this replica grants a vote or accepts an entry of a later
+    /// term, so a confirmation never follows either.
+    pub fn check_leader(&self, vote: Vote, hibernating_at: Option<LogId>) -> pb::LeaderCheckResult {
+        // The log's copy of the commit index misses what a snapshot or a restart has applied. openraft's is
+        // unknown after a restart, until a real heartbeat arrives.
+        let committed = match &*self.raft.metrics().borrow_watched() {
+            metrics if metrics.running_state.is_ok() && !self.stop.is_cancelled() => {
+                metrics.cluster_committed
+            }
+            _ => return pb::LeaderCheckResult::NoAnswer,
+        };
+        let log = self.peers.log.bounds();
+        let is_deposed = log.vote.is_some_and(|own| own.leader_id.term > vote.leader_id.term);
+        if is_deposed && !mutants::is_injected(Mutant::CheckIgnoresTerm) {
+            return pb::LeaderCheckResult::Deposed;
+        }
+        if hibernating_at.is_some() {
+            if (log.vote, log.last, committed) != (Some(vote), hibernating_at, hibernating_at) {
+                return pb::LeaderCheckResult::OutOfSync;
+            }
+            let now = Instant::now();
+            self.peers.hibernation.renew_lease(vote, now);
+            self.peers.quorum.on_leader_request(false);
+            self.on_leader_accepted(now);
+        }
+        pb::LeaderCheckResult::Confirmed
+    }
+
+    /// Returns when the lease of a hibernating leader was last renewed, if that leader is still this
+    /// replica's. It may have expired since.
+    pub fn hibernation_lease(&self) -> Option<Instant> {
+        self.peers.hibernation.lease_renewed_at(self.peers.log.bounds().vote?)
     }
 
     /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
@@ -163,31 +165,27 @@ impl GroupHandler {
         }
     }
 
-    pub async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status> {
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let response = self.raft.append_entries(request).await.map_err(stopped_status)?;
-        let result = response.into_stream_result(previous, last);
-        self.leader_contact.record_append(&result, &self.quorum);
-        let disk_pressure = self.space.pressure().into();
-        Ok(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, self.clock.now_ms()) })
-    }
-
-    /// Records that a coalesced heartbeat stream which served this replica has closed.
+    /// Records that a stream which served this replica has closed.
     pub fn on_stream_closed(&self) {
-        drop(StreamCloseGuard(self.closed_streams.clone()));
+        self.closed_streams.send_modify(|count| *count += 1);
     }
 
     pub async fn vote(&self, request: VoteRequest<C>, pre_vote: bool) -> Result<pb::VoteReply, Status> {
         let requested_vote = request.vote;
-        let response = match pre_vote {
+        // openraft does not see the heartbeats of a hibernating group, so it considers the lease expired.
+        let lease = Duration::from_millis(self.peers.timings.election_ms_max);
+        let is_leased =
+            !request.leadership_transfer && self.hibernation_lease().is_some_and(|at| at.elapsed() < lease);
+        // A pre-vote changes nothing, and yields the other fields of a refusal.
+        let response = match pre_vote || is_leased {
             true => self.raft.pre_vote(request).await,
             false => {
-                self.vote_requested.record();
+                self.vote_requested.record(Instant::now());
                 self.raft.vote(request).await
             }
         };
         let mut response = response.map_err(stopped_status)?;
+        response.vote_granted &= !is_leased;
         let same_term = response.vote.leader_id.term == requested_vote.leader_id.term;
         if mutants::is_injected(Mutant::VotesTwice) && same_term && !pre_vote {
             (response.vote, response.vote_granted) = (requested_vote, true);
@@ -205,6 +203,7 @@ impl GroupHandler {
         &self,
         request: TransferLeaderRequest<C>,
     ) -> Result<pb::TransferLeaderReply, Status> {
+        self.peers.hibernation.end_lease(*request.from_leader());
         let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped_status)?;
         Ok(pb::TransferLeaderReply {
             refusal: accepted.err().map(|error| error.to_string()).unwrap_or_default(),

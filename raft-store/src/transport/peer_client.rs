@@ -22,27 +22,33 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RPCTypes, Snapshot};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::appends::sender::{AppendSenders, send_heartbeat};
 use super::clock_skew::PeerClocks;
+use super::leader_check::sender::CheckSenders;
 use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
 use super::validate;
 use crate::convert::{self, Route};
 use crate::group::disk_space::PeerDisks;
+use crate::group::hibernation::{HibernatingGroups, Hibernation};
 use crate::group::options::RaftTimings;
 use crate::group::quorum::QuorumTracker;
 use crate::ids::{Peer, ReplicaId};
+use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, Vote};
 use crate::state::snapshot::SnapshotHandle;
-use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
 use flotilla_env::RateLimiter;
 
 /// The maximum size of a Raft message. It must fit a full log entry plus the largest command and framing
 /// overhead.
 pub(crate) const RAFT_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most large appends in flight to one node that is catching up. Each has about a megabyte.
+const CATCH_UP_APPENDS_MAX: usize = 12;
 
 pub(crate) type RaftClient = RaftServiceClient<GrpcService>;
 
@@ -50,12 +56,40 @@ pub(crate) type RaftClient = RaftServiceClient<GrpcService>;
 /// changed only with a quorum, and which openraft does not update in existing clients.
 pub(crate) type NodeAddresses = RwLock<BTreeMap<NodeId, String>>;
 
-/// The factory of one replica's [`PeerClient`]s, and the state that they share.
+/// The streams that all groups of a node share.
+#[derive(Default)]
+pub(crate) struct PeerStreams {
+    pub appends: AppendSenders,
+    pub checks: CheckSenders,
+    catch_up_permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+impl PeerStreams {
+    /// Returns the permits for large appends to the members on `node` that are catching up.
+    pub fn catch_up_permits(&self, node: NodeId) -> Arc<Semaphore> {
+        let mut permits = self.catch_up_permits.lock();
+        permits.entry(node).or_insert_with(|| Arc::new(Semaphore::new(CATCH_UP_APPENDS_MAX))).clone()
+    }
+}
+
+/// The factory of one replica's [`PeerClient`]s, and a handle to the state that they share.
 #[derive(Clone)]
-pub(crate) struct PeerClients {
+pub(crate) struct PeerClients(pub Arc<PeerState>);
+
+impl std::ops::Deref for PeerClients {
+    type Target = PeerState;
+
+    fn deref(&self) -> &PeerState {
+        &self.0
+    }
+}
+
+/// What one replica needs to reach the other members, and what it has learned from their replies.
+pub(crate) struct PeerState {
     pub network: Arc<dyn Network>,
     pub cluster: ClusterId,
     pub local: ReplicaId,
+    pub log: Arc<ReplicaLog>,
     pub timings: RaftTimings,
     /// The origin of the node-wide heartbeat ticks.
     pub heartbeat_origin: Instant,
@@ -63,9 +97,8 @@ pub(crate) struct PeerClients {
     pub addresses: Arc<NodeAddresses>,
     /// The node-wide rate limit for outgoing snapshots.
     pub snapshot_limiter: RateLimiter,
-    /// The node-wide heartbeat streams. Their tasks run on `spawner`, which belongs to the node, so they
-    /// outlive this replica.
-    pub heartbeat_senders: Arc<HeartbeatSenders>,
+    /// The tasks of these streams run on `spawner`, which belongs to the node, so they outlive this replica.
+    pub streams: Arc<PeerStreams>,
     pub spawner: Spawner,
     /// This node's wall clock, which bounds the terms in replies.
     pub clock: Arc<dyn flotilla_env::Clock>,
@@ -74,6 +107,8 @@ pub(crate) struct PeerClients {
     pub read_index_acks: Arc<ReadIndexAcks>,
     pub quorum: Arc<QuorumTracker>,
     pub snapshot_progress: Arc<SnapshotProgress>,
+    pub hibernation: Hibernation,
+    pub hibernating_groups: Arc<HibernatingGroups>,
     pub faults: Failpoints,
 }
 
@@ -81,6 +116,15 @@ impl PeerClients {
     pub fn client_for(&self, target: MemberId, peer: &Peer, is_heartbeat: bool) -> PeerClient {
         let (peers, peer) = (self.clone(), peer.clone());
         PeerClient { peers, target, peer, is_heartbeat, backoff: Duration::ZERO, acknowledged: None }
+    }
+
+    /// Returns the peer's latest known address, falling back to the one in the Raft membership.
+    pub fn address_of(&self, peer: &Peer) -> String {
+        self.addresses.read().get(&peer.node).unwrap_or(&peer.address).clone()
+    }
+
+    pub fn route_to(&self, member: MemberId) -> Route {
+        Route { cluster: self.cluster, to: ReplicaId { member, ..self.local }, from: self.local.member }
     }
 }
 
@@ -101,23 +145,19 @@ pub(crate) struct PeerClient {
     pub peers: PeerClients,
     pub target: MemberId,
     pub peer: Peer,
-    /// Whether this client sends heartbeats, which use the node's coalesced stream instead of an append
-    /// stream.
+    /// Whether this client sends heartbeats instead of entries.
     is_heartbeat: bool,
-    /// The delay before the next append stream is opened. It doubles with each stream that gets no reply.
-    /// openraft's own backoff does not cover this: it delays the first request, but opening a stream to a
-    /// dead peer fails before that.
+    /// The delay before the next replication session. It doubles with each session that gets no reply, and
+    /// unlike openraft's own backoff it ends when the member answers a heartbeat.
     pub backoff: Duration,
-    /// The last entry that the member has acknowledged on this client's append streams. openraft creates a
+    /// The last entry that the member has acknowledged in this client's sessions. openraft creates a
     /// new client for each term, and when the member is added again.
     pub acknowledged: Option<LogId>,
 }
 
 impl PeerClient {
-    /// Returns the member's latest known address, falling back to the one in the Raft membership.
     pub fn address(&self) -> String {
-        let known = self.peers.addresses.read().get(&self.peer.node).cloned();
-        known.unwrap_or_else(|| self.peer.address.clone())
+        self.peers.address_of(&self.peer)
     }
 
     pub fn client(&self, class: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
@@ -141,8 +181,27 @@ impl PeerClient {
     }
 
     pub fn route(&self) -> Route {
-        let target = ReplicaId { member: self.target, ..self.peers.local };
-        Route { cluster: self.peers.cluster, to: target, from: self.peers.local.member }
+        self.peers.route_to(self.target)
+    }
+
+    /// Encodes an append or a heartbeat that is about to be sent.
+    pub fn append_request(&self, request: &AppendEntriesRequest<C>) -> pb::AppendRequest {
+        self.peers.read_index_acks.on_commit_sent(request.leader_commit);
+        let no_quorum = self.peers.quorum.missing_for().is_some();
+        pb::AppendRequest { no_quorum, ..convert::append_request_to_pb(request, Some(self.route())) }
+    }
+
+    /// Records what the reply to a request sent at `sent_at` says about the member, and decodes it.
+    pub fn read_append_reply(
+        &self,
+        reply: pb::AppendReply,
+        sent_at: Instant,
+    ) -> Result<StreamAppendResult<C>, RPCError<C>> {
+        self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
+        self.peers.quorum.on_answer(self.target);
+        self.peers.disks.record(self.target, reply.disk_pressure());
+        validate::check_append_reply(&reply, &*self.peers.clock).map_err(network_error)?;
+        convert::append_reply_from_pb(reply).map_err(network_error)
     }
 
     pub fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {
@@ -240,17 +299,11 @@ impl RaftNetworkV2<C> for PeerClient {
         let timeout_error = self.timeout_error(RPCTypes::AppendEntries, timeout);
         let (term, sequence) = (rpc.vote.leader_id.term, self.peers.read_index_acks.next_sequence());
         let sent_at = Instant::now();
-        let mut request = convert::append_request_to_pb(&rpc, Some(self.route()));
-        request.no_quorum = self.peers.quorum.missing_for().is_some();
+        let request = self.append_request(&rpc);
         self.peers.quorum.on_request(self.target, sent_at);
-        let reply = Box::pin(crate::transport::coalesced_heartbeat::sender::send_heartbeat(self, &request));
-        let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| timeout_error)?;
-        let reply = reply.map_err(|status| rpc_error(&status))?;
-        self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
-        self.peers.quorum.on_answer(self.target);
-        self.peers.disks.record(self.target, reply.disk_pressure());
-        validate::check_append_reply(&reply, &*self.peers.clock).map_err(network_error)?;
-        let result = convert::append_reply_from_pb(reply).map_err(network_error)?;
+        let reply = tokio::time::timeout(timeout, Box::pin(send_heartbeat(self, &request))).await;
+        let reply = reply.map_err(|_| timeout_error)?.map_err(|status| rpc_error(&status))?;
+        let result = self.read_append_reply(reply, sent_at)?;
         if accepts_leader(&result) {
             self.peers.read_index_acks.record(self.target, term, sequence);
         }
@@ -274,7 +327,7 @@ impl RaftNetworkV2<C> for PeerClient {
     {
         match self.is_heartbeat {
             true => stream_append_sequential(self, input, option),
-            false => Box::pin(super::append_stream::open(self, input)),
+            false => Box::pin(async { Ok(super::replication::start(self, input).await) }),
         }
     }
 

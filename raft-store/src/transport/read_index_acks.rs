@@ -1,12 +1,11 @@
-//! Counts the replies to heartbeats and appends that confirm leadership for a ReadIndex read.
+//! Counts the replies to leader checks, heartbeats and appends that confirm leadership for a read.
 //!
 //! openraft's own count is not enough. It treats the reply to an append as also acknowledging later empty
 //! requests that end at the same entry (`InflightAppendQueue::drain_acked`, alpha.37). A reply that was sent
 //! before an election but arrives after a read has started could then confirm a deposed leader.
 //!
 //! Here, requests and reads take sequence numbers from one counter, and a reply counts only for its own
-//! request. That match is exact, because each member has one heartbeat in flight at a time and appends are
-//! answered in order.
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,12 +14,14 @@ use flotilla_types::MemberId;
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use tokio::sync::watch;
 
-use crate::raft_types::C;
+use crate::raft_types::{C, LogId};
 
 /// The latest request that each member has acknowledged to this replica as leader.
 #[derive(Default)]
 pub(crate) struct ReadIndexAcks {
     last_sequence: AtomicU64,
+    /// The highest commit index that this replica has sent to another member.
+    sent_commit: AtomicU64,
     acks: watch::Sender<BTreeMap<MemberId, Ack>>,
 }
 
@@ -47,6 +48,16 @@ impl ReadIndexAcks {
             let last = acks.entry(member).or_insert(ack);
             *last = ack.max(*last);
         });
+    }
+
+    /// Records that a request with the commit index `commit` is about to be sent.
+    pub fn on_commit_sent(&self, commit: Option<LogId>) {
+        self.sent_commit.fetch_max(commit.map_or(0, |id| id.index), Ordering::SeqCst);
+    }
+
+    /// Returns the highest index that another member may have applied because this replica told it to.
+    pub fn sent_commit(&self) -> u64 {
+        self.sent_commit.load(Ordering::SeqCst)
     }
 
     /// Waits for the next acknowledgement from `member`.

@@ -10,8 +10,8 @@ use flotilla_proto::identity::check_protocol;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_server::{RaftService, RaftServiceServer};
 use flotilla_types::{ClusterId, MemberId, NodeId, StateMachine};
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::{Mutex, RwLock};
@@ -19,14 +19,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::appends::receiver::AppendReceiver;
 use super::handler::GroupHandler;
+use super::leader_check;
 use super::peer_client::RAFT_MESSAGE_BYTES_MAX;
 use super::validate;
 use crate::convert::{self, MalformedError, Route};
 use crate::group::Group;
 use crate::ids::ReplicaId;
-use crate::raft_types::C;
-use crate::transport::coalesced_heartbeat::receiver::HeartbeatReceiver;
+use crate::raft_types::{C, Vote};
 
 /// The `flotilla.raft.v1.RaftService` of one node, which serves all of its groups on one port. Cheap to
 /// clone.
@@ -34,7 +35,7 @@ use crate::transport::coalesced_heartbeat::receiver::HeartbeatReceiver;
 pub struct RaftServer {
     cluster: ClusterId,
     groups: Arc<RwLock<BTreeMap<ReplicaId, Arc<GroupHandler>>>>,
-    /// Set when the last replica is unregistered. This ends the shared heartbeat streams, which would
+    /// Set when the last replica is unregistered. This ends the shared streams, which would
     /// otherwise block the server's graceful shutdown.
     is_empty: Arc<watch::Sender<bool>>,
     /// When a rejected message was last logged.
@@ -101,30 +102,74 @@ impl RaftServer {
         Ok(Recipient { handler, from: route.from, warned_at: self.warned_at.clone() })
     }
 
-    /// Validates and decodes a heartbeat, and finds its recipient.
-    pub(super) fn route_heartbeat(
-        &self,
-        request: pb::AppendRequest,
-        certified: Option<NodeId>,
-    ) -> Result<RoutedHeartbeat, Status> {
-        let recipient = self.resolve(request.route, certified)?;
-        let request = recipient.decode_append(request)?;
-        Ok(RoutedHeartbeat { replica: recipient.handler.replica.id(), handler: recipient.handler, request })
-    }
-
-    /// Notifies `replica` that a heartbeat stream which served it has closed.
-    pub(super) fn on_stream_closed(&self, replica: ReplicaId) {
-        if let Some(handler) = self.groups.read().get(&replica) {
-            handler.on_stream_closed();
-        }
+    /// Returns `replies`, cut off when the last replica is unregistered.
+    fn until_empty<T>(&self, replies: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
+    where
+        T: Send + 'static,
+    {
+        let mut is_empty = self.is_empty.subscribe();
+        replies.take_until(async move { drop(is_empty.wait_for(|is_empty| *is_empty).await) }).boxed()
     }
 }
 
-/// A validated heartbeat and its recipient.
-pub(super) struct RoutedHeartbeat {
-    pub replica: ReplicaId,
-    pub handler: Arc<GroupHandler>,
-    pub request: AppendEntriesRequest<C>,
+/// The receiving end of a stream that carries requests for many replicas.
+pub(crate) struct IncomingStream {
+    server: RaftServer,
+    /// The node that the sender's certificate names, if it has one.
+    certified: Option<NodeId>,
+    /// The stream is closed unless a request has been routed to a local replica by this time.
+    hello_deadline: Instant,
+    /// When each replica last got a request on this stream.
+    last_request: BTreeMap<ReplicaId, Instant>,
+}
+
+impl IncomingStream {
+    fn new<T>(server: &RaftServer, request: &Request<T>) -> Result<Self, Status> {
+        let (certified, hello_deadline) = (certified_node(request)?, Instant::now() + HELLO_TIMEOUT);
+        Ok(Self { server: server.clone(), certified, hello_deadline, last_request: BTreeMap::new() })
+    }
+
+    /// Returns the next message, or `None` if the stream has ended or should be closed.
+    pub async fn next<T>(&self, messages: &mut Streaming<T>) -> Option<T> {
+        match self.last_request.is_empty() {
+            true if Instant::now() >= self.hello_deadline => None,
+            true => tokio::time::timeout_at(self.hello_deadline, messages.message()).await.ok()?.ok()?,
+            false => messages.message().await.ok()?,
+        }
+    }
+
+    /// Validates and decodes an append, finds its recipient, and stages its SSTs.
+    pub fn route_append(
+        &mut self,
+        request: pb::AppendRequest,
+    ) -> Result<(Arc<GroupHandler>, AppendEntriesRequest<C>), Status> {
+        let recipient = self.server.resolve(request.route, self.certified)?;
+        let mut request = recipient.decode_append(request)?;
+        recipient.handler.stage_ssts(&mut request);
+        Ok((self.served(recipient), request))
+    }
+
+    /// Validates a leader check, and returns its recipient and the leader's vote.
+    pub fn route_check(&mut self, check: &pb::LeaderCheck) -> Result<(Arc<GroupHandler>, Vote), Status> {
+        let recipient = self.server.resolve(check.route, self.certified)?;
+        let vote = convert::vote_from_pb(&recipient.check_vote(check.vote)?);
+        Ok((self.served(recipient), vote))
+    }
+
+    fn served(&mut self, recipient: Recipient) -> Arc<GroupHandler> {
+        self.last_request.insert(recipient.handler.replica.id(), Instant::now());
+        recipient.handler
+    }
+}
+
+/// Notifies the replicas that this stream served. A closed stream may mean that their leader's process has
+/// died, which triggers the fast failover check.
+impl Drop for IncomingStream {
+    fn drop(&mut self) {
+        let groups = self.server.groups.read();
+        let recent = self.last_request.iter().filter(|(_, at)| at.elapsed() <= RECENT_REQUEST_AGE_MAX);
+        recent.filter_map(|(replica, _)| groups.get(replica)).for_each(|handler| handler.on_stream_closed());
+    }
 }
 
 /// The replica that a request is for, and the member that claims to have sent it.
@@ -151,7 +196,7 @@ impl Recipient {
 
     fn decode_append(&self, request: pb::AppendRequest) -> Result<AppendEntriesRequest<C>, Status> {
         self.check_vote(request.vote)?;
-        self.handler.quorum.on_leader_request(request.no_quorum);
+        self.handler.peers.quorum.on_leader_request(request.no_quorum);
         let request = convert::append_request_from_pb(request).map_err(|error| self.reject(&error))?;
         validate::check_append(&request, &*self.handler.replica).map_err(|error| self.reject(&error))?;
         Ok(request)
@@ -195,48 +240,32 @@ fn check_node(handler: &GroupHandler, member: MemberId, certified: NodeId) -> Re
 /// The minimum interval between warnings about rejected messages.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new stream may stay open without sending a route.
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// When a stream closes, only replicas that got a request on it this recently are notified. The others follow
+/// a leader on another node by now, or get its heartbeats on another stream.
+const RECENT_REQUEST_AGE_MAX: Duration = Duration::from_secs(1);
 
-type AppendReplies = BoxStream<'static, Result<pb::AppendReply, Status>>;
-type HeartbeatReplies = BoxStream<'static, Result<pb::HeartbeatReplies, Status>>;
+type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 #[tonic::async_trait]
 impl RaftService for RaftServer {
-    type StreamAppendStream = AppendReplies;
-    type StreamHeartbeatsStream = HeartbeatReplies;
+    type StreamAppendsStream = Replies<pb::AppendReplies>;
+    type CheckLeadersStream = Replies<pb::LeaderCheckReplies>;
 
-    async fn stream_append(
+    async fn stream_appends(
         &self,
-        request: Request<Streaming<pb::AppendRequest>>,
-    ) -> Result<Response<AppendReplies>, Status> {
-        let (server, certified) = (self.clone(), certified_node(&request)?);
-        let mut requests = request.into_inner();
-        // Return the response headers at once. The route arrives in the first message.
-        let replies = async move {
-            let hello = tokio::time::timeout(HELLO_TIMEOUT, requests.message()).await;
-            let hello = hello.map_err(|_| Status::deadline_exceeded("timed out waiting for the route"))??;
-            let recipient = server.resolve(hello.and_then(|hello| hello.route), certified)?;
-            let handler = recipient.handler.clone();
-            // An invalid request ends the stream, and the leader opens a new one.
-            let requests = stream::unfold((requests, recipient), |(mut requests, recipient)| async move {
-                let mut request = recipient.decode_append(requests.message().await.ok()??).ok()?;
-                recipient.handler.stage_ssts(&mut request);
-                Some((request, (requests, recipient)))
-            });
-            Ok::<_, Status>(handler.stream_append(requests.boxed()))
-        };
-        Ok(Response::new(stream::once(replies).try_flatten().boxed()))
+        request: Request<Streaming<pb::Appends>>,
+    ) -> Result<Response<Self::StreamAppendsStream>, Status> {
+        let receiver = AppendReceiver::new(IncomingStream::new(self, &request)?, request.into_inner());
+        Ok(Response::new(self.until_empty(receiver.replies())))
     }
 
-    async fn stream_heartbeats(
+    async fn check_leaders(
         &self,
-        request: Request<Streaming<pb::Heartbeats>>,
-    ) -> Result<Response<HeartbeatReplies>, Status> {
-        let certified = certified_node(&request)?;
-        let replies = HeartbeatReceiver::new(self.clone(), certified, request.into_inner()).replies();
-        let mut is_empty = self.is_empty.subscribe();
-        let end = async move { drop(is_empty.wait_for(|is_empty| *is_empty).await) };
-        Ok(Response::new(replies.take_until(end).boxed()))
+        request: Request<Streaming<pb::LeaderChecks>>,
+    ) -> Result<Response<Self::CheckLeadersStream>, Status> {
+        let incoming = IncomingStream::new(self, &request)?;
+        Ok(Response::new(self.until_empty(leader_check::receiver::replies(incoming, request.into_inner()))))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {

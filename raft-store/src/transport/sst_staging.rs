@@ -1,6 +1,6 @@
 //! Stages the SSTs of incoming entries.
 //!
-//! All groups of a node share one log writer. The append stream of a follower therefore writes and fsyncs an
+//! All groups of a node share one log writer. A follower therefore writes and fsyncs an
 //! entry's SST before Raft sees the entry, so that only this group waits for the write.
 
 use bytes::Bytes;

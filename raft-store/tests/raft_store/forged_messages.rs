@@ -51,18 +51,14 @@ fn commands(command: Bytes) -> pb::entry::Payload {
     pb::entry::Payload::Commands(pb::CommandBatch { commands: vec![command] }.to_bytes())
 }
 
-/// Sends `request` on an append stream and on a heartbeat stream, and returns whether Raft answered either.
+/// Sends `request` on an append stream, and returns whether Raft answered it.
 async fn reaches_raft(node: &Node, request: pb::AppendRequest) -> bool {
+    let message = pb::Appends { appends: vec![pb::TaggedAppend { id: 1, request: Some(request) }] };
+    let messages = futures::stream::iter([message]).chain(futures::stream::pending());
     let mut client = connect(node).await;
-    let hello = pb::AppendRequest { route: request.route, ..pb::AppendRequest::default() };
-    let appends = futures::stream::iter([hello, request.clone()]).chain(futures::stream::pending());
-    let mut replies = client.stream_append(appends).await.expect("open the stream").into_inner();
-    let reply = tokio::time::timeout(TEST_TIMEOUT, replies.message()).await.expect("a reply or the end");
-    let heartbeats = pb::Heartbeats { heartbeats: vec![pb::Heartbeat { id: 1, request: Some(request) }] };
-    let heartbeats = futures::stream::iter([heartbeats]).chain(futures::stream::pending());
-    let mut replies = client.stream_heartbeats(heartbeats).await.expect("open the stream").into_inner();
-    let heartbeat = replies.message().await.expect("a reply").expect("a reply");
-    matches!(reply, Ok(Some(_))) || heartbeat.replies[0].reply.is_some()
+    let mut replies = client.stream_appends(messages).await.expect("open the stream").into_inner();
+    let message = tokio::time::timeout(TEST_TIMEOUT, replies.message()).await.expect("a reply in time");
+    message.expect("no error").expect("a reply").replies[0].reply.is_some()
 }
 
 async fn restart_and_write(cluster: &mut Cluster) {

@@ -10,6 +10,7 @@ mod export_checkpoint;
 mod foreign_files;
 mod forged_messages;
 mod log_reversion;
+mod many_replicas;
 mod sideload;
 mod snapshots;
 mod store;

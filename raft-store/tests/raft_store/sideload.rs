@@ -104,7 +104,7 @@ async fn replica_with_slow_log_writes_sst_once() {
     let sst_index = leading.status().last_log;
     cluster.propose(command(PUT, "after", "1")).await;
     eventually("the slow replica learns the commit index", || {
-        lagging.watch().borrow().committed >= sst_index
+        lagging.status().raft_state.committed >= sst_index
     })
     .await;
     drop(closed);

@@ -12,7 +12,10 @@ pub struct Command {
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
     /// The command. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 18, 20, 21, 22, 25, 40")]
+    #[prost(
+        oneof = "Kind",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 18, 20, 21, 22, 25, 30, 40"
+    )]
     pub kind: Option<Kind>,
 }
 
@@ -76,6 +79,9 @@ pub enum Kind {
     /// Removes a node from the registry.
     #[prost(message, tag = "25")]
     RemoveNode(RemoveNode),
+    /// Creates the groups that the scheduler has planned.
+    #[prost(message, tag = "30")]
+    AutoJoin(AutoJoin),
 }
 
 /// Creates the cluster.
@@ -134,6 +140,17 @@ pub struct Join {
     /// The groups to create. Must not be empty.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<NewGroup>,
+}
+
+/// A [`Join`] that the scheduler has planned for the cluster setting `groups-per-node`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct AutoJoin {
+    /// The registry revision that the plan is based on. The command is refused unless it is still the latest.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The groups to create. Required.
+    #[prost(message, optional, tag = "2")]
+    pub join: Option<Join>,
 }
 
 /// A group to create.

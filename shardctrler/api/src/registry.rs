@@ -224,6 +224,11 @@ impl Registry {
         incarnations.max_by_key(|group| group.incarnation)
     }
 
+    /// Returns the gids of which the registry has no record, in ascending order.
+    pub fn unused_gids(&self) -> impl Iterator<Item = u64> {
+        (1..=u64::MAX).filter(|gid| self.groups.binary_search_by_key(gid, |group| group.gid).is_err())
+    }
+
     /// Returns the nodes that could host another replica of `group`.
     pub fn candidate_nodes(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.iter().filter(move |record| !record.drained && !group.has_replica_on(record.node))

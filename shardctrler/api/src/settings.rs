@@ -40,7 +40,16 @@ pub struct ClusterSettings {
     /// balancing.
     #[prost(uint64, optional, tag = "24")]
     pub balance_replicas_after_ms: Option<u64>,
+    /// The number of groups per node up to which the scheduler creates groups; 0 disables this.
+    #[prost(uint64, optional, tag = "30")]
+    pub groups_per_node: Option<u64>,
 }
+
+/// The greatest `groups_per_node`.
+pub const GROUPS_PER_NODE_MAX: u32 = 64;
+
+/// How long the target of `groups_per_node` must have been unchanged before the scheduler creates groups.
+pub const GROUPS_PER_NODE_DELAY_SECONDS: u64 = 5;
 
 /// The smallest nonzero `node_lost_after_ms`.
 ///
@@ -161,6 +170,14 @@ pub const SETTINGS: &[Setting] = &[
         range: (0, u64::MAX),
         get: |settings| settings.balance_replicas_after_ms,
         set: |settings, value| settings.balance_replicas_after_ms = value,
+    },
+    Setting {
+        name: "groups-per-node",
+        description: "create groups until there are this many per node (0: disabled)",
+        fallback: Fallback::BuiltIn(0),
+        range: (0, GROUPS_PER_NODE_MAX as u64),
+        get: |settings| settings.groups_per_node,
+        set: |settings, value| settings.groups_per_node = value,
     },
 ];
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_types::ShardConfig;
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 
-use crate::api::command::{Join, Leave, NewGroup};
+use crate::api::command::{AutoJoin, Join, Leave, NewGroup};
 use crate::api::{Code, GroupRecord, GroupState, Replica};
 use crate::apply::migrations::check_not_paused;
 use crate::apply::moves::check_config_capacity;
@@ -36,6 +36,14 @@ pub(crate) fn join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Join) -> CommandRe
     }
     rebalance_shards(txn);
     Ok(CommandOutput::default())
+}
+
+/// Like [`join`], provided that the nodes, groups and settings are still those that the scheduler has seen.
+pub(crate) fn auto_join(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AutoJoin) -> CommandResult {
+    if request.revision != txn.registry.revision {
+        return Err(Refusal::refused("revision: the registry has changed since the groups were planned"));
+    }
+    join(txn, request.join.as_ref().ok_or_else(|| Refusal::invalid("join: the groups are missing"))?)
 }
 
 /// Marks the requested groups as leaving, atomically, and reassigns their shards to the remaining groups.

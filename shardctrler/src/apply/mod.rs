@@ -25,6 +25,8 @@ use crate::rows::{CachedResponse, RowKey};
 use crate::state_machine::{ShardCtrler, read};
 use crate::txn::CtrlerTxn;
 
+pub(crate) use migrations::check_not_paused;
+
 /// Applies one command, or returns the cached response if its request id was seen before.
 pub(crate) fn apply(
     state: &mut ShardCtrler,
@@ -113,6 +115,7 @@ fn dispatch_infallible(txn: &mut CtrlerTxn<'_, '_, '_>, command: &Command) -> Co
         Kind::Register(register) => nodes::register(txn, register),
         Kind::RemoveNode(request) => nodes::remove_node(txn, request.node),
         Kind::Join(join) => groups::join(txn, join),
+        Kind::AutoJoin(request) => groups::auto_join(txn, request),
         Kind::Leave(leave) => groups::leave(txn, leave),
         Kind::Move(request) => moves::move_shard(txn, request),
         Kind::Report(report) => reports::report(txn, report),

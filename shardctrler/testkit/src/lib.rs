@@ -120,7 +120,7 @@ impl TestCtrler {
         );
         check_registry(before.registry(), self.state_machine.registry());
         self.check_owners();
-        let balancing = matches!(command.kind, Some(Kind::Join(_) | Kind::Leave(_)));
+        let balancing = matches!(command.kind, Some(Kind::Join(_) | Kind::AutoJoin(_) | Kind::Leave(_)));
         if balancing && new.num > old.num {
             assert_balanced(&new.shards, &self.live_groups());
         }

@@ -30,7 +30,7 @@ pub use command::{Command, Response};
 pub use freeze::FreezeProof;
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, IdempotencyKey};
 pub use op::{Append, Batch, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
-pub use query::{Query, QueryResult, ScanPage, ScanRow};
+pub use query::{Query, QueryResult, ScanPage, ScanQuery, ScanRow};
 pub use reply::{Code, Hint, Reply};
 pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};
 pub use transfer::ROUNDS_SEALED;

@@ -20,20 +20,10 @@ pub enum Query {
         /// but not by the shard's replicated time, the result is [`QueryResult::NeedsTick`].
         now_ms: u64,
     },
-    /// Reads a page of one shard's keys, in ascending order.
+    /// Reads a page of the keys of several shards, in ascending order.
     Scan {
-        /// The shard to scan.
-        shard: ShardId,
-        /// The inclusive lower bound.
-        start: Bytes,
-        /// The exclusive upper bound. Empty means unbounded.
-        end: Bytes,
-        /// The maximum number of rows, capped at `SCAN_ROWS_MAX`. 0 means that cap.
-        rows_max: usize,
-        /// Whether to omit the values.
-        keys_only: bool,
-        /// Whether to read the shard even if it is sealed. Only a stale scan may.
-        include_sealed: bool,
+        /// The keys to read.
+        scan: ScanQuery,
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
     },
@@ -69,14 +59,31 @@ pub enum Query {
     Digest,
 }
 
+/// The parameters of [`Query::Scan`].
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct ScanQuery {
+    /// The shards to scan, in ascending order. The scan is refused unless the group serves the first one.
+    pub shards: Vec<ShardId>,
+    /// The inclusive lower bound.
+    pub start: Bytes,
+    /// The exclusive upper bound. Empty means unbounded.
+    pub end: Bytes,
+    /// The maximum number of rows, capped at `SCAN_ROWS_MAX`. 0 means that cap.
+    pub rows_max: usize,
+    /// Whether to omit the values.
+    pub keys_only: bool,
+    /// Whether to read a shard even if it is sealed. Only a stale scan may.
+    pub include_sealed: bool,
+}
+
 /// The result of a [`Query`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum QueryResult {
     /// The result of `Get`, or the refusal of `Scan` or `PrecheckWrite`.
     Reply(Reply),
-    /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for this shard
-    /// and repeat the query, so that all later reads observe the expiry too.
-    NeedsTick(ShardId),
+    /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for each of
+    /// these shards and repeat the query, so that all later reads observe the expiry too.
+    NeedsTick(Vec<ShardId>),
     /// The result of `Scan`.
     Page(ScanPage),
     /// The result of `Transfer`.
@@ -98,11 +105,13 @@ pub enum QueryResult {
 pub struct ScanPage {
     /// The rows, in ascending key order.
     pub rows: Vec<ScanRow>,
-    /// The first key of the next page, or `None` if the scan of this shard is complete.
+    /// The first key of the next page, or `None` if the scan of the shards that this page covers is complete.
     pub next: Option<Bytes>,
-    /// The latest config in which this group owned the shard.
+    /// The requested shards that this page does not cover, in ascending order.
+    pub omitted_shards: Vec<ShardId>,
+    /// The latest config in which this group owned the first shard.
     pub config: u64,
-    /// The shard's write counter.
+    /// The first shard's write counter.
     pub version: u64,
 }
 
@@ -124,4 +133,7 @@ pub struct ScanRow {
     /// The size of the value if the node left it out at the client's request. Otherwise 0.
     #[prost(uint64, tag = "5")]
     pub omitted_bytes: u64,
+    /// The latest config in which the group owned the key's shard.
+    #[prost(uint64, tag = "6")]
+    pub config: u64,
 }

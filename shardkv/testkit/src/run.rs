@@ -6,7 +6,9 @@ use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick};
 use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::{Code, IdempotencyKey, Query, QueryResult, ShardPhase, TransferReply, WriteId};
+use flotilla_shardkv::api::{
+    Code, IdempotencyKey, Query, QueryResult, ScanQuery, ShardPhase, TransferReply, WriteId,
+};
 use flotilla_shardkv::{Action, Options};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
 
@@ -437,9 +439,8 @@ impl ScheduleRunner {
 fn scan(group: &Group, shard: ShardId, now_ms: u64) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
     let (mut rows, mut start) = (Vec::new(), Bytes::new());
     loop {
-        let end = Bytes::new();
-        let query =
-            Query::Scan { shard, start, end, rows_max: 2, keys_only: false, include_sealed: false, now_ms };
+        let scan = ScanQuery { shards: vec![shard], start, rows_max: 2, ..ScanQuery::default() };
+        let query = Query::Scan { scan, now_ms };
         let QueryResult::Page(page) = group.leader.query(query) else { panic!("expected a page") };
         rows.extend(page.rows.iter().map(|row| (row.key.to_vec(), row.value.to_vec(), row.version)));
         match page.next {

@@ -8,7 +8,9 @@ use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, 
 use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
-use flotilla_shardkv::api::{Chunk, Code, Command, FinalShardState, Query, Row, TransferCursor, WriteId};
+use flotilla_shardkv::api::{
+    Chunk, Code, Command, FinalShardState, Query, Row, ScanQuery, TransferCursor, WriteId,
+};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
 use flotilla_types::{ConfigNum, GroupId, PerformanceHints, ShardConfig, ShardId, Wire};
@@ -293,9 +295,11 @@ proptest! {
         }
         let (shard, config) = (ShardId(shard), ConfigNum(config));
         group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
-        group.leader.query(Query::Scan {
-            shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, include_sealed: seal, now_ms
-        });
+        for shards in [vec![], vec![shard], vec![ShardId(0), shard]] {
+            let (start, end, rows_max) = (start.clone(), end.clone(), bytes_max);
+            let scan = ScanQuery { shards, start, end, rows_max, keys_only: seal, include_sealed: seal };
+            group.leader.query(Query::Scan { scan, now_ms });
+        }
         group.leader.query(Query::Get { shard, key: start, now_ms });
     }
 }

@@ -3,7 +3,7 @@
 
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::{Kind as OpKind, Op};
-use flotilla_shardkv::api::{Code, Command, Query, QueryResult, Reply, ShardStatus, WriteId};
+use flotilla_shardkv::api::{Code, Command, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId};
 use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{append, batch, cas, delete, get, put};
 use flotilla_types::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
@@ -146,9 +146,8 @@ fn expire_command_removes_few_large_values_at_a_time() {
 fn page_ends_after_reading_large_values_that_it_does_not_return() {
     let mut group = Group::with_large_values(20, 10);
     let page = |group: &Group, keys_only| {
-        let (start, end) = (Bytes::new(), Bytes::new());
-        let (shard, rows_max, now_ms, include_sealed) = (ShardId(0), 0, 0, false);
-        let query = Query::Scan { shard, start, end, rows_max, keys_only, now_ms, include_sealed };
+        let scan = ScanQuery { shards: vec![ShardId(0)], keys_only, ..ScanQuery::default() };
+        let query = Query::Scan { scan, now_ms: 0 };
         let QueryResult::Page(page) = group.query(query) else { panic!("not a page") };
         (page.rows.len(), page.next)
     };
@@ -183,4 +182,34 @@ fn leader_attends_to_the_shards_that_expire_first() {
     let mut listed: Vec<u32> = group.kv.actions().into_iter().filter_map(expiring).collect();
     listed.sort_unstable();
     assert_eq!(listed, (shards - 64..shards).collect::<Vec<_>>());
+}
+
+#[test]
+fn only_commands_that_change_the_actions_wake_the_reconciler() {
+    let mut group = Group::new(1);
+    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid] });
+    let expire = Kind::Expire(Tick { shard: 0, now_ms: NOW_MS + 5000 });
+    for (step, command, is_same) in [
+        ("a put", write(1, put(b"a", b"v", 0)), true),
+        ("the first TTL", write(2, put(b"b", b"v", 2000)), false),
+        ("another TTL", write(3, put(b"c", b"v", 1000)), true),
+        ("the last expiry", expire, false),
+        ("a config without moves", config(2, 1), false),
+        ("the same config again", config(2, 1), true),
+        ("a move", config(3, 2), false),
+    ] {
+        let before = group.kv.clone();
+        group.apply(command);
+        assert_eq!(flotilla_types::PerformanceHints::has_same_actions(&group.kv, &before), is_same, "{step}");
+        assert_eq!(group.kv.actions() == before.actions(), is_same, "{step}");
+    }
+}
+
+#[test]
+fn leader_may_sleep_until_the_first_key_expires_unless_it_has_no_clock() {
+    let mut group = Group::new(1);
+    assert_eq!(group.kv.next_expiry_in_ms(ShardId(0), NOW_MS), None);
+    group.apply(write(1, put(b"a", b"v", 2000)));
+    let waits = [NOW_MS + 500, NOW_MS + 2000, 0].map(|now_ms| group.kv.next_expiry_in_ms(ShardId(0), now_ms));
+    assert_eq!(waits, [Some(1500), None, None]);
 }

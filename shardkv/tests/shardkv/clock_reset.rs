@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::restore::{OpenRestore, PublishRestore, RestoreRows};
-use flotilla_shardkv::api::{Code, Query, QueryResult, Reply, ResetClock, ShardPhase, WriteId};
+use flotilla_shardkv::api::{Code, Query, QueryResult, Reply, ResetClock, ScanQuery, ShardPhase, WriteId};
 use flotilla_shardkv::{KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, put, to_bytes};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
@@ -71,16 +71,15 @@ impl Shard {
     }
 
     fn scanned_expiry_ms(&mut self, key: &str) -> u64 {
-        let scan = Query::Scan {
-            shard: ShardId(0),
-            start: to_bytes(key.as_bytes()),
-            end: to_bytes(b""),
+        let start = to_bytes(key.as_bytes());
+        let scan = ScanQuery {
+            shards: vec![ShardId(0)],
+            start,
             rows_max: 1,
             keys_only: true,
-            include_sealed: false,
-            now_ms: 0,
+            ..ScanQuery::default()
         };
-        match self.serving().leader.query(scan) {
+        match self.serving().leader.query(Query::Scan { scan, now_ms: 0 }) {
             QueryResult::Page(page) => page.rows[0].expires_at_ms,
             other => panic!("expected a page: {other:?}"),
         }

@@ -11,6 +11,7 @@ mod recovery;
 mod restore;
 mod rollback;
 mod rows;
+mod scan;
 mod schedules;
 mod stories;
 mod write_id_reuse;

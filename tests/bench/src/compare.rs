@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use flotilla_env::Credentials;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
 use crate::op::Op;
@@ -95,7 +95,7 @@ impl BenchTarget {
 }
 
 /// The results of one plan on several targets.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ComparisonRow {
     /// The workload.
     pub op: Op,
@@ -112,7 +112,7 @@ pub struct ComparisonRow {
 }
 
 /// The results of `target` divided by those of `peer`. Each value is the median of the per-round ratios.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Ratio {
     /// The numerator.
     pub target: Target,

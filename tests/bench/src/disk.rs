@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
 use crate::stats::histogram;
@@ -16,7 +16,7 @@ const WRITE_BYTES: usize = 512;
 const SYNCS_MIN: u64 = 200;
 
 /// The latency of a small append followed by `fdatasync`.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FsyncLatency {
     /// The number of samples.
     pub syncs: u64,

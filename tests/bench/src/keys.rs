@@ -6,6 +6,9 @@ use std::str::FromStr;
 use bytes::Bytes;
 use flotilla_env::Rng;
 
+/// The length of the number in a key.
+pub const DIGITS: usize = 10;
+
 /// The probability distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Distribution {
@@ -69,10 +72,17 @@ impl KeySpace {
         u32::try_from(number).expect("the number is below a u32 count")
     }
 
+    /// Draws a key number below `end`, which must be at least [`Self::count`]. The highest is the most likely
+    /// if the distribution is zipfian, as in YCSB's `latest` distribution.
+    pub fn sample_latest(&self, rng: &Rng, end: u32) -> u32 {
+        let age = self.zipf.as_ref().map_or_else(|| self.sample(rng), |zipf| zipf.rank(random_unit(rng)));
+        end - 1 - age
+    }
+
     /// Returns the key with the given number.
     pub fn name(&self, number: u32) -> Bytes {
         // Formatted by hand, because `format!` would cost more CPU than generating the value.
-        let (mut digits, mut rest) = ([b'0'; 10], number);
+        let (mut digits, mut rest) = ([b'0'; DIGITS], number);
         for digit in digits.iter_mut().rev() {
             *digit += (rest % 10) as u8;
             rest /= 10;
@@ -84,12 +94,6 @@ impl KeySpace {
     pub fn number(&self, name: &[u8]) -> Option<u32> {
         let digits = name.strip_prefix(self.prefix.as_bytes())?;
         std::str::from_utf8(digits).ok()?.parse().ok()
-    }
-
-    /// Returns the exclusive upper bound for scans. An earlier run with more keys may have left keys beyond
-    /// it.
-    pub fn end(&self) -> Bytes {
-        self.name(self.count)
     }
 }
 
@@ -166,7 +170,7 @@ mod tests {
     #[test]
     fn key_names_sort_numerically_and_round_trip() {
         let keys = KeySpace::new("bench:", 1000, Distribution::Uniform);
-        assert!(keys.name(9) < keys.name(10) && keys.name(999) < keys.end() && keys.end() < keys.name(1001));
+        assert!(keys.name(9) < keys.name(10) && keys.name(999) < keys.name(1000));
         assert_eq!(keys.number(&keys.name(u32::MAX)), Some(u32::MAX));
         assert_eq!(keys.number(b"other:0000000001"), None);
     }

@@ -15,7 +15,9 @@
 //! The other entry points are:
 //!
 //! * [`compare_targets`] and [`Matrix`], which alternate between targets and compute their ratios.
-//!   [`ResultsPage`] and [`plot()`] render the results as Markdown and SVG.
+//! * [`measure_group_curve`], which compares clusters with different numbers of groups.
+//! * [`measure_long_run`], which follows compaction and memory with more data than the cache holds.
+//! * [`Results`], which saves the results of these three and renders them as Markdown and SVG.
 //! * [`measure_moves`] and [`measure_idle_moves`], which measure shard moves.
 //! * [`measure_interference`], which measures how expensive requests and expiry affect another client.
 //! * [`GapMonitor`], which measures write unavailability during leader changes and freezes.
@@ -41,15 +43,17 @@ mod compare;
 mod disk;
 mod error;
 mod fill;
+mod group_curve;
 mod host;
 mod interference;
 mod keys;
-mod markdown;
+mod long_run;
 mod matrix;
 mod op;
 mod pacer;
+mod page;
 mod plan;
-mod plot;
+mod prefill;
 mod processes;
 mod progress;
 mod report;
@@ -64,19 +68,21 @@ mod value;
 mod verify;
 mod worker;
 mod write_gaps;
+mod ycsb;
 
 pub use compare::{BenchTarget, ComparisonRow, Ratio, compare_targets, median};
 pub use disk::{FsyncLatency, measure as measure_disk};
 pub use error::BenchError;
 pub use fill::{FillSpec, ValueContent, fill};
+pub use group_curve::{GroupCurve, IdleCost, LocalCluster, measure_group_curve};
 pub use host::HostInfo;
 pub use interference::{Disturbance, InterferenceReport, PutLatency, measure_interference};
 pub use keys::Distribution;
-pub use markdown::{ResultsPage, replace_results_section, today};
+pub use long_run::{LongRun, Sample, StorageMetrics, measure_long_run};
 pub use matrix::{Matrix, MatrixCell};
 pub use op::Op;
+pub use page::{Measurements, PLOT_DIR, Results, Section, today};
 pub use plan::{BenchPlan, LoadMode};
-pub use plot::plot;
 pub use processes::{Processes, ResourceUsage};
 pub use progress::RunProgress;
 pub use report::BenchReport;
@@ -87,3 +93,4 @@ pub use store::{AnyStore, Store, StoreError};
 pub use target::Target;
 pub use target_state::TargetState;
 pub use write_gaps::{GapMonitor, WriteGapStats};
+pub use ycsb::Ycsb;

@@ -19,6 +19,16 @@ pub struct MatrixCell {
     pub clients: usize,
     /// The number of connections that the clients share.
     pub connections: usize,
+    /// The number of rows per scan, if the workload is [`Op::Scan`].
+    pub scan_rows: Option<usize>,
+}
+
+impl MatrixCell {
+    /// Returns `base` with this cell's workload and concurrency.
+    pub fn plan(self, base: &BenchPlan) -> BenchPlan {
+        let Self { op, clients, connections, scan_rows } = self;
+        BenchPlan { op, clients, connections, scan_rows: scan_rows.unwrap_or(base.scan_rows), ..base.clone() }
+    }
 }
 
 /// A list of load configurations to measure.
@@ -29,16 +39,23 @@ pub struct Matrix {
 }
 
 impl Matrix {
-    /// Combines every operation with every client count, using shared connections. The largest client count
-    /// from 2 to 99 gets a second cell with one connection per client.
-    pub fn new(ops: &[Op], clients: &[usize]) -> Self {
+    /// Combines every operation with every client count, using shared connections, and scans also with every
+    /// length in `scan_rows`. For puts and gets, the largest client count from 2 to 99 gets a second cell
+    /// with one connection per client.
+    pub fn new(ops: &[Op], clients: &[usize], scan_rows: &[usize]) -> Self {
         let mut cells = Vec::new();
         for &op in ops {
-            let shared =
-                |&clients: &usize| MatrixCell { op, clients, connections: Self::connections(clients) };
-            cells.extend(clients.iter().map(shared));
-            let dedicated = clients.iter().copied().filter(|clients| (2..100).contains(clients)).max();
-            cells.extend(dedicated.map(|clients| MatrixCell { op, clients, connections: clients }));
+            let lengths =
+                if op == Op::Scan { scan_rows.iter().copied().map(Some).collect() } else { vec![None] };
+            for scan_rows in lengths {
+                let cell = |clients, connections| MatrixCell { op, clients, connections, scan_rows };
+                cells.extend(clients.iter().map(|&clients| cell(clients, Self::connections(clients))));
+                if matches!(op, Op::Put | Op::Get) {
+                    let dedicated =
+                        clients.iter().copied().filter(|clients| (2..100).contains(clients)).max();
+                    cells.extend(dedicated.map(|clients| cell(clients, clients)));
+                }
+            }
         }
         Self { cells }
     }
@@ -61,9 +78,8 @@ impl Matrix {
         on_row: &mut dyn FnMut(&ComparisonRow),
     ) -> Result<Vec<ComparisonRow>, BenchError> {
         let mut rows = Vec::with_capacity(self.cells.len());
-        for MatrixCell { op, clients, connections } in self.cells.iter().copied() {
-            let plan = BenchPlan { op, clients, connections, ..plan.clone() };
-            let result = compare_targets(targets, &plan, rounds, on_progress).await?;
+        for cell in &self.cells {
+            let result = compare_targets(targets, &cell.plan(plan), rounds, on_progress).await?;
             on_row(&result);
             rows.push(result);
         }
@@ -77,8 +93,15 @@ mod tests {
 
     #[test]
     fn matrix_shares_connections_except_in_one_cell() {
-        let matrix = Matrix::new(&[Op::Put], &[1, 16, 64, 256]);
+        let matrix = Matrix::new(&[Op::Put], &[1, 16, 64, 256], &[10, 100]);
         let shapes: Vec<_> = matrix.cells.iter().map(|cell| (cell.clients, cell.connections)).collect();
         assert_eq!(shapes, [(1, 1), (16, 1), (64, 4), (256, 16), (64, 64)]);
+    }
+
+    #[test]
+    fn only_scans_have_a_cell_for_each_length() {
+        let matrix = Matrix::new(&[Op::Mixed, Op::Scan], &[64], &[10, 100]);
+        let lengths: Vec<_> = matrix.cells.iter().map(|cell| cell.scan_rows).collect();
+        assert_eq!(lengths, [None, Some(10), Some(100)]);
     }
 }

@@ -3,10 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
+
+use crate::ycsb::Ycsb;
 
 /// The operation that every client of a run repeats.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[serde(into = "&'static str", try_from = "String")]
 pub enum Op {
     /// Sets a key's value.
     Put,
@@ -18,11 +21,25 @@ pub enum Op {
     Mixed,
     /// Reads `scan_rows` consecutive keys.
     Scan,
+    /// Draws each operation from a mix of YCSB. Keys are always zipfian.
+    Ycsb(Ycsb),
 }
 
 impl Op {
     /// All workloads.
-    pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Append, Self::Mixed, Self::Scan];
+    pub const ALL: [Self; 11] = [
+        Self::Put,
+        Self::Get,
+        Self::Append,
+        Self::Mixed,
+        Self::Scan,
+        Self::Ycsb(Ycsb::A),
+        Self::Ycsb(Ycsb::B),
+        Self::Ycsb(Ycsb::C),
+        Self::Ycsb(Ycsb::D),
+        Self::Ycsb(Ycsb::E),
+        Self::Ycsb(Ycsb::F),
+    ];
 
     /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
@@ -32,12 +49,18 @@ impl Op {
             Self::Append => "append",
             Self::Mixed => "mixed",
             Self::Scan => "scan",
+            Self::Ycsb(Ycsb::A) => "ycsb-a",
+            Self::Ycsb(Ycsb::B) => "ycsb-b",
+            Self::Ycsb(Ycsb::C) => "ycsb-c",
+            Self::Ycsb(Ycsb::D) => "ycsb-d",
+            Self::Ycsb(Ycsb::E) => "ycsb-e",
+            Self::Ycsb(Ycsb::F) => "ycsb-f",
         }
     }
 
     /// Returns whether the keys must be prefilled before the run.
     pub fn needs_existing_keys(self) -> bool {
-        matches!(self, Self::Get | Self::Mixed | Self::Scan)
+        !matches!(self, Self::Put | Self::Append)
     }
 }
 
@@ -51,13 +74,22 @@ impl FromStr for Op {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|op| op.name() == text);
-        found.ok_or_else(|| format!("unknown operation {text:?}: choose put, get, append, mixed or scan"))
+        Self::ALL.into_iter().find(|op| op.name() == text).ok_or_else(|| {
+            format!("unknown operation {text:?}: choose put, get, append, mixed, scan or ycsb-a to ycsb-f")
+        })
     }
 }
 
-impl Serialize for Op {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
+impl From<Op> for &'static str {
+    fn from(op: Op) -> Self {
+        op.name()
+    }
+}
+
+impl TryFrom<String> for Op {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
     }
 }

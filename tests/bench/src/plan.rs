@@ -40,7 +40,7 @@ pub struct BenchPlan {
     pub connections: usize,
     /// The number of distinct keys.
     pub keys: u32,
-    /// The distribution from which keys are drawn.
+    /// The distribution from which keys are drawn. The workloads of YCSB ignore it.
     pub distribution: Distribution,
     /// The size of each value, from 16 bytes to 1 MiB.
     pub value_bytes: usize,
@@ -87,6 +87,11 @@ impl Default for BenchPlan {
 }
 
 impl BenchPlan {
+    /// Returns the distribution from which the workload draws its keys.
+    pub fn key_distribution(&self) -> Distribution {
+        if matches!(self.op, Op::Ycsb(_)) { Distribution::Zipfian } else { self.distribution }
+    }
+
     /// Checks that the plan can run on `target`.
     ///
     /// # Errors

@@ -61,6 +61,16 @@ impl Processes {
         }
         sum
     }
+
+    /// Returns the highest resident set size that any of the processes has had (`VmHWM`).
+    pub fn peak_resident_bytes(&self) -> u64 {
+        let peak_kib = |pid: &u32| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            let value = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+            value.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        self.pids.iter().filter_map(peak_kib).max().unwrap_or(0) * 1024
+    }
 }
 
 fn local_port(endpoint: &str) -> Option<u16> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::op::Op;
 use crate::plan::{BenchPlan, LoadMode};
@@ -11,7 +11,7 @@ use crate::processes::ResourceUsage;
 use crate::target::Target;
 
 /// The results of one run. `flotilla-lab bench --json` prints them under these field names.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BenchReport {
     /// The system under test.
     pub target: Target,
@@ -45,6 +45,8 @@ pub struct BenchReport {
     pub distribution: String,
     /// The size of each value.
     pub value_bytes: usize,
+    /// The number of rows per scan, or `None` if the workload is not [`Op::Scan`].
+    pub scan_rows: Option<usize>,
     /// The open-loop rate in operations per second, or `None` for a closed-loop run.
     pub rate: Option<f64>,
     /// The number of operations that were due but never sent because all clients were busy. The time from
@@ -125,8 +127,9 @@ impl BenchReport {
             mean_us: latencies.mean(),
             connections: plan.connections,
             keys: plan.keys,
-            distribution: plan.distribution.to_string(),
+            distribution: plan.key_distribution().to_string(),
             value_bytes: plan.value_bytes,
+            scan_rows: (plan.op == Op::Scan).then_some(plan.scan_rows),
             rate: match plan.load_mode {
                 LoadMode::ClosedLoop => None,
                 LoadMode::OpenLoop(rate) => Some(rate),

@@ -12,6 +12,7 @@ use crate::error::BenchError;
 use crate::op::Op;
 use crate::pacer::Pacer;
 use crate::plan::{BenchPlan, LoadMode};
+use crate::prefill::{self, prefill};
 use crate::processes::{Processes, ResourceUsage};
 use crate::progress::RunProgress;
 use crate::report::{BenchReport, RawResults};
@@ -21,12 +22,10 @@ use crate::target_state::TargetState;
 use crate::verify::{AppendVerifier, Findings};
 use crate::worker::{RunState, Worker};
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of concurrent operations while prefilling and reading back.
-const FILL_CONCURRENCY: usize = 64;
-/// The maximum number of attempts to prefill one key.
-const FILL_ATTEMPTS_MAX: usize = 10;
-const FILL_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The time between two progress updates.
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of concurrent operations while reading back.
+const READ_BACK_CONCURRENCY: usize = 64;
 
 /// A callback that receives progress updates.
 pub type ProgressCallback<'a> = &'a dyn Fn(&RunProgress);
@@ -44,12 +43,16 @@ pub async fn run<S: Store>(
     on_progress: ProgressCallback<'_>,
 ) -> Result<BenchReport, BenchError> {
     if plan.op.needs_existing_keys() && !target_state.filled {
-        fill(target_state, stores, plan, on_progress).await?;
+        let fill_plan = BenchPlan { load_mode: LoadMode::ClosedLoop, ..plan.clone() };
+        let shared = Arc::new(new_run_state(target_state, &fill_plan, Duration::ZERO));
+        let workers = new_workers(target_state, stores, &shared, prefill::WORKERS);
+        prefill(workers, plan, servers, on_progress).await?;
         target_state.filled = true;
     }
     let shared = Arc::new(new_run_state(target_state, plan, plan.duration));
     let before = check_counts(&shared);
-    let clients = spawn_workers(target_state, stores, &shared);
+    let workers = new_workers(target_state, stores, &shared, plan.clients);
+    let clients = workers.into_iter().map(Worker::run).collect();
     let measurement = measure(&shared, clients, servers, on_progress).await;
     on_progress(&RunProgress::Verifying);
     read_back(target_state, stores, &shared).await;
@@ -64,6 +67,7 @@ fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Dur
     let nanos = measured_from.saturating_duration_since(target_state.epoch).as_nanos();
     RunState {
         keys,
+        inserts: target_state.inserts.clone(),
         values: target_state.codec.clone(),
         register_verifier: target_state.register_verifier.clone(),
         append_verifier: AppendVerifier::new(plan.keys, if is_append { plan.watched_keys } else { 0 }),
@@ -76,17 +80,17 @@ fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Dur
     }
 }
 
-fn spawn_workers<S: Store>(
+fn new_workers<S: Store>(
     target_state: &mut TargetState,
     stores: &[S],
     shared: &Arc<RunState>,
-) -> JoinSet<()> {
-    let mut clients = JoinSet::new();
-    for index in 0..shared.plan.clients {
+    count: usize,
+) -> Vec<Worker<S>> {
+    let new_worker = |index: usize| {
         let store = stores[index % stores.len()].clone();
-        clients.spawn(Worker::new(store, shared.clone(), index, target_state.allocate_client_id()).run());
-    }
-    clients
+        Worker::new(store, shared.clone(), index, target_state.allocate_client_id())
+    };
+    (0..count).map(new_worker).collect()
 }
 
 /// The data that [`measure`] samples while the clients run.
@@ -194,68 +198,6 @@ fn collect_results(shared: &RunState, measurement: Measurement, before: (u64, u6
     }
 }
 
-/// Writes every key once.
-async fn fill<S: Store>(
-    target_state: &mut TargetState,
-    stores: &[S],
-    plan: &BenchPlan,
-    on_progress: ProgressCallback<'_>,
-) -> Result<(), BenchError> {
-    let fill_plan = BenchPlan { load_mode: LoadMode::ClosedLoop, op: Op::Put, ..plan.clone() };
-    let shared = Arc::new(new_run_state(target_state, &fill_plan, Duration::ZERO));
-    let next = Arc::new(AtomicU64::new(0));
-    let mut tasks = JoinSet::new();
-    for index in 0..FILL_CONCURRENCY {
-        let worker = Worker::new(
-            stores[index % stores.len()].clone(),
-            shared.clone(),
-            index,
-            target_state.allocate_client_id(),
-        );
-        tasks.spawn(fill_worker(worker, next.clone(), plan.keys, shared.clone()));
-    }
-    let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
-    loop {
-        tokio::select! {
-            joined = tasks.join_next() => match joined.transpose().expect("fill workers do not panic") {
-                None => break,
-                Some(()) => continue,
-            },
-            _ = tick.tick() => {
-                let done = next.load(Ordering::Relaxed).min(u64::from(plan.keys));
-                on_progress(&RunProgress::Filling { done, total: plan.keys });
-            }
-        }
-    }
-    match shared.recorder.first_error() {
-        Some(first_error) => {
-            Err(BenchError::Fill { failed: shared.recorder.errors(), keys: plan.keys, first_error })
-        }
-        None => Ok(()),
-    }
-}
-
-async fn fill_worker<S: Store>(
-    mut worker: Worker<S>,
-    next: Arc<AtomicU64>,
-    keys: u32,
-    shared: Arc<RunState>,
-) {
-    while let Some(key) = u32::try_from(next.fetch_add(1, Ordering::Relaxed)).ok().filter(|key| *key < keys) {
-        let mut result = worker.put(key).await;
-        for _ in 1..FILL_ATTEMPTS_MAX {
-            if result.is_ok() {
-                break;
-            }
-            tokio::time::sleep(FILL_RETRY_DELAY).await;
-            result = worker.put(key).await;
-        }
-        if let Err(error) = result {
-            return shared.recorder.record_failure(&error.message);
-        }
-    }
-}
-
 /// Reads and verifies every watched key after the clients have stopped.
 async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], shared: &Arc<RunState>) {
     let is_append = shared.plan.op == Op::Append;
@@ -281,7 +223,7 @@ async fn read_back<S: Store>(target_state: &mut TargetState, stores: &[S], share
         }
     };
     stream::iter(watched.into_iter().enumerate().map(verify_key))
-        .buffer_unordered(FILL_CONCURRENCY)
+        .buffer_unordered(READ_BACK_CONCURRENCY)
         .collect::<()>()
         .await;
 }

@@ -3,12 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::op::Op;
+use crate::ycsb::Ycsb;
 
 /// A kind of system under test.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Target {
     /// A Flotilla cluster.
     Flotilla,
@@ -40,7 +42,7 @@ impl Target {
             (Self::Etcd, Op::Append) => {
                 Some("etcd does not support append: choose --op put, get, mixed or scan")
             }
-            (Self::Redis, Op::Scan) => {
+            (Self::Redis, Op::Scan | Op::Ycsb(Ycsb::E)) => {
                 Some("redis does not support ordered scans: choose --op put, get, append or mixed")
             }
             _ => None,
@@ -60,11 +62,5 @@ impl FromStr for Target {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|target| target.name() == text);
         found.ok_or_else(|| format!("unknown target {text:?}: choose flotilla, gateway, etcd or redis"))
-    }
-}
-
-impl Serialize for Target {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }

@@ -8,6 +8,7 @@ use crate::plan::BenchPlan;
 use crate::target::Target;
 use crate::value::ValueCodec;
 use crate::verify::RegisterVerifier;
+use crate::ycsb::Inserts;
 
 /// The state of one target across several runs on the same keys.
 #[derive(Clone, Debug)]
@@ -24,6 +25,8 @@ pub struct TargetState {
     pub register_verifier: Arc<RegisterVerifier>,
     /// Whether every key has been written at least once.
     pub filled: bool,
+    /// The keys that workloads have added after the prefilled ones.
+    pub(crate) inserts: Arc<Inserts>,
     last_client_id: u32,
 }
 
@@ -38,6 +41,7 @@ impl TargetState {
             codec: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
             register_verifier: Arc::new(RegisterVerifier::new(plan.keys, plan.watched_keys)),
             filled: plan.prefilled,
+            inserts: Arc::new(Inserts::new(plan.keys)),
             last_client_id: 0,
         }
     }
@@ -50,7 +54,7 @@ impl TargetState {
 
     /// Returns the key space for puts, gets and scans.
     pub fn keys(plan: &BenchPlan) -> KeySpace {
-        KeySpace::new(&plan.prefix, plan.keys, plan.distribution)
+        KeySpace::new(&plan.prefix, plan.keys, plan.key_distribution())
     }
 
     /// Returns a fresh key space for an append run, so that its keys start empty and have no other writers.

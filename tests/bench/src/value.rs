@@ -28,8 +28,9 @@ impl fmt::Display for WriteTag {
 /// The size of the header, and therefore of the smallest value.
 pub const VALUE_BYTES_MIN: usize = 16;
 
-/// The number of possible offsets into the padding buffer.
-const PADDING_OFFSETS: usize = 4096;
+/// The number of possible offsets into the padding buffer. It is far larger than a block of an SST, so that
+/// neighbouring values rarely overlap and a store cannot compress them.
+const PADDING_OFFSETS: usize = 1 << 20;
 
 /// Encodes and decodes values of a fixed length.
 #[derive(Clone, Debug)]

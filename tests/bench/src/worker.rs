@@ -1,5 +1,6 @@
 //! The benchmark client, which sends one operation at a time.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use crate::stats::LatencyRecorder;
 use crate::store::{Store, StoreError};
 use crate::value::{DecodedValue, ValueCodec, WriteTag};
 use crate::verify::{AppendVerifier, RegisterVerifier, WriteOutcome};
+use crate::ycsb::{self, Inserts, Request};
 
 /// The delay after a failed operation, which prevents a busy loop against a server that is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
@@ -26,6 +28,8 @@ pub struct RunState {
     pub plan: BenchPlan,
     /// The keys that the clients use.
     pub keys: KeySpace,
+    /// The keys that have been added to them.
+    pub inserts: Arc<Inserts>,
     /// The codec for written values.
     pub values: Arc<ValueCodec>,
     /// The verifier for puts and gets. It also counts the checks of scans.
@@ -113,16 +117,58 @@ impl<S: Store> Worker<S> {
             Op::Put => self.put(key).await,
             Op::Get => self.get(key).await,
             Op::Append => self.append(key).await,
-            Op::Scan => self.scan(key).await,
+            Op::Scan => self.scan(key..self.shared.keys.count(), self.shared.plan.scan_rows).await,
             Op::Mixed if self.rng.permille(u64::from(self.shared.plan.reads_percent) * 10) => {
                 self.get(key).await
             }
             Op::Mixed => self.put(key).await,
+            Op::Ycsb(workload) => self.run_request(workload.draw(&self.rng), key).await,
         }
     }
 
+    async fn run_request(&mut self, request: Request, key: u32) -> Result<(), StoreError> {
+        match request {
+            Request::Read => self.get(key).await,
+            Request::ReadLatest => {
+                let latest = self.shared.keys.sample_latest(&self.rng, self.shared.inserts.existing());
+                self.get(latest).await
+            }
+            Request::Update => self.put(key).await,
+            Request::Insert => {
+                let new_key = self.shared.inserts.begin();
+                let result = self.put(new_key).await;
+                self.shared.inserts.end(new_key, result.is_ok());
+                result
+            }
+            Request::Scan => {
+                let end = key.saturating_add(ycsb::SCAN_RANGE_KEYS).min(self.shared.inserts.existing());
+                self.scan(key..end, 1 + self.rng.index(ycsb::SCAN_ROWS_MAX)).await
+            }
+            Request::ReadModifyWrite => {
+                self.get(key).await?;
+                self.put(key).await
+            }
+        }
+    }
+
+    /// Writes new values to `keys` in bulk, and records the writes for verification.
+    pub async fn put_many(&mut self, keys: Range<u32>) -> Result<(), StoreError> {
+        let (mut rows, mut pending_writes, start) = (Vec::new(), Vec::new(), self.shared.now());
+        for key in keys {
+            let tag = self.next_tag(key);
+            rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
+            pending_writes.extend(self.shared.register_verifier.begin_write(tag, start));
+        }
+        let result = self.store.put_many(rows).await;
+        let outcome = if result.is_ok() { WriteOutcome::Acked } else { WriteOutcome::Unknown };
+        for pending_write in pending_writes {
+            self.shared.register_verifier.end_write(pending_write, outcome, self.shared.now());
+        }
+        result
+    }
+
     /// Writes a new value to `key` and records the write for verification.
-    pub async fn put(&mut self, key: u32) -> Result<(), StoreError> {
+    async fn put(&mut self, key: u32) -> Result<(), StoreError> {
         let tag = self.next_tag(key);
         let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
         let pending_write = self.shared.register_verifier.begin_write(tag, self.shared.now());
@@ -154,11 +200,11 @@ impl<S: Store> Worker<S> {
         result
     }
 
-    async fn scan(&mut self, from: u32) -> Result<(), StoreError> {
-        let keys = &self.shared.keys;
-        let rows = self.shared.plan.scan_rows;
-        let found = self.store.scan(keys.name(from), keys.end(), rows).await?;
-        let expected = rows.min((keys.count() - from) as usize);
+    /// Reads up to `rows` keys of `range`, all of whose keys must exist.
+    async fn scan(&mut self, range: Range<u32>, rows: usize) -> Result<(), StoreError> {
+        let (keys, from) = (&self.shared.keys, range.start);
+        let found = self.store.scan(keys.name(from), keys.name(range.end), rows).await?;
+        let expected = rows.min(range.len());
         self.shared.register_verifier.findings().record_check();
         if !are_consecutive(keys, from, expected, &found) {
             let got = found.len();
@@ -170,12 +216,12 @@ impl<S: Store> Worker<S> {
         Ok(())
     }
 
-    /// Checks that the value of an unwatched key is not corrupt and belongs to that key.
+    /// Checks that an unwatched key exists, and that its value is not corrupt and belongs to it.
     fn check_unwatched(&self, key: u32, decoded: Option<DecodedValue>) {
         let is_violation = match decoded {
-            Some(DecodedValue::Corrupt(_)) => true,
+            Some(DecodedValue::Corrupt(_)) | None => true,
             Some(DecodedValue::Valid(tag)) => tag.key != key,
-            Some(DecodedValue::Foreign) | None => false,
+            Some(DecodedValue::Foreign) => false,
         };
         if is_violation {
             self.shared

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_bench::{
-    BenchPlan, BenchReport, LoadMode, Op, Processes, Store, StoreError, Target, TargetState, run,
+    BenchPlan, BenchReport, LoadMode, Op, Processes, Store, StoreError, Target, TargetState, Ycsb, run,
 };
 use parking_lot::Mutex;
 
@@ -21,6 +21,8 @@ enum StoreBug {
     /// Ignores all puts but the first to every tenth key. A put-only run needs this permanent loss, because
     /// an occasional lost put is overwritten before the final read can notice it.
     IgnoresOverwrites,
+    /// Acknowledges puts of keys beyond the prefilled ones without applying them.
+    IgnoresInserts,
     /// Returns the key's previous value.
     StaleReads(u64),
     /// Returns another key's value.
@@ -90,6 +92,7 @@ impl Store for MemoryStore {
             (true, StoreBug::LosesWrites(_)) => return Ok(()),
             (_, StoreBug::IgnoresOverwrites)
                 if key.ends_with(b"0") && self.rows.lock().contains_key(&key) => {}
+            (_, StoreBug::IgnoresInserts) if key[..] >= b"bench:0000000040"[..] => {}
             (true, StoreBug::Fails(_)) => return failure(false),
             (true, StoreBug::FailsButApplies(_)) => {
                 self.insert(key, value);
@@ -185,6 +188,16 @@ async fn lost_writes_are_detected() {
     assert!(count_violations(Op::Put, StoreBug::IgnoresOverwrites).await > 0);
     assert!(count_violations(Op::Mixed, StoreBug::LosesWrites(10)).await > 0);
     assert!(count_violations(Op::Append, StoreBug::LosesWrites(50)).await > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_inserts_are_detected_by_reads_and_by_scans() {
+    for workload in [Ycsb::D, Ycsb::E] {
+        // A longer run makes an insert certain, however slow the host is.
+        let plan = BenchPlan { duration: Duration::from_secs(1), ..plan(Op::Ycsb(workload)) };
+        let report = measure(&MemoryStore::new(StoreBug::IgnoresInserts), &plan).await;
+        assert!(report.violations > 0, "{report:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,8 +21,10 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 51] = [
+pub const ALL: [SometimesAssertion; 53] = [
     sometimes("elections", "a group elected a leader after its first one"),
+    sometimes("group_woken", "a group hibernated and was woken"),
+    sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
     sometimes("snapshots_built", "a replica built a snapshot"),
     sometimes("snapshots_installed", "a replica installed a snapshot from its leader"),
     sometimes("moves", "a shard moved to another group"),
@@ -103,7 +105,8 @@ mod tests {
         };
         let mut ends: Vec<RunEnd> = ALL.iter().map(|assertion| counted(assertion.name, 1)).collect();
         assert_eq!(missing(&sum(&ends)), []);
-        ends[3] = counted("moves", 0);
+        ends.retain(|end| !end.counts.contains_key("moves"));
+        ends.push(counted("moves", 0));
         assert_eq!(
             missing(&sum(&ends)).iter().map(|assertion| assertion.name).collect::<Vec<_>>(),
             ["moves"]

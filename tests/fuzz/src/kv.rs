@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::{Command, Query, TransferCursor};
+use flotilla_shardkv::api::{Command, Query, ScanQuery, TransferCursor};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Wire};
 
 use super::choices::Choices;
@@ -67,15 +67,11 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     };
     group.leader.query(Query::Transfer { shard, config: ConfigNum(2), cursor, seal, bytes_max });
     let end = Bytes::copy_from_slice(choices.slice(8));
-    let scan = Query::Scan {
-        shard,
-        start: key.clone(),
-        end,
-        rows_max: bytes_max,
-        keys_only: seal,
-        include_sealed: true,
-        now_ms,
-    };
-    group.leader.query(scan);
+    for shards in [vec![shard], vec![ShardId(0), shard]] {
+        let (start, end) = (key.clone(), end.clone());
+        let scan =
+            ScanQuery { shards, start, end, rows_max: bytes_max, keys_only: seal, include_sealed: true };
+        group.leader.query(Query::Scan { scan, now_ms });
+    }
     group.leader.query(Query::Get { shard, key, now_ms });
 }

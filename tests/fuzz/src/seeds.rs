@@ -31,7 +31,7 @@ pub fn all() -> Vec<(&'static str, Vec<u8>)> {
     examples.extend(log_examples().into_iter().map(|input| ("log", input)));
     examples.push((
         "cursor",
-        flotilla_proto::cursor::ScanCursor { shard: 7, key: b"key".to_vec() }.encode().expect("short"),
+        flotilla_proto::cursor::ScanCursor { key: b"key".to_vec() }.encode().expect("short"),
     ));
     examples
         .push(("settings", b"heartbeat_ms = 100\nelection_min_ms = 300\nunsafe_no_fsync = true\n".to_vec()));
@@ -81,7 +81,7 @@ fn command_request() -> kv_v1::CommandRequest {
 fn wire_examples() -> Vec<Vec<u8>> {
     let scan = kv_v1::ScanRequest {
         gid: 1,
-        shard: 2,
+        shards: vec![2, 3],
         prefix: Bytes::from_static(b"p"),
         limit: 3,
         ..Default::default()

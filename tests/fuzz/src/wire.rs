@@ -61,6 +61,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<ctrl_v1::ReportLoadsResponse>(),
     message_kind::<ctrl_v1::PlanRebalanceRequest>(),
     message_kind::<ctrl_v1::PlanRebalanceResponse>(),
+    message_kind::<ctrl_v1::PlanJoinRequest>(),
+    message_kind::<ctrl_v1::PlanJoinResponse>(),
     message_kind::<ctrl_v1::ChangeReplicasRequest>(),
     message_kind::<ctrl_v1::FinishReplicaChangeRequest>(),
     message_kind::<ctrl_v1::DrainRequest>(),
@@ -114,8 +116,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<raft_v1::TransferLeaderReply>(),
     message_kind::<raft_v1::SnapshotFrame>(),
     message_kind::<raft_v1::SnapshotReply>(),
-    message_kind::<raft_v1::Heartbeats>(),
-    message_kind::<raft_v1::HeartbeatReplies>(),
+    message_kind::<raft_v1::Appends>(),
+    message_kind::<raft_v1::AppendReplies>(),
     message_kind::<restore_v1::ReadFileRequest>(),
     message_kind::<restore_v1::KeepAlive>(),
     message_kind::<migration_v1::SetScheduleRequest>(),
@@ -169,6 +171,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::LockResponse>(),
     message_kind::<v1::UnlockRequest>(),
     message_kind::<v1::UnlockResponse>(),
+    message_kind::<raft_v1::LeaderChecks>(),
+    message_kind::<raft_v1::LeaderCheckReplies>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

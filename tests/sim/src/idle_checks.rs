@@ -25,8 +25,11 @@ const DEAD_CONNECTION_TIMEOUT_NS: u64 = 8_000_000_000;
 const CLIENT_BACKOFF_MS_MAX: u64 = 500;
 
 /// The tasks and files that an idle cluster may have. The bounds are about twice the measured values.
+///
+/// A node's tasks include three streams to each node on which it has recently had a follower. They stay open
+/// for up to a minute, and each has three tasks in the simulator.
 const LEAK_BOUNDS: LeakBounds =
-    LeakBounds { node_tasks: 60, replica_tasks: 24, client_tasks: 4, node_files: 16, replica_files: 16 };
+    LeakBounds { node_tasks: 90, replica_tasks: 24, client_tasks: 4, node_files: 16, replica_files: 16 };
 
 /// The Raft log size allowed per node. A seed with large values and rare snapshots writes tens of megabytes.
 const LOG_BYTES_MAX: u64 = 64 << 20;

@@ -22,6 +22,7 @@
 //!
 //!   throughout      poll every node and check the invariants                   (monitor, observe)
 //!                   with --users, enforce and change access rules              (user_workload)
+//!                   with --scale, shrink and grow a large cluster              (scale)
 //!                   hash every message, poll and outcome                       (trace)
 //! ```
 //!
@@ -55,11 +56,10 @@ pub mod disk;
 pub mod excursion;
 pub mod fault_matrix;
 pub mod final_checks;
+mod growth;
 pub mod host;
 pub mod host_disk;
 pub mod idle_checks;
-#[cfg(test)]
-mod idle_test;
 #[cfg(test)]
 mod latency_test;
 pub mod liveness;
@@ -80,6 +80,7 @@ mod restore_workload;
 pub mod run;
 pub mod run_status;
 pub mod runner;
+mod scale;
 mod schedule_workload;
 pub mod shrink;
 mod slips;

@@ -46,8 +46,10 @@ impl Monitor {
     pub fn new(world: Arc<World>) -> Self {
         let probe_hit = Arc::new(Notify::new());
         let notify = probe_hit.clone();
+        // In a large cluster, both the number of probes and the cost of a poll grow with its size.
+        let follows_probes = !world.plan.scale;
         world.failpoints.on_probe(move |probe| {
-            if TRIGGER_PROBES.contains(&probe) {
+            if follows_probes && TRIGGER_PROBES.contains(&probe) {
                 notify.notify_one();
             }
         });
@@ -75,6 +77,9 @@ impl Monitor {
     fn poll(&mut self) {
         self.polls += 1;
         let should_record = self.polls.is_multiple_of(RECORD_EVERY_POLLS);
+        if self.world.plan.scale && !should_record {
+            return;
+        }
         for (id, host) in self.world.hosts() {
             let stats = host.disk.stats();
             self.world.trace.record(&("disk", id, stats.syncs, stats.errors, stats.hash));

@@ -97,9 +97,11 @@ const fn sim_flags(bug: Mutant) -> &'static str {
     match bug {
         Mutant::StaleRead => "--with partition",
         // Needs many clients that read from the old leader what others have written through the new one.
-        Mutant::LateAckConfirmsRead => {
+        Mutant::LateAckConfirmsRead | Mutant::CheckIgnoresTerm => {
             "--classes partition --with partition --late-replies --migrates false --clients 10 --admins 0"
         }
+        // Needs reads that wait for a new leader, of keys that were written just before the old one died.
+        Mutant::ReadBeforeFirstCommit => "--classes crash --with crash --migrates false --clients 10",
         Mutant::TerminalOverwritten | Mutant::FreezeAtProposeOnly | Mutant::DumpReadsLate => {
             "--migrates true"
         }

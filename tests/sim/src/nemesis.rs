@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::Fault;
+use flotilla_env::failpoints::failpoint;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -30,6 +31,10 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
         world.plan.classes.iter().copied().filter(|class| is_discrete(*class)).collect();
     // Corruption is not supported on RocksDB.
     classes.retain(|class| *class != FaultClass::Corruption || !world.plan.rocksdb);
+    // The workload hardly ever leaves a group idle for long enough to hibernate.
+    if !classes.is_empty() && world.rng.fork("hibernation", 0).permille(500) {
+        world.failpoints.force(failpoint::EARLY_HIBERNATION);
+    }
     let mut running = JoinSet::new();
     if world.plan.classes.contains(&FaultClass::Network) {
         world.net.set_link_faults(world.plan.link_faults.clone());
@@ -60,6 +65,7 @@ pub async fn run(world: Arc<World>, deadline: Instant) {
     }
     tokio::time::sleep_until(deadline).await;
     running.join_all().await;
+    world.failpoints.unforce(failpoint::EARLY_HIBERNATION);
 }
 
 /// Returns whether a class consists of individual faults, as opposed to being active for the whole fault
@@ -245,8 +251,8 @@ impl FaultInjector {
     /// Delivers replies to a deposed leader before it learns of its successor.
     ///
     /// The partition lasts long enough for the other nodes to elect a leader and for clients to find it, but
-    /// not long enough for the old leader's calls to time out. The replies to those calls are then delivered,
-    /// and all other traffic follows a second later.
+    /// not long enough for the old leader's calls to time out. The replies to those calls are then delivered.
+    /// A second later its new requests are too, and the requests of its successor follow last.
     async fn deliver_late_replies(&self, partition: &Partition) {
         let election = self.world.plan.settings.election_max_ms;
         self.sleep_within_deadline(2 * election, 2 * election).await;
@@ -257,6 +263,8 @@ impl FaultInjector {
         client_links.for_each(|(from, to)| self.world.net.reset(*from, *to));
         partition.early_links.iter().for_each(|(from, to)| self.world.net.allow_replies(*from, *to));
         self.sleep_within_deadline(1_000, 1_000).await;
+        partition.early_links.iter().for_each(|(other, leader)| self.world.net.heal(*leader, *other));
+        self.sleep_within_deadline(500, 500).await;
     }
 
     /// Repeatedly adds latency and loss to some links of one host, often in only one direction.

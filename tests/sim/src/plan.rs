@@ -109,6 +109,10 @@ pub struct SimPlan {
     pub slips: bool,
     /// Whether the nodes enforce access rules, and a workload changes them.
     pub users: bool,
+    /// Whether the cluster is a large one that shrinks and grows.
+    pub scale: bool,
+    /// Whether the controller creates groups by itself.
+    pub auto_join: bool,
     /// The only host whose disk may be wiped or corrupted.
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
@@ -191,6 +195,20 @@ pub struct Overrides {
     /// Enforce access control, and add and revoke users and tokens alongside the workload.
     #[arg(long, conflicts_with_all = ["tcp", "case", "slips"])]
     pub users: bool,
+    /// Run this many nodes and groups, measure their traffic, then remove most of them and add them again.
+    #[arg(
+        long,
+        value_name = "NODES",
+        value_parser = clap::value_parser!(u64).range(10..=500),
+        conflicts_with_all = [
+            "tcp", "case", "slips", "users", "loses_quorum", "excursions", "admins", "migrates", "schedules",
+            "restores",
+        ]
+    )]
+    pub scale: Option<u64>,
+    /// Let the controller create groups by itself, with the cluster setting `groups-per-node`.
+    #[arg(long, conflicts_with_all = ["tcp", "case", "slips"])]
+    pub auto_join: bool,
     /// Make fsync a no-op, to test that the checkers detect lost writes.
     #[arg(long)]
     pub fake_fsync: bool,
@@ -223,6 +241,7 @@ impl Overrides {
             ("loses-quorum", self.loses_quorum),
             ("slips", self.slips),
             ("users", self.users),
+            ("auto-join", self.auto_join),
             ("excursions", self.excursions),
             ("no-faults", self.no_faults),
             ("tcp", self.tcp),
@@ -236,6 +255,7 @@ impl Overrides {
             args += &format!(" --case {case}");
         }
         let numbers = [
+            ("scale", self.scale),
             ("faults-ms", self.faults_ms),
             ("clients", self.clients.map(|count| count as u64)),
             ("admins", self.admins.map(|count| count as u64)),
@@ -284,6 +304,10 @@ fn class_names(classes: &[FaultClass]) -> String {
 impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
+        overrides.scale.into_iter().fold(Self::draw(seed, overrides), crate::scale::plan)
+    }
+
+    fn draw(seed: u64, overrides: &Overrides) -> Self {
         let rng = Rng::new(seed).fork("plan", 0);
         let nodes = rng.range(3, 5);
         let groups = (1..=rng.range(1, 3)).map(|gid| (gid, random_members(&rng, nodes))).collect::<Vec<_>>();
@@ -345,6 +369,8 @@ impl SimPlan {
             loses_quorum: overrides.loses_quorum,
             slips: overrides.slips,
             users: overrides.users,
+            auto_join: overrides.auto_join,
+            scale: false,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
                 ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),

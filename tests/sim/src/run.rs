@@ -167,6 +167,10 @@ async fn run_phases(
     run_status::enter_phase("bootstrap");
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = bootstrap(world, context, plan.initial_groups).await?;
+    Box::pin(crate::growth::start(world, &client)).await;
+    if plan.scale {
+        Box::pin(crate::scale::measure(world, &client)).await?;
+    }
 
     run_status::enter_phase("safety");
     let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
@@ -190,6 +194,7 @@ async fn run_phases(
     let deadline = Instant::now() + plan.fault_duration;
     match case {
         None if plan.slips => Box::pin(crate::slips::run(world, &client)).await?,
+        None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, &client)).await?,
         None if plan.excursions => {
             let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
             tokio::join!(nemesis::run(world.clone(), deadline), excursions);
@@ -203,6 +208,7 @@ async fn run_phases(
     }
 
     run_status::enter_phase("healing");
+    crate::growth::count_created(world);
     heal(world);
     workload.throttle_after(FULL_LOAD_DURATION, THROTTLED_RATE);
     let healed_ns = world.stopwatch.now_ns();
@@ -238,6 +244,7 @@ async fn run_phases(
     stats.counters.iter().for_each(|(name, count)| world.count(name, *count));
 
     run_status::enter_phase("convergence");
+    Box::pin(crate::growth::finish(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
     crate::excursion::reset_and_check(world, &client).await?;
     run_status::enter_phase("final writes");
@@ -311,7 +318,7 @@ pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, 
     };
     let registered =
         async || client.admin().registry().await.map_or(0, |registered| registered.nodes.len() as u64);
-    while registered().await < world.plan.nodes {
+    while registered().await < world.host_ids().len() as u64 {
         sleep(pause).await;
     }
     let first = || world.plan.groups.iter().take(groups);

@@ -62,8 +62,9 @@ const COVERAGE_SEEDS_MIN: u64 = 100;
 ///
 /// The first five were counted 24 to 41 times in 134 seeds, sometimes repeatedly in one seed, and are assumed
 /// to occur in one seed of 30. The same is assumed for the four faults, which usually have no effect. Freeze
-/// timeouts were counted 8 times in 2,043 seeds.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 10] = [
+/// timeouts were counted 8 times in 2,043 seeds. A hibernating leader lost its quorum in 5 of 30 seeds with
+/// early hibernation, which half of all seeds have.
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 11] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
     ("restored", 300),
@@ -73,6 +74,7 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 10] = [
     ("fault_failing_writes", 300),
     ("fault_failing_syncs", 300),
     ("fault_swapped_names", 300),
+    ("hibernation_lost_quorum", 300),
     ("freeze_timeouts", 3_000),
 ];
 

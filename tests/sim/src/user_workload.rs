@@ -80,7 +80,7 @@ pub async fn admits(world: &World, node: HostId, secret: &str) -> Option<bool> {
     let token = secret.parse().expect("a valid token");
     let mut grpc =
         grpc(&world.anonymous_env(PROBE_CLIENT).with_credentials(None, Some(&token)), &address(node));
-    let query = grpc.query(QueryRequest { num: None, registry: false, stale: true });
+    let query = grpc.query(QueryRequest { stale: true, ..QueryRequest::default() });
     let misled = || world.net.counts().get("wrong_server").copied();
     let (misled_before, result) = (misled(), timeout(PROBE_TIMEOUT, query).await.ok()?);
     // While names are swapped, the answer may be that of another node, which has other rules.

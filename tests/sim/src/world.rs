@@ -69,6 +69,8 @@ pub struct World {
     /// The failpoints and probes, shared by all nodes.
     pub failpoints: Failpoints,
     hosts: BTreeMap<HostId, Host>,
+    /// The hosts that are not part of the cluster at the moment.
+    absent_hosts: Mutex<std::collections::BTreeSet<HostId>>,
     polls: AtomicU64,
     counts: Mutex<BTreeMap<String, u64>>,
     invariants: Mutex<Invariants>,
@@ -108,6 +110,7 @@ impl World {
             stopwatch: Stopwatch::start(),
             failpoints,
             hosts,
+            absent_hosts: Mutex::default(),
             polls: AtomicU64::new(0),
             counts: Mutex::default(),
             invariants: Mutex::default(),
@@ -125,19 +128,35 @@ impl World {
         &self.hosts[&id]
     }
 
-    /// Returns all hosts, ordered by id.
-    pub fn hosts(&self) -> impl Iterator<Item = (HostId, &Host)> {
-        self.hosts.iter().map(|(id, host)| (*id, host))
+    /// Kills a host's node and takes the host out of the run, or makes it available again. An absent host is
+    /// not polled, not chosen for faults and not started.
+    pub fn set_absent(&self, id: HostId, is_absent: bool) {
+        if is_absent {
+            self.crash(id, true);
+            self.absent_hosts.lock().insert(id);
+        } else {
+            self.absent_hosts.lock().remove(&id);
+        }
     }
 
-    /// Returns the ids of all hosts, in order.
+    fn is_present(&self, id: HostId) -> bool {
+        !self.absent_hosts.lock().contains(&id)
+    }
+
+    /// Returns all hosts that are not absent, ordered by id.
+    pub fn hosts(&self) -> impl Iterator<Item = (HostId, &Host)> {
+        self.hosts.iter().map(|(id, host)| (*id, host)).filter(|(id, _)| self.is_present(*id))
+    }
+
+    /// Returns the ids of all hosts that are not absent, in order.
     pub fn host_ids(&self) -> Vec<HostId> {
-        self.hosts.keys().copied().collect()
+        self.hosts().map(|(id, _)| id).collect()
     }
 
     /// Returns the context from which workloads create clients and record operations.
     pub fn workload_context(self: &Arc<Self>) -> WorkloadContext {
-        let endpoints: Vec<String> = self.hosts.keys().map(|id| address(*id)).collect();
+        let is_endpoint = |id: &HostId| !self.plan.scale || *id <= crate::scale::LASTING_NODES;
+        let endpoints: Vec<String> = self.host_ids().into_iter().filter(is_endpoint).map(address).collect();
         let world = self.clone();
         let env_factory = move |number: u64| world.client_env(number);
         WorkloadContext::new(
@@ -202,7 +221,7 @@ impl World {
         let host = self.host(id);
         let (incarnation, handle) = {
             let mut state = host.state.lock();
-            if !matches!(state.status, NodeStatus::Down) {
+            if !matches!(state.status, NodeStatus::Down) || !self.is_present(id) {
                 return;
             }
             state.incarnation += 1;

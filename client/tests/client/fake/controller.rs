@@ -10,10 +10,10 @@ use flotilla_proto::ctrl_v1::{
     ConfigureRequest, DrainRequest, FinishReplicaChangeRequest, GetAccessRequest, GetAccessResponse,
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest, GetStatusResponse, JoinRequest,
     LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, NodeHeartbeatRequest, NodeHeartbeatResponse,
-    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, RegisterRequest,
-    ReportLoadsRequest, ReportLoadsResponse, ReportRequest, TransferLeaderRequest,
-    TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest,
-    WatchConfigResponse, WatchTopologyRequest, WatchTopologyResponse,
+    PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
+    QueryResponse, RegisterRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest,
+    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
+    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest, WatchTopologyResponse,
 };
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
@@ -36,8 +36,12 @@ impl ShardCtrlerService for FakeService {
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
         self.0.check_cluster(&request)?;
         self.0.queries.fetch_add(1, Ordering::SeqCst);
-        let QueryRequest { num, registry, .. } = request.into_inner();
+        let QueryRequest { num, registry, known, .. } = request.into_inner();
         let (latest, newest) = self.0.cluster.topology.borrow().clone();
+        if known.is_some_and(|it| it.config >= latest.num && it.revision >= newest.revision) {
+            return Ok(Response::new(QueryResponse { latest: latest.num, ..QueryResponse::default() }));
+        }
+        self.0.cluster.registries_sent.fetch_add(usize::from(registry), Ordering::SeqCst);
         let config = match num {
             Some(num) if num != latest.num => self.0.cluster.old_configs.lock().get(&num).cloned(),
             _ => Some(latest.clone()),
@@ -58,7 +62,7 @@ impl ShardCtrlerService for FakeService {
         let topology = WatchStream::new(self.0.cluster.topology.subscribe());
         Ok(Response::new(Box::pin(topology.map(move |(config, registry)| {
             let _ = &guard;
-            Ok(WatchConfigResponse { config: Some(config), registry: Some(registry) })
+            Ok(WatchConfigResponse { config: Some(config), registry: Some(registry), registry_delta: None })
         }))))
     }
 
@@ -191,6 +195,10 @@ impl ShardCtrlerService for FakeService {
         &self,
         _: Request<ReportLoadsRequest>,
     ) -> Result<Response<ReportLoadsResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
+    async fn plan_join(&self, _: Request<PlanJoinRequest>) -> Result<Response<PlanJoinResponse>, Status> {
         Err(Status::internal("not implemented by the fake"))
     }
 

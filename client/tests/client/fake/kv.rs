@@ -12,6 +12,7 @@ use flotilla_proto::kv_v1::{
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
     ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
 };
+use flotilla_types::limits::SCAN_BYTES_MAX;
 use flotilla_types::{Bytes, shard_of_key};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -40,7 +41,7 @@ impl ShardKvService for FakeService {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         self.0.check_cluster(&request)?;
-        self.0.scans.fetch_add(1, Ordering::SeqCst);
+        self.0.scans.lock().push(request.get_ref().clone());
         if self.0.hangs_in_scans.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
@@ -163,8 +164,10 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
 fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     let rows = state.cluster.rows.lock();
     let start = if request.cursor.is_empty() { request.start.clone() } else { request.cursor.clone() };
+    let covered = request.shards.len().min(state.page_shards_max.load(Ordering::SeqCst));
+    let (covered, omitted) = request.shards.split_at(covered);
     let in_range = |key: &Bytes| {
-        shard_of_key(key, SHARDS).get() == request.shard
+        covered.contains(&shard_of_key(key, SHARDS).get())
             && key.starts_with(&request.prefix)
             && (request.end.is_empty() || key < &request.end)
     };
@@ -173,7 +176,21 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
         let value = if request.keys_only { Bytes::new() } else { value.clone() };
         ScanRow { key: key.clone(), value, version: 1, ..ScanRow::default() }
     };
-    let taken = found.by_ref().take(request.limit as usize).map(row).collect();
+    let (mut taken, mut bytes) = (Vec::new(), 0);
+    while taken.len() < request.limit as usize
+        && bytes < SCAN_BYTES_MAX
+        && let Some(row) = found.next().map(row)
+    {
+        bytes += row.key.len() + row.value.len();
+        taken.push(row);
+    }
     let cursor = found.next().map(|(key, _)| key.clone()).unwrap_or_default();
-    ScanResponse { refusal: None, rows: taken, cursor, config: 1, version: 1 }
+    ScanResponse {
+        refusal: None,
+        rows: taken,
+        cursor,
+        config: 1,
+        version: 1,
+        omitted_shards: omitted.to_vec(),
+    }
 }

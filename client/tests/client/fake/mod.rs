@@ -15,7 +15,7 @@ use flotilla_proto::ctrl_v1::{
     shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply};
+use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, ScanRequest};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{Bytes, ClusterId};
 use parking_lot::Mutex;
@@ -57,6 +57,8 @@ pub struct FakeCluster {
     pub watch_enabled: AtomicBool,
     /// Whether nodes refuse every request, as nodes with a newer protocol version do.
     pub is_newer: AtomicBool,
+    /// The number of `Query` responses that have included the registry.
+    pub registries_sent: AtomicUsize,
 }
 
 /// A test's handle to a running fake node.
@@ -84,7 +86,9 @@ pub struct FakeNodeState {
     pub in_flight_max: AtomicUsize,
     /// The number of upcoming command streams that the node accepts but never reads.
     pub hanging_streams: AtomicUsize,
-    pub scans: AtomicUsize,
+    pub scans: Mutex<Vec<ScanRequest>>,
+    /// The number of shards that a page of a scan covers. It omits the others.
+    pub page_shards_max: AtomicUsize,
     pub refuses_scans: AtomicBool,
     /// Whether scan requests never get a response.
     pub hangs_in_scans: AtomicBool,
@@ -112,6 +116,7 @@ impl FakeCluster {
             rows: Mutex::default(),
             watch_enabled: AtomicBool::new(true),
             is_newer: AtomicBool::new(false),
+            registries_sent: AtomicUsize::new(0),
         })
     }
 
@@ -163,7 +168,8 @@ impl FakeCluster {
             in_flight: AtomicUsize::new(0),
             in_flight_max: AtomicUsize::new(0),
             hanging_streams: AtomicUsize::new(0),
-            scans: AtomicUsize::new(0),
+            scans: Mutex::default(),
+            page_shards_max: AtomicUsize::new(usize::MAX),
             refuses_scans: AtomicBool::new(false),
             hangs_in_scans: AtomicBool::new(false),
             led_gids: Mutex::default(),

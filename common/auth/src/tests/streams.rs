@@ -62,7 +62,7 @@ async fn idle_and_busy_streams_end_when_their_caller_loses_access() {
 #[tokio::test]
 async fn streams_of_a_node_end_when_it_is_removed() {
     let access = secure();
-    let append = As::Node(2).request("/flotilla.raft.v1.RaftService/StreamAppend");
+    let append = As::Node(2).request("/flotilla.raft.v1.RaftService/StreamAppends");
     let mut relayed = As::Node(2).request(STREAM);
     caller(&access, "reader").delegate(relayed.headers_mut());
     let streams = [open(&access, Port::Peer, append).await, open(&access, Port::Peer, relayed).await];

@@ -89,6 +89,8 @@ impl WorkerMonitor {
         }
         let node_timeout =
             Duration::from_millis(job.options.clone().unwrap_or_default().with_defaults().node_timeout_ms);
+        // The job has an entry for every group, so the tasks share one copy.
+        let job = Arc::new(job.clone());
         for group in job.groups.iter().filter(|group| group.node != 0 && group.has_work()) {
             let now = Instant::now();
             let since = *self.last_seen.lock().entry(group.node).or_insert(now);

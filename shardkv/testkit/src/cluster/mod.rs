@@ -181,7 +181,8 @@ impl Group {
         let query = Query::Get { shard, key: key.clone(), now_ms };
         match self.leader.query(query.clone()) {
             QueryResult::Reply(reply) => reply,
-            QueryResult::NeedsTick(shard) => {
+            QueryResult::NeedsTick(shards) => {
+                let shard = shards[0];
                 self.tick(shard.get(), now_ms);
                 match self.leader.query(query) {
                     QueryResult::Reply(reply) => reply,

@@ -17,7 +17,7 @@ use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
 use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
-    Query, QueryResult, RowKind, ShardPhase, TransferCursor, TransferPhase, TransferReply, WriteId,
+    Query, QueryResult, RowKind, ScanQuery, ShardPhase, TransferCursor, TransferPhase, TransferReply, WriteId,
 };
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
@@ -231,15 +231,9 @@ impl StoryRunner {
     }
 
     fn scan(&mut self, gid: GroupId, shard: u32, from: &str, limit: usize) -> Result<String, Box<dyn Error>> {
-        let query = Query::Scan {
-            shard: ShardId(shard),
-            start: cluster::to_bytes(from.as_bytes()),
-            end: Default::default(),
-            rows_max: limit,
-            keys_only: false,
-            include_sealed: false,
-            now_ms: self.cluster.now_ms,
-        };
+        let start = cluster::to_bytes(from.as_bytes());
+        let scan = ScanQuery { shards: vec![ShardId(shard)], start, rows_max: limit, ..ScanQuery::default() };
+        let query = Query::Scan { scan, now_ms: self.cluster.now_ms };
         let page = match self.group(gid)?.leader.query(query) {
             QueryResult::Page(page) => page,
             QueryResult::NeedsTick(_) => return Ok("NeedsTick\n".to_owned()),

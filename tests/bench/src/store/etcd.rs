@@ -3,9 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_client::{Client, ConnectOptions, Error, GetOptions, KvClient, SortOrder, SortTarget};
+use etcd_client::{Client, ConnectOptions, Error, GetOptions, KvClient, SortOrder, SortTarget, Txn, TxnOp};
 
 use super::{Store, StoreError};
+
+/// The most puts in a transaction, which is etcd's default for `--max-txn-ops`.
+const TXN_OPS_MAX: usize = 128;
+/// The most bytes of values in a transaction. etcd rejects requests above 1.5 MiB.
+const TXN_BYTES_MAX: usize = 1 << 20;
 
 /// A connection to one member.
 #[derive(Clone)]
@@ -42,6 +47,16 @@ fn to_store_error(error: Error) -> StoreError {
 impl Store for EtcdStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         self.0.put(key, value, None).await.map(drop).map_err(to_store_error)
+    }
+
+    async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let value_bytes = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
+        for chunk in rows.chunks((TXN_BYTES_MAX / value_bytes.max(1)).clamp(1, TXN_OPS_MAX)) {
+            let puts: Vec<_> =
+                chunk.iter().map(|(key, value)| TxnOp::put(&key[..], &value[..], None)).collect();
+            self.0.txn(Txn::new().and_then(puts)).await.map_err(to_store_error)?;
+        }
+        Ok(())
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

@@ -1,12 +1,15 @@
 //! The Flotilla adapter, based on `flotilla-client`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Client, ClientError, ClientOptions, LANES_MAX, ScanOptions, ScanRange};
+use flotilla_client::{Batch, Client, ClientError, ClientOptions, LANES_MAX, ScanOptions, ScanRange};
 use flotilla_env::Credentials;
+use flotilla_types::limits::BATCH_OPS_MAX;
+use flotilla_types::shard_of_key;
 
-use super::{Store, StoreError};
+use super::{Store, StoreError, run_concurrently};
 
 /// A Flotilla client. It counts as one connection of a plan, although it connects to every node.
 #[derive(Clone)]
@@ -37,6 +40,22 @@ fn to_store_error(error: ClientError) -> StoreError {
 impl Store for FlotillaStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         self.0.put(key, value).await.map(drop).map_err(to_store_error)
+    }
+
+    /// Sends the keys of each shard in batches.
+    async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let (shards, mut by_shard) = (self.0.registry().shards, BTreeMap::<_, Vec<_>>::new());
+        for (key, value) in rows {
+            by_shard.entry(shard_of_key(&key, shards)).or_default().push((key, value));
+        }
+        let mut requests = Vec::new();
+        for chunk in by_shard.values().flat_map(|rows| rows.chunks(BATCH_OPS_MAX)) {
+            let batch = chunk.iter().cloned().fold(Batch::new(), |batch, (key, value)| batch.put(key, value));
+            let client = self.0.clone();
+            requests
+                .push(async move { Box::pin(client.batch(batch)).await.map(drop).map_err(to_store_error) });
+        }
+        run_concurrently(requests).await
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

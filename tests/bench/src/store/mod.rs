@@ -8,6 +8,7 @@ mod redis;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::{self, StreamExt};
 
 use crate::error::BenchError;
 use crate::target::Target;
@@ -15,11 +16,21 @@ use crate::target::Target;
 /// The upper limit on any operation's timeout. It must be shorter than the time for which `RegisterVerifier`
 /// retains overwritten writes, or a slow read could be reported as a violation.
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of requests that one [`Store::put_many`] keeps in flight.
+const BULK_REQUESTS_MAX: usize = 16;
 
 /// A connection to a system under test. Clones share the connection.
 pub trait Store: Clone + Send + 'static {
     /// Sets the value of `key`.
     fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
+    /// Sets many keys, in bulk but not atomically. After an error, any of them may be set.
+    fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> impl Future<Output = Result<(), StoreError>> + Send {
+        let put = |(key, value)| {
+            let mut store = self.clone();
+            async move { store.put(key, value).await }
+        };
+        run_concurrently(rows.into_iter().map(put).collect())
+    }
     /// Reads the value of `key` linearizably.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
     /// Appends `suffix` to the value of `key`.
@@ -31,6 +42,17 @@ pub trait Store: Clone + Send + 'static {
         end: Bytes,
         rows: usize,
     ) -> impl Future<Output = Result<Vec<(Bytes, Bytes)>, StoreError>> + Send;
+}
+
+/// Runs `requests`, [`BULK_REQUESTS_MAX`] at a time, until one fails.
+async fn run_concurrently<F: Future<Output = Result<(), StoreError>>>(
+    requests: Vec<F>,
+) -> Result<(), StoreError> {
+    let mut results = stream::iter(requests).buffer_unordered(BULK_REQUESTS_MAX);
+    while let Some(result) = results.next().await {
+        result?;
+    }
+    Ok(())
 }
 
 /// The error of a failed operation.
@@ -106,6 +128,10 @@ macro_rules! dispatch {
 impl Store for AnyStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         dispatch!(self, store => store.put(key, value))
+    }
+
+    async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        dispatch!(self, store => store.put_many(rows))
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

@@ -45,6 +45,14 @@ impl Store for RedisStore {
         self.query(set).await
     }
 
+    async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let mut set = redis::cmd("MSET");
+        for (key, value) in &rows {
+            set.arg(&key[..]).arg(&value[..]);
+        }
+        self.query(set).await
+    }
+
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
         let mut get = redis::cmd("GET");
         get.arg(&key[..]);

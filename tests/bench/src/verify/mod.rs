@@ -11,8 +11,9 @@
 //!   consistent with real time.
 //!
 //! A write with an unknown outcome may be visible or not. For keys that are not watched, reads check only
-//! that the value has the right length and belongs to the key. This is weaker than linearizability: two reads
-//! may disagree on the order of concurrent writes without being caught. `flotilla-checker` checks that.
+//! that the value exists, has the right length and belongs to the key. This is weaker than linearizability:
+//! two reads may disagree on the order of concurrent writes without being caught. `flotilla-checker` checks
+//! that.
 
 mod appends;
 mod findings;

@@ -236,6 +236,30 @@ impl ClusterBuilder {
     }
 }
 
+impl Cluster {
+    /// Starts a node with the next id and the settings of node 1, but without a zone or a proxy. Returns the
+    /// id at once; the node then joins by itself.
+    pub fn add_node(&mut self) -> u64 {
+        let (node, first) = (self.nodes().last().map_or(1, |last| last + 1), self.node(1).spec());
+        let address = || format!("127.0.0.1:{}", ports::allocate());
+        let (listen, peer_listen) = (address(), address());
+        let spec = NodeSpec {
+            node,
+            advertise: listen.clone(),
+            peer_advertise: peer_listen.clone(),
+            listen,
+            peer_listen,
+            http: first.http.as_ref().map(|_| address()),
+            zone: String::new(),
+            ..first.clone()
+        };
+        let process = NodeProcess::new(spec, self.dir());
+        process.start();
+        self.nodes.insert(node, process);
+        node
+    }
+}
+
 /// Whether to keep the cluster's directory after the test, for debugging.
 fn should_keep_dirs() -> bool {
     std::env::var_os("KEEP_CLUSTERS").is_some()

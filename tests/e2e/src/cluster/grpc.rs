@@ -81,7 +81,7 @@ impl Cluster {
     /// # Errors
     /// Returns the gRPC status if the call fails.
     pub async fn query_stale(&self, node: u64, num: Option<u64>) -> Result<QueryResponse, Status> {
-        let request = QueryRequest { num, registry: true, stale: true };
+        let request = QueryRequest { num, registry: true, stale: true, known: None };
         self.ctrl_client(node).query(request).await.map(tonic::Response::into_inner)
     }
 

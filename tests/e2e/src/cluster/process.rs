@@ -162,6 +162,12 @@ impl NodeProcess {
 
     /// Sends SIGTERM, waits until the process has exited, and asserts that it exited successfully.
     pub async fn stop(&self) {
+        // A node answers status requests before it has finished starting, and a signal then makes it fail.
+        let started = self.pid().map(|pid| format!("\"pid\":{}}}", pid.as_raw_nonzero())).unwrap_or_default();
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !self.log_text().contains(&started) && self.is_running() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
         self.signal(Signal::TERM);
         let deadline = Instant::now() + STOP_TIMEOUT;
         let status = loop {

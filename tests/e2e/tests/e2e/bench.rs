@@ -51,6 +51,65 @@ async fn bench_measures_and_verifies_every_operation() {
     assert!(number(&report, "checks") > 0.0 && number(&report, "violations") == 0.0, "{report}");
 }
 
+/// Runs each benchmark of `make bench` at a tiny scale, and renders its results into a copy of the real page.
+#[tokio::test(flavor = "multi_thread")]
+async fn saved_results_replace_their_own_sections_of_the_performance_page() {
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let dirs = ["one", "two"].map(|name| temp_dir.path().join(name));
+    let _down = dirs.each_ref().map(|dir| DownGuard(dir));
+    let bases = [ports::allocate_base(1), ports::allocate_base(1)];
+    for ((dir, base), groups) in dirs.iter().zip(bases).zip(["1", "2"]) {
+        let flags = ["--nodes", "1", "--groups", groups, "--base-port", &base.to_string(), "--detach"];
+        run_local("up", dir, &flags).await.expect(0, &[]);
+    }
+    let root = temp_dir.path().display();
+    let lab = async |command: String| binary::run_lab(&command.split(' ').collect::<Vec<_>>()).await;
+    let page = format!("{root}/Performance.md");
+    let read_page = || std::fs::read_to_string(&page).expect("the page is readable");
+    std::fs::write(&page, include_str!("../../../../wiki/Performance.md")).expect("the page is writable");
+    let matrix = format!("matrix --endpoints 127.0.0.1:{} --disk {root} --duration 1s", bases[1] + 1);
+    let benchmarks = [
+        ("comparison", format!("{matrix} --ops scan --scan-rows 7"), "| scan of 7 rows | 4 | 1 | flotilla |"),
+        ("ycsb", format!("{matrix} --ops ycsb-d,ycsb-e"), "| ycsb-e | 4 | 1 | flotilla |"),
+        (
+            "groups",
+            format!("groups --dir {root}/one --dir {root}/two --idle 50ms --duration 1s"),
+            "| 2 | 64 |",
+        ),
+        ("large", format!("large --dir {root}/two --duration 2s"), "| 1 to 2 |"),
+    ];
+    for (name, command, row) in benchmarks {
+        let flags = format!("--keys 300 --clients 4 --warm-up 0 --results {root}/{name}.json");
+        lab(format!("bench {command} {flags}")).await.expect(0, &[]);
+        let before = read_page();
+        lab(format!("bench page {page} {root}/{name}.json")).await.expect(0, &[]);
+        let after = read_page();
+        let changed: Vec<_> =
+            before.split("\n## ").zip(after.split("\n## ")).filter(|(old, new)| old != new).collect();
+        assert!(matches!(changed[..], [(_, new)] if new.contains(row)), "{name}: {changed:?}");
+        assert!(after.lines().all(|line| line.starts_with('|') || line.chars().count() <= 120), "{after}");
+        let svg = std::fs::read_to_string(format!("{root}/performance/{name}.svg")).expect("a plot");
+        assert!(svg.ends_with("</svg>\n") && !svg.contains("NaN"), "{svg}");
+    }
+    let read_results = |name: &str| -> Value {
+        let text = std::fs::read_to_string(format!("{root}/{name}.json")).expect("the results are readable");
+        serde_json::from_str(&text).expect("JSON")
+    };
+    let idle = &read_results("groups")["measurements"]["groups"]["idle"][1];
+    assert!(number(idle, "resident_bytes") > 1e6 && number(idle, "disk_bytes") > 1e4, "{idle}");
+    let mut results = read_results("large");
+    let large = &mut results["measurements"]["large"];
+    assert!(number(&large["samples"][1]["storage"], "memory_limit_bytes") > 1e8, "{large}");
+    assert!(number(large, "peak_resident_bytes") > 1e6, "{large}");
+
+    large["report"]["violations"] = 1.into();
+    std::fs::write(format!("{root}/invalid.json"), results.to_string()).expect("the file is writable");
+    lab(format!("bench page {page} {root}/invalid.json")).await.expect(1, &["its results are invalid"]);
+    std::fs::write(&page, "# Another page\n").expect("the page is writable");
+    lab(format!("bench page {page} {root}/large.json")).await.expect(2, &["no section `large`"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn open_loop_bench_accounts_for_a_paused_leader() {
     let cluster = start_cluster().await;

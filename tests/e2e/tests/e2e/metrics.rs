@@ -165,7 +165,9 @@ async fn each_request_is_counted_once_by_operation_and_outcome() {
     kv.command(command(7, get("1"))).await.unwrap();
     let increment = Increment { key: "1".into(), ..Increment::default() };
     kv.command(command(1, Kind::Increment(increment))).await.unwrap();
-    kv.scan(ScanRequest { gid: 1, timeout_ms: 60_000, ..ScanRequest::default() }).await.unwrap();
+    kv.scan(ScanRequest { gid: 1, shards: vec![0], timeout_ms: 60_000, ..ScanRequest::default() })
+        .await
+        .unwrap();
     let page = Page::scrape(&cluster, 1).await;
     let expected = [
         "{operation=get,outcome=ok} 11",

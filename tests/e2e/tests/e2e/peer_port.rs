@@ -21,7 +21,8 @@ async fn read_replies(cluster: &Cluster, node: u64) -> Vec<Option<Reply>> {
     let mut stream =
         kv.command_stream(futures::stream::iter([message])).await.expect("a stream").into_inner();
     let streamed = stream.message().await.expect("a response").expect("a message").replies.remove(0).reply;
-    let scan = kv.scan(ScanRequest { gid: 1, ..ScanRequest::default() }).await.expect("a response");
+    let scan =
+        kv.scan(ScanRequest { gid: 1, shards: vec![0], ..ScanRequest::default() }).await.expect("a response");
     vec![single, batch.expect("a response").into_inner().replies.pop(), streamed, scan.into_inner().refusal]
 }
 

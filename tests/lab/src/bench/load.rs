@@ -1,6 +1,6 @@
 //! `flotilla-lab bench` without a subcommand: runs one workload against one or more targets.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -26,9 +26,12 @@ pub struct LoadArgs {
     pub targets: TargetArgs,
     #[command(flatten)]
     pub workload: WorkloadArgs,
-    /// Workload: put, get, append, mixed or scan
+    /// Workload: put, get, append, mixed, scan, or one of YCSB's core workloads, ycsb-a to ycsb-f
     #[arg(long, default_value = "put")]
     op: Op,
+    /// Number of rows that each scan reads
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    scan_rows: usize,
     /// Number of concurrent clients
     #[arg(long, value_name = "N", default_value_t = 16)]
     clients: usize,
@@ -60,16 +63,16 @@ pub struct TargetArgs {
     server_pids: Vec<u32>,
     /// Directory in which to measure fsync latency; it should be on the same disk as the servers' data
     #[arg(long, value_name = "DIR", default_value = ".")]
-    disk: PathBuf,
+    pub disk: PathBuf,
 }
 
-/// The workload flags that `bench` and `bench matrix` share.
+/// The workload flags that `bench` and several of its subcommands share.
 #[derive(Args, Debug)]
 pub struct WorkloadArgs {
     /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     keys: u32,
-    /// Key distribution: uniform or zipfian
+    /// Key distribution: uniform or zipfian. The workloads of YCSB always use zipfian
     #[arg(long, default_value = "uniform")]
     distribution: Distribution,
     /// Size of each value, from 16B to 1MiB
@@ -78,9 +81,6 @@ pub struct WorkloadArgs {
     /// Percentage of reads in the mixed workload
     #[arg(long, value_name = "PERCENT", default_value_t = 50)]
     reads: u32,
-    /// Number of rows that each scan reads
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    scan_rows: usize,
     /// Length of the measurement
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     duration: Duration,
@@ -114,18 +114,16 @@ fn parse_warm_up(text: &str) -> Result<Duration, String> {
 }
 
 impl WorkloadArgs {
-    /// Returns a plan with these flags and one client that puts. Callers override the operation and
-    /// concurrency.
-    pub fn plan(&self) -> BenchPlan {
+    /// Returns a plan with these flags in which `clients` clients put. Callers override the operation.
+    pub fn plan(&self, clients: usize) -> BenchPlan {
         BenchPlan {
             op: Op::Put,
-            clients: 1,
-            connections: 1,
+            clients,
+            connections: Matrix::connections(clients),
             keys: self.keys,
             distribution: self.distribution,
             value_bytes: self.value_size,
             reads_percent: self.reads,
-            scan_rows: self.scan_rows,
             load_mode: LoadMode::ClosedLoop,
             duration: self.duration,
             warm_up: self.warm_up,
@@ -133,6 +131,7 @@ impl WorkloadArgs {
             watched_keys: self.verify_keys,
             prefilled: self.prefilled,
             seed: self.seed,
+            ..BenchPlan::default()
         }
     }
 
@@ -172,21 +171,21 @@ impl TargetArgs {
         }
         Ok(bench_targets)
     }
+}
 
-    /// Measures the fsync latency in the `--disk` directory.
-    pub fn measure_disk(&self) -> Result<FsyncLatency> {
-        measure_disk(&self.disk, DISK_PROBE_DURATION).map_err(to_exit_error)
-    }
+/// Measures the fsync latency in `dir`.
+pub fn probe_disk(dir: &Path) -> Result<FsyncLatency> {
+    measure_disk(dir, DISK_PROBE_DURATION).map_err(to_exit_error)
 }
 
 impl LoadArgs {
     fn plan(&self) -> BenchPlan {
         BenchPlan {
             op: self.op,
-            clients: self.clients,
+            scan_rows: self.scan_rows,
             connections: self.connections.unwrap_or_else(|| Matrix::connections(self.clients)),
             load_mode: self.rate.map_or(LoadMode::ClosedLoop, LoadMode::OpenLoop),
-            ..self.workload.plan()
+            ..self.workload.plan(self.clients)
         }
     }
 }
@@ -196,7 +195,7 @@ pub async fn run(global: &GlobalArgs, args: LoadArgs) -> Result<()> {
     let plan = args.plan();
     let mut bench_targets = args.targets.bench_targets(global, &plan)?;
     let host = HostInfo::detect();
-    let disk = args.targets.measure_disk()?;
+    let disk = probe_disk(&args.targets.disk)?;
     let line = StatusLine::new();
     let label = format!("{}, {} clients", plan.op, plan.clients);
     let on_progress = |live: &_| line.show(&label, live);

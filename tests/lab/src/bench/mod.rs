@@ -4,6 +4,9 @@
 //! |---|---|---|
 //! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
 //! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
+//! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
+//! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
+//! | `bench page` | [`results`] | nothing; it renders the saved results of these three |
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
 //! | `bench migration` | [`migration`] | freezes, cancellations, backups and restores |
@@ -11,9 +14,11 @@
 
 mod interference;
 mod load;
+mod local;
 mod matrix;
 mod migration;
 mod restart;
+mod results;
 mod shard_move;
 mod show;
 mod status_line;
@@ -43,8 +48,14 @@ pub struct BenchArgs {
 /// The subcommands of `bench`.
 #[derive(Subcommand, Debug)]
 enum BenchCommand {
-    /// Compare targets across workloads and client counts, and write the results as Markdown, SVG and JSON
+    /// Compare targets across workloads and client counts
     Matrix(Box<matrix::MatrixArgs>),
+    /// Compare the idle cost and throughput of empty local clusters with different numbers of groups
+    Groups(Box<local::GroupsArgs>),
+    /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
+    Large(Box<local::LargeArgs>),
+    /// Write the saved results of `matrix`, `groups` and `large` into a Markdown page, with plots
+    Page(results::PageArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
     /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
@@ -60,6 +71,9 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
     match args.command {
         None => Box::pin(load::run(global, args.load)).await,
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
+        Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
+        Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
+        Some(BenchCommand::Page(args)) => results::write_page(&args),
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Migration(args)) => Box::pin(migration::run(global, *args)).await,
         Some(BenchCommand::Interference(args)) => Box::pin(interference::run(global, args)).await,

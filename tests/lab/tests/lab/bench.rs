@@ -22,7 +22,7 @@ fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
 #[test]
 fn usage_errors_name_flag_and_valid_range() {
     let invalid: [(&[&str], &[&str]); 13] = [
-        (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed or scan"]),
+        (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed, scan or ycsb-a to ycsb-f"]),
         (&["--target", "flotila"], &["\"flotila\"", "flotilla, gateway, etcd or redis"]),
         (&["--target", "etcd", "--op", "append"], &["etcd does not support append", "--op put"]),
         (&["--target", "etcd,etcd"], &["twice", "--rounds"]),
@@ -40,20 +40,25 @@ fn usage_errors_name_flag_and_valid_range() {
         assert_fails(arguments, 2, expected);
     }
     assert_fails(&["matrix", "--target", "redis", "--ops", "scan"], 2, &["scan"]);
+    assert_fails(&["--target", "redis", "--op", "ycsb-e"], 2, &["ordered scans"]);
+    assert_fails(&["groups", "--dir", "/no/such/directory"], 2, &["/no/such/directory", "flotilla up"]);
+    assert_fails(&["large", "--dir", ".", "--rounds", "2"], 2, &["--rounds", "--duration"]);
     assert_fails(&["--disk", "/no/such/directory"], 1, &["/no/such/directory"]);
 }
 
 #[test]
-fn page_without_markers_is_rejected_before_measuring() {
+fn unwritable_results_file_is_rejected_before_measuring() {
+    let file = "/no/such/directory/results.json";
+    assert_fails(&["matrix", "--results", file, "--endpoints", CLOSED_ENDPOINT], 1, &[file]);
+}
+
+#[test]
+fn page_rejects_files_that_are_not_results() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let page = dir.path().join("Page.md");
     std::fs::write(&page, "# A page\n").expect("the page is writable");
     let page = page.to_str().expect("the path is UTF-8");
-    assert_fails(
-        &["matrix", "--page", page, "--endpoints", CLOSED_ENDPOINT],
-        2,
-        &[page, "wiki/Performance.md"],
-    );
+    assert_fails(&["page", page, page], 2, &[page, "--results"]);
 }
 
 #[test]

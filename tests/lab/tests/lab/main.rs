@@ -12,6 +12,9 @@ fn every_command_has_help() {
     for command in [
         "bench",
         "bench matrix",
+        "bench groups",
+        "bench large",
+        "bench page",
         "bench move",
         "bench restart",
         "bench migration",

@@ -47,7 +47,6 @@ mod unsynced;
 
 use data::DataDatabase;
 use handle::{DiskHandle, DiskState};
-#[cfg(test)]
 use image::DiskImage;
 use incarnation_dir::IncarnationDir;
 use log::LogDatabase;
@@ -155,13 +154,11 @@ impl SimDisk {
     }
 
     /// Returns a copy of the disk's contents. Call it while the node is down.
-    #[cfg(test)]
     pub fn image(&self) -> DiskImage {
         self.state.lock().image.clone()
     }
 
     /// Replaces the disk's contents, for example with an older image or an empty one.
-    #[cfg(test)]
     pub fn set_image(&self, image: DiskImage) {
         let mut state = self.state.lock();
         state.fence();

@@ -22,8 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
 const STREAMING_METHODS: [&str; 8] = [
-    "StreamAppend",
-    "StreamHeartbeats",
+    "StreamAppends",
+    "CheckLeaders",
     "InstallSnapshot",
     "CommandStream",
     "GetShardsData",

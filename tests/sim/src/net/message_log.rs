@@ -3,7 +3,7 @@
 //! The history is checked only at the end of a run, so the relevant messages are not known in advance and all
 //! recent ones are retained.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use flotilla_checker::history::Message;
@@ -37,21 +37,41 @@ impl LoggedMessage {
 
 /// The messages of a run.
 #[derive(Default)]
-pub struct MessageLog(Mutex<VecDeque<LoggedMessage>>);
+pub struct MessageLog {
+    recent: Mutex<VecDeque<LoggedMessage>>,
+    totals: Mutex<BTreeMap<Arc<str>, Traffic>>,
+}
+
+/// The requests and replies of one RPC.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Traffic {
+    /// Their number.
+    pub messages: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
 
 impl MessageLog {
     /// Logs a message that arrived or was lost.
     pub(super) fn record(&self, message: LoggedMessage) {
-        let mut messages = self.0.lock();
+        let mut totals = self.totals.lock();
+        let total = totals.entry(message.method.clone()).or_default();
+        *total = Traffic { messages: total.messages + 1, bytes: total.bytes + message.bytes as u64 };
+        let mut messages = self.recent.lock();
         if messages.len() == RETAINED_MAX {
             messages.pop_front();
         }
         messages.push_back(message);
     }
 
+    /// Returns the traffic since the start of the run, by RPC.
+    pub fn totals(&self) -> BTreeMap<Arc<str>, Traffic> {
+        self.totals.lock().clone()
+    }
+
     /// Returns the last messages sent at or before `at_ns`, in send order. `None` means the end of the run.
     pub fn up_to(&self, at_ns: Option<u64>) -> Vec<Message> {
-        let messages = self.0.lock();
+        let messages = self.recent.lock();
         let sent = messages.iter().filter(|message| at_ns.is_none_or(|at_ns| message.sent_ns <= at_ns));
         let mut sent: Vec<&LoggedMessage> = sent.collect();
         // The log is in arrival order.

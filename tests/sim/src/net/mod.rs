@@ -18,7 +18,7 @@
 //! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
 //!   connection reset at once after a kill, and only after a timeout following a power cut.
 //!
-//! Bandwidth is not modelled.
+//! Bandwidth is not modelled, except that a scripted test can limit the rate of each stream.
 
 mod call;
 mod endpoint;
@@ -31,7 +31,7 @@ mod write_capture;
 
 pub use endpoint::HostNetwork;
 pub use link_faults::LinkFaults;
-pub use message_log::MessageLog;
+pub use message_log::{MessageLog, Traffic};
 pub use state::{NetCounters, SimNet};
 pub use write_capture::WriteCapture;
 

@@ -47,6 +47,8 @@ pub(super) struct NetState {
     links: BTreeMap<(HostId, HostId), Link>,
     paused: BTreeSet<HostId>,
     pub link_faults: LinkFaults,
+    /// The time for which each byte of a frame occupies its stream.
+    pub byte_time: Duration,
     calls: BTreeMap<u64, Call>,
     next_call: u64,
     counts: NetCounters,
@@ -110,6 +112,7 @@ impl SimNet {
             links: BTreeMap::new(),
             paused: BTreeSet::new(),
             link_faults: LinkFaults::none(),
+            byte_time: Duration::ZERO,
             calls: BTreeMap::new(),
             next_call: 0,
             counts: NetCounters::new(),
@@ -162,6 +165,11 @@ impl SimNet {
     /// Replaces the latency and loss parameters of all links.
     pub fn set_link_faults(&self, link_faults: LinkFaults) {
         self.state.lock().link_faults = link_faults;
+    }
+
+    /// Limits the rate of each stream. A large frame then delays the later frames of its own stream.
+    pub fn limit_stream_rate(&self, bytes_per_second: u32) {
+        self.state.lock().byte_time = Duration::from_secs(1) / bytes_per_second;
     }
 
     /// Blocks the link from `from` to `to` until [`SimNet::heal`] is called.

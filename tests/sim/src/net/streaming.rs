@@ -103,7 +103,9 @@ async fn pump(conn: &Arc<Connection>, mut body: Body, to: &mpsc::Sender<InFlight
             conn.net.count("reset");
             return conn.broken.cancel();
         }
-        deliver_at = deliver_at.max(Instant::now() + conn.latency(to_server));
+        let bytes = frame.data_ref().map_or(0, |data| u32::try_from(data.len()).unwrap_or(u32::MAX));
+        let transfer_time = conn.net.state.lock().byte_time * bytes;
+        deliver_at = deliver_at.max(Instant::now() + conn.latency(to_server)) + transfer_time;
         let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
         if to.send(arrival).await.is_err() {
             return;

@@ -116,6 +116,9 @@ fn node_that_misses_a_revocation_is_named_and_catches_up() {
         world.net.heal_all();
         sleep(SETTLE).await;
         assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
+        // The scheduler may just have moved the controller's leadership, and a new leader has to hear from
+        // every node first.
+        sleep(SETTLE / 4).await;
         let report = client.admin().access_rules().await.expect("the rules");
         assert_eq!((report.status.enforced, report.status.unconfirmed_nodes), (true, vec![]));
     });

@@ -11,7 +11,7 @@ use flotilla_proto::ctrl_v1::{
     ReportRequest, ShardLoad, TransferLeaderRequest, TransferLocalLeaderRequest, Unlock, UnlockRequest,
     WatchConfigRequest, node_heartbeat,
 };
-use flotilla_proto::ctrl_v1::{ChangeAccessRequest, GetAccessRequest, WatchTopologyRequest};
+use flotilla_proto::ctrl_v1::{ChangeAccessRequest, GetAccessRequest, PlanJoinRequest, WatchTopologyRequest};
 use flotilla_types::Wire;
 
 use super::{SampleRequest, UNUSED_ID, sample};
@@ -29,14 +29,16 @@ fn shard_requests() -> Vec<SampleRequest> {
     let join = Join { groups: vec![NewGroup { gid: 1, nodes: vec![UNUSED_ID, UNUSED_ID + 1] }] };
     let shard_move = Move { shard: 1, gid: UNUSED_ID };
     let move_many = MoveMany { base: 1, moves: vec![shard_move, shard_move] };
-    let loads = vec![ShardLoad { shard: 1, bytes: u64::MAX, milli_ops: u64::MAX }];
+    let shards = vec![ShardLoad { shard: 1, bytes: u64::MAX, milli_ops: u64::MAX }];
+    let groups = vec![flotilla_proto::ctrl_v1::GroupLoadReport { gid: UNUSED_ID, incarnation: 1, shards }];
     vec![
         ctrl("Join", &JoinRequest { request_id: 1, join: Some(join) }),
         ctrl("Leave", &LeaveRequest { request_id: 2, leave: Some(Leave { gids: vec![UNUSED_ID] }) }),
         ctrl("Move", &MoveRequest { request_id: 3, r#move: Some(shard_move) }),
         ctrl("CancelMove", &CancelMoveRequest { request_id: 4, cancel: Some(CancelMove { shard: 1 }) }),
         ctrl("MoveMany", &MoveManyRequest { request_id: 5, moves: Some(move_many) }),
-        ctrl("ReportLoads", &ReportLoadsRequest { gid: UNUSED_ID, incarnation: 1, shards: loads }),
+        ctrl("ReportLoads", &ReportLoadsRequest { groups }),
+        ctrl("PlanJoin", &PlanJoinRequest { count: 1024 }),
         ctrl("PlanRebalance", &PlanRebalanceRequest { tolerance_percent: u64::MAX }),
     ]
 }
@@ -109,8 +111,8 @@ fn other_requests() -> Vec<SampleRequest> {
         ctrl("Lock", &LockRequest { request_id: 9, lock: Some(lock) }),
         ctrl("Unlock", &UnlockRequest { request_id: 10, unlock: Some(Unlock { name: name(), token: 1 }) }),
         ctrl("ResetClock", &flotilla_proto::ctrl_v1::ResetClockRequest { clock_ms: 9 }),
-        ctrl("Query", &QueryRequest { num: Some(1), registry: true, stale: true }),
-        ctrl("WatchConfig", &WatchConfigRequest { config: 1, revision: 1 }),
+        ctrl("Query", &QueryRequest { num: Some(1), registry: true, stale: true, known: None }),
+        ctrl("WatchConfig", &WatchConfigRequest { config: 1, revision: 1, deltas: true }),
         ctrl("GetStatus", &GetStatusRequest {}),
     ]
 }

@@ -59,7 +59,15 @@ fn write_requests() -> Vec<SampleRequest> {
 fn read_requests() -> Vec<SampleRequest> {
     vec![
         migration("Get", &GetRequest { id: UNUSED_ID, stale: false }),
-        migration("List", &ListRequest { stale: true, after_revision: UNUSED_ID, wait_ms: 50 }),
+        migration(
+            "List",
+            &ListRequest {
+                stale: true,
+                after_revision: UNUSED_ID,
+                wait_ms: 50,
+                known: [(1, Default::default())].into(),
+            },
+        ),
         migration("GetBackups", &GetBackupsRequest { stale: true }),
         migration("Watch", &WatchRequest { id: UNUSED_ID }),
         migration("Files", &FilesRequest { id: UNUSED_ID, from: u32::MAX, limit: u32::MAX, stale: false }),

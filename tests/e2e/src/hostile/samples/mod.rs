@@ -60,9 +60,9 @@ fn kv_requests() -> Vec<SampleRequest> {
     let tagged = kv::TaggedCommand { tag: 1, command: Some(put.clone()) };
     let scan = kv::ScanRequest {
         gid: 1,
-        shard: 1,
+        shards: vec![0, 1],
         limit: 9,
-        cursor: Bytes::from_static(b"\x01cursor"),
+        cursor: Bytes::from_static(b"\x02cursor"),
         timeout_ms: 500,
         ..Default::default()
     };
@@ -152,14 +152,14 @@ fn raft_requests() -> Vec<SampleRequest> {
         leader_commit: last_log_id,
         no_quorum: true,
     };
-    let heartbeat = raft::Heartbeat { id: 7, request: Some(append.clone()) };
-    let heartbeats = raft::Heartbeats { heartbeats: vec![heartbeat; 2] };
+    let appends = vec![raft::TaggedAppend { id: 7, request: Some(append) }; 2];
+    let checks = vec![raft::LeaderCheck { route, vote, hibernating_at: last_log_id }; 2];
     let files = vec![raft::SnapshotFile { name: "../x".into(), bytes: u64::MAX }; 2];
     let begin = raft::SnapshotBegin { route, vote, files, ..Default::default() };
     let frame = raft::SnapshotFrame { frame: Some(raft::snapshot_frame::Frame::Begin(begin)) };
     vec![
-        sample(service, "StreamAppend", &append),
-        sample(service, "StreamHeartbeats", &heartbeats),
+        sample(service, "StreamAppends", &raft::Appends { appends }),
+        sample(service, "CheckLeaders", &raft::LeaderChecks { checks }),
         sample(service, "Vote", &raft::VoteRequest { route, vote, last_log_id, ..Default::default() }),
         sample(
             service,

@@ -25,6 +25,7 @@ const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 enum Forgery {
     Vote(raft::VoteRequest),
     Append(raft::AppendRequest),
+    Check(raft::LeaderCheck),
     Freeze(FreezeRequest),
     Seal(GetShardsDataRequest),
     Delete(DeleteShardsDataRequest),
@@ -39,8 +40,13 @@ impl Forgery {
         match self.clone() {
             Self::Vote(request) => Box::pin(raft.vote(request)).await.map(drop),
             Self::Append(request) => {
-                let hello = raft::AppendRequest { route: request.route, ..Default::default() };
-                Box::pin(raft.stream_append(futures::stream::iter([hello, request]))).await.map(drop)
+                let appends = vec![raft::TaggedAppend { id: 1, request: Some(request) }];
+                let messages = futures::stream::iter([raft::Appends { appends }]);
+                Box::pin(raft.stream_appends(messages)).await.map(drop)
+            }
+            Self::Check(check) => {
+                let messages = futures::stream::iter([raft::LeaderChecks { checks: vec![check] }]);
+                Box::pin(raft.check_leaders(messages)).await.map(drop)
             }
             Self::Freeze(request) => Box::pin(freeze.step(request)).await.map(drop),
             Self::Seal(request) => Box::pin(kv.get_shards_data(request)).await.map(drop),
@@ -80,8 +86,8 @@ impl Forgery {
     }
 }
 
-/// Returns a vote and an append for `to`, in the name of the other member of its group.
-fn forge_raft_messages(cluster_id: &str, to: &ReplicaStatus) -> [Forgery; 2] {
+/// Returns a vote, an append and a leader check for `to`, in the name of the other member of its group.
+fn forge_raft_messages(cluster_id: &str, to: &ReplicaStatus) -> [Forgery; 3] {
     let [cluster_high, cluster_low] =
         [&cluster_id[..16], &cluster_id[16..]].map(|half| u64::from_str_radix(half, 16).expect("hex digits"));
     let member = to.members.iter().map(|it| it.member).find(|it| *it != to.member).expect("another member");
@@ -107,6 +113,12 @@ fn forge_raft_messages(cluster_id: &str, to: &ReplicaStatus) -> [Forgery; 2] {
             leader_commit: log_id,
             no_quorum: false,
         }),
+        // Repeated often enough, this would keep the member from replacing a dead leader.
+        Forgery::Check(raft::LeaderCheck {
+            route,
+            vote: Some(raft::Vote { term: to.term, member, committed: true }),
+            hibernating_at: Some(raft::LogId { term: to.term, index: to.last_log }),
+        }),
     ]
 }
 
@@ -121,7 +133,7 @@ fn connect_as_peer(cluster: &Cluster, node: u64) -> GrpcService {
 }
 
 async fn attack_group(cluster: &Cluster, node: u64, config: u64) {
-    let [vote, append] = cluster
+    let [vote, append, check] = cluster
         .wait_view("the replica knows its group", |view| {
             let found = view.replicas(1).find(|it| it.node == node && it.replica.members.len() == 2);
             Ok(forge_raft_messages(
@@ -133,7 +145,7 @@ async fn attack_group(cluster: &Cluster, node: u64, config: u64) {
     vote.assert_fails(&connect_as_peer(cluster, node), Code::InvalidArgument, "term").await;
     let step = Freeze { freeze: 1, migration: 1, config, lease_ms: 31 * YEAR_MS, ..Freeze::default() };
     let freeze = Forgery::Freeze(FreezeRequest { gid: 1, step: Some(Step::Freeze(step)) });
-    for forgery in [vote, append, freeze] {
+    for forgery in [vote, append, check, freeze] {
         Box::pin(forgery.assert_refused(cluster, node)).await;
     }
 }

@@ -58,9 +58,10 @@ async fn check_reads_of_another_prefix(fixture: &Fixture, alice: &str) {
     assert_eq!(codes, [Code::PermissionDenied, Code::PermissionDenied, Code::Ok]);
 
     let scan = |prefix: &'static str, start: &'static str, end: &'static str, cursor: &str| {
-        let cursor = ScanCursor { shard: 0, key: cursor.into() }.encode().expect("a cursor").into();
+        let cursor = ScanCursor { key: cursor.into() }.encode().expect("a cursor").into();
         ScanRequest {
             gid: 1,
+            shards: vec![0],
             prefix: prefix.into(),
             start: start.into(),
             end: end.into(),

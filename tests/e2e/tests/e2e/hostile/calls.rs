@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::hostile::h2::{self, RawConnection};
 use flotilla_e2e::hostile::samples::{self, SampleRequest};
-use flotilla_proto::ctrl_v1::{ReportLoadsRequest, ShardLoad};
+use flotilla_proto::ctrl_v1::{GroupLoadReport, ReportLoadsRequest, ShardLoad};
 use flotilla_test_support::rpc_methods;
 use flotilla_types::Wire;
 use futures::future::join_all;
@@ -184,7 +184,8 @@ async fn bogus_load_reports(address: &str) {
     for gid in (1000..1400).step_by(4) {
         let mut connection = RawConnection::handshake(address, &[]).await;
         for (gid, stream) in (gid..gid + 4).zip((1..).step_by(2)) {
-            let report = ReportLoadsRequest { gid, incarnation: 1, shards: shards.clone() };
+            let groups = vec![GroupLoadReport { gid, incarnation: 1, shards: shards.clone() }];
+            let report = ReportLoadsRequest { groups };
             connection
                 .send_request(stream, &headers, &h2::valid_grpc_message(&report.to_bytes()), true)
                 .await;

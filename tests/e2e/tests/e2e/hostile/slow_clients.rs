@@ -88,8 +88,8 @@ async fn idle_streams(address: &str) {
     let mut open = Vec::new();
     for path in [
         "kv.v1.ShardKvService/CommandStream",
-        "raft.v1.RaftService/StreamAppend",
-        "raft.v1.RaftService/StreamHeartbeats",
+        "raft.v1.RaftService/StreamAppends",
+        "raft.v1.RaftService/CheckLeaders",
         "ctrl.v1.ShardCtrlerService/WatchConfig",
     ] {
         let headers = h2::grpc_headers(&format!("/flotilla.{path}"), &[]);

@@ -16,3 +16,4 @@ mod large;
 mod moves;
 mod partial_outage;
 mod replicas;
+mod scans;

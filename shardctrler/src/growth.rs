@@ -1,0 +1,218 @@
+//! Plans new groups: how many the cluster setting `groups-per-node` asks for, and on which nodes they run.
+//!
+//! [`assess`] compares the number of groups with the target, and [`place`] chooses gids and nodes. The
+//! scheduler proposes the result as an `AutoJoin`, which is a Join that is refused if the registry has
+//! changed since it was planned. A stale or repeated proposal therefore creates nothing.
+//!
+//! The target is a minimum. No group is ever removed automatically, so a node that fails and returns, or that
+//! replaces another one, cannot make shards move back and forth.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use flotilla_cloud_migration::JobState;
+use flotilla_types::limits::GROUPS_MAX;
+
+use crate::api::command::NewGroup;
+use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry};
+use crate::apply::check_not_paused;
+use crate::state_machine::ShardCtrler;
+
+/// The fewest replicas that [`place`] gives a group.
+const REPLICAS_MIN: usize = 3;
+
+/// What the controller's leader has observed about a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Availability {
+    /// The node can take new replicas.
+    Up,
+    /// The node runs, but its disk is too full for new replicas.
+    DiskLow,
+    /// The node is unreachable or shutting down.
+    Down,
+}
+
+/// The result of [`assess`]. It displays as one line for the operator.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Growth {
+    /// The value of `groups-per-node`.
+    pub groups_per_node: usize,
+    /// The number of nodes that are up and not drained.
+    pub nodes: usize,
+    /// The number of `Live` groups.
+    pub groups: usize,
+    /// The target: `groups_per_node` for each of `nodes`, but at most one per shard and `GROUPS_MAX`.
+    pub wanted: usize,
+    /// Why the missing groups cannot be created now. `None` if they can, or if none is missing.
+    pub blocker: Option<String>,
+}
+
+impl Growth {
+    /// Returns the number of groups to create.
+    pub fn missing(&self) -> usize {
+        self.wanted.saturating_sub(self.groups)
+    }
+}
+
+impl fmt::Display for Growth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { groups_per_node, nodes, groups, wanted, .. } = *self;
+        let noun = |count| if count == 1 { "" } else { "s" };
+        write!(f, "groups-per-node={groups_per_node} asks for {wanted} group{}", noun(wanted))?;
+        write!(f, " on {nodes} node{}", noun(nodes))?;
+        if wanted < groups_per_node * nodes {
+            let limit = if wanted == GROUPS_MAX { "the limit" } else { "one per shard" };
+            write!(f, " ({limit}, so more nodes get no more groups)")?;
+        }
+        write!(f, ", and the cluster has {groups}")?;
+        match &self.blocker {
+            Some(blocker) => write!(f, "; {blocker}"),
+            None if groups < wanted => write!(f, "; the controller is about to create the rest"),
+            None if groups > wanted => write!(f, "; groups are removed only by flotilla ctl leave"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Compares the groups with the target of `groups-per-node`. Returns `None` if that setting is off.
+///
+/// `has_stopped` returns whether a group's replica on a node has stopped with an error.
+pub fn assess(
+    state: &ShardCtrler,
+    availability: impl Fn(u64) -> Availability,
+    has_stopped: impl Fn(&GroupRecord, u64) -> bool,
+) -> Option<Growth> {
+    let registry = state.registry();
+    let setting = registry.settings?.groups_per_node.filter(|value| *value > 0)?;
+    let groups_per_node = usize::try_from(setting).unwrap_or(GROUPS_MAX).min(GROUPS_MAX);
+    let counts = |record: &&NodeRecord| !record.drained && availability(record.node) != Availability::Down;
+    let nodes = registry.nodes.iter().filter(counts).count();
+    let wanted = (groups_per_node * nodes).min(registry.shards as usize).min(GROUPS_MAX);
+    let mut growth =
+        Growth { groups_per_node, nodes, groups: state.live_groups().count(), wanted, blocker: None };
+    if growth.missing() > 0 {
+        let work = pending_operation(state)
+            .or_else(|| {
+                present(registry).find_map(|it| pending_repair(registry, it, &availability, &has_stopped))
+            })
+            .or_else(|| pending_moves(state));
+        growth.blocker = match work {
+            Some(work) => Some(format!("new groups wait because {work}")),
+            // If one group can be placed, so can any number.
+            None => place(state, 1, &availability).err(),
+        };
+    }
+    Some(growth)
+}
+
+/// Describes a recovery, restore or backup that must not be disturbed by shard moves.
+fn pending_operation(state: &ShardCtrler) -> Option<String> {
+    if let Some(recovery) = state.registry().active_recovery() {
+        return Some(format!("recovery {} is in progress", recovery.id));
+    }
+    // A backup that has not paused config changes yet is waiting for shard moves to end, with a timeout.
+    let starting =
+        state.migrations().values().find(|job| matches!(job.state(), JobState::Init | JobState::Setup));
+    let starting = starting.map(|job| format!("migration {} is starting", job.id));
+    check_not_paused(state).err().map(|refusal| refusal.message).or(starting)
+}
+
+/// Describes a repair or drain that `group` needs. These come first: shard moves would compete with them for
+/// bandwidth, and would stall if the group lost its quorum.
+fn pending_repair(
+    registry: &Registry,
+    group: &GroupRecord,
+    availability: impl Fn(u64) -> Availability,
+    has_stopped: impl Fn(&GroupRecord, u64) -> bool,
+) -> Option<String> {
+    let gid = group.gid;
+    let unhealthy = group.replicas.iter().map(|replica| replica.node).find_map(|node| {
+        let state = match registry.node(node) {
+            _ if availability(node) == Availability::Down => "is down",
+            Some(record) if record.drained => "is being drained",
+            _ if has_stopped(group, node) => "has stopped that replica",
+            _ => return None,
+        };
+        Some(format!("group {gid} has a replica on node {node}, which {state} (see flotilla status)"))
+    });
+    // Balancing may go on for hours after many nodes have arrived, and leaves every group healthy.
+    let change = group.change.as_ref().filter(|change| change.cause() != ChangeCause::Balance);
+    unhealthy.or_else(|| change.map(|_| format!("group {gid} is changing its replicas")))
+}
+
+fn pending_moves(state: &ShardCtrler) -> Option<String> {
+    let config = state.latest_config().num;
+    let is_moving = state.active_groups().any(|group| group.settled < config);
+    is_moving.then(|| format!("the shard moves of config {config} have not finished"))
+}
+
+/// Returns the controller and the groups that are not torn down.
+fn present(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
+    registry.groups.iter().filter(|group| group.state() != GroupState::TornDown)
+}
+
+/// Chooses the gids and nodes of `count` new groups.
+///
+/// Each replica goes to the zone with the fewest of its group's replicas, and there to the node with the
+/// fewest replicas, as in [`crate::placement`]. A new group tolerates as many failures of nodes and of zones
+/// as the weakest `Live` group, and has at least three replicas.
+///
+/// # Errors
+/// Returns a message for the operator if too few nodes or zones can take replicas.
+pub fn place(
+    state: &ShardCtrler,
+    count: usize,
+    availability: impl Fn(u64) -> Availability,
+) -> Result<Vec<NewGroup>, String> {
+    let registry = state.registry();
+    let fewest = state.live_groups().map(|group| group.replicas.len()).min().unwrap_or(0);
+    // An even number of replicas tolerates no more failures than the odd number below it.
+    let replicas = (fewest.saturating_sub(1) | 1).max(REPLICAS_MIN);
+    let is_usable = |record: &&NodeRecord| !record.drained && availability(record.node) == Availability::Up;
+    let usable: Vec<&NodeRecord> = registry.nodes.iter().filter(is_usable).collect();
+    let spread = |group: &GroupRecord| zones(group.replicas.iter().filter_map(|it| registry.node(it.node)));
+    let zones_min = state.live_groups().map(spread).min().unwrap_or(0).min(replicas);
+    let needs = [
+        ("nodes that are", replicas, usable.len()),
+        ("zones with a node that is", zones_min, zones(usable.iter().copied())),
+    ];
+    if let Some((what, needed, found)) = needs.into_iter().find(|(_, needed, found)| found < needed) {
+        return Err(format!(
+            "a new group needs {needed} {what} up, not drained and not low on disk space, but the cluster \
+             has {found}; add a node, or see flotilla status"
+        ));
+    }
+    let mut loads: BTreeMap<u64, usize> = BTreeMap::new();
+    for replica in present(registry).flat_map(|group| &group.replicas) {
+        *loads.entry(replica.node).or_default() += 1;
+    }
+    let groups = registry.unused_gids().take(count).enumerate().map(|(index, gid)| {
+        let mut nodes = choose_nodes(&usable, replicas, &mut loads);
+        // The first replica usually wins the first election.
+        nodes.rotate_left(index % replicas);
+        NewGroup { gid, nodes }
+    });
+    Ok(groups.collect())
+}
+
+/// Chooses `replicas` of the `usable` nodes for one group, and adds them to `loads`.
+fn choose_nodes(usable: &[&NodeRecord], replicas: usize, loads: &mut BTreeMap<u64, usize>) -> Vec<u64> {
+    let mut chosen: Vec<&NodeRecord> = Vec::new();
+    for _ in 0..replicas {
+        let order = |record: &&NodeRecord| {
+            let in_zone = chosen.iter().filter(|other| !record.zone.is_empty() && other.zone == record.zone);
+            (in_zone.count(), loads.get(&record.node).copied(), record.node)
+        };
+        let free = usable.iter().copied().filter(|record| chosen.iter().all(|it| it.node != record.node));
+        let best = free.min_by_key(order);
+        chosen.extend(best);
+    }
+    chosen.iter().for_each(|record| *loads.entry(record.node).or_default() += 1);
+    chosen.iter().map(|record| record.node).collect()
+}
+
+/// Counts the distinct zones of `nodes`. A node without a zone is a zone of its own.
+fn zones<'a>(nodes: impl Iterator<Item = &'a NodeRecord>) -> usize {
+    let zones = nodes.map(|record| (&record.zone, record.zone.is_empty().then_some(record.node)));
+    zones.collect::<BTreeSet<_>>().len()
+}

@@ -1,0 +1,202 @@
+//! A page of a scan merges the shards that the group serves, names the others, and reads little more than it
+//! returns.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use flotilla_shardkv::api::command::{Kind, Tick, Write};
+use flotilla_shardkv::api::op::Op;
+use flotilla_shardkv::api::{Code, Command, Query, QueryResult, ScanPage, ScanQuery, WriteId};
+use flotilla_shardkv::{Options, ShardKv};
+use flotilla_shardkv_testkit::cluster::put;
+use flotilla_types::engine::{KvPairs, MemReader};
+use flotilla_types::{
+    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine,
+    Txn, shard_of_key,
+};
+use proptest::prelude::*;
+
+const NOW_MS: u64 = 1_000_000;
+
+/// Group 1 of a cluster.
+struct Group {
+    kv: ShardKv,
+    engine: MemEngine,
+    shards: u32,
+    writes: u64,
+}
+
+/// A reader that counts its seeks and the rows that it returns.
+struct CountingReader {
+    view: MemReader,
+    seeks: Cell<usize>,
+    rows: Cell<usize>,
+}
+
+impl Reader for CountingReader {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.view.get(key)
+    }
+
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
+        self.seeks.set(self.seeks.get() + 1);
+        Box::new(self.view.scan(start, end).inspect(|_| self.rows.set(self.rows.get() + 1)))
+    }
+}
+
+impl Group {
+    /// `owners` is the first config.
+    fn new(owners: Vec<u64>) -> Self {
+        let (engine, shards) = (MemEngine::default(), owners.len() as u32);
+        let kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), shards), &engine.view());
+        let mut group = Self { kv: kv.expect("an empty engine opens"), engine, shards, writes: 0 };
+        group.apply(Kind::Reconfigure(ShardConfig { num: 1, shards: owners }));
+        group
+    }
+
+    fn apply(&mut self, kind: Kind) -> Code {
+        let view = self.engine.view();
+        let mut txn = Txn::new(&view);
+        txn.begin_entry();
+        let response =
+            self.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("MemEngine is infallible");
+        self.kv.finish_batch(&mut txn);
+        let batch = txn.into_batch();
+        drop(view);
+        self.engine.write(batch).expect("MemEngine is infallible");
+        response.reply.expect("a reply").code()
+    }
+
+    /// Returns whether the group serves the key.
+    fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: u64) -> bool {
+        self.writes += 1;
+        let id = Some(WriteId { client: 1, lane: 0, seq: self.writes, issued_at_ms: NOW_MS });
+        let (shard, op) =
+            (shard_of_key(key, self.shards).get(), Some(Op { kind: Some(put(key, value, ttl_ms)) }));
+        self.apply(Kind::Write(Write { shard, id, op, now_ms: NOW_MS, idempotency_key: None })) == Code::Ok
+    }
+
+    fn all_shards(&self) -> ScanQuery {
+        ScanQuery { shards: (0..self.shards).map(ShardId).collect(), ..ScanQuery::default() }
+    }
+
+    /// Returns the result, and the numbers of seeks and of rows read.
+    fn scan(&self, scan: ScanQuery, now_ms: u64) -> (QueryResult, usize, usize) {
+        let reader = CountingReader { view: self.engine.view(), seeks: Cell::new(0), rows: Cell::new(0) };
+        let result = self.kv.query(&reader, Query::Scan { scan, now_ms }).expect("MemEngine is infallible");
+        (result, reader.seeks.get(), reader.rows.get())
+    }
+
+    fn page(&self, scan: ScanQuery, now_ms: u64) -> ScanPage {
+        match self.scan(scan, now_ms).0 {
+            QueryResult::Page(page) => page,
+            other => panic!("expected a page: {other:?}"),
+        }
+    }
+}
+
+fn key() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(prop::sample::select(vec![0, 1, b'a', b'{', b'}', 0xff]), 0..5)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn pages_hold_exactly_the_keys_of_the_served_shards_in_order(
+        others in prop::collection::vec(1u64..3, 0..8),
+        keys in prop::collection::vec(key(), 0..120),
+        (start, end, rows_max, keys_only) in (key(), key(), 1usize..30, any::<bool>()),
+    ) {
+        let mut group = Group::new([vec![1], others.clone()].concat());
+        let foreign: Vec<ShardId> = (1..).zip(others).filter(|it| it.1 == 2).map(|it| ShardId(it.0)).collect();
+        let stored: BTreeSet<Vec<u8>> = keys.into_iter().filter(|key| group.put(key, key, 0)).collect();
+        let in_range = stored.into_iter().filter(|key| *key >= start && (end.is_empty() || *key < end));
+        let mut expected: Vec<Bytes> = in_range.map(Bytes::from).collect();
+        let mut next = Some(Bytes::from(start));
+        while let Some(start) = next {
+            let scan = ScanQuery { start, end: end.clone().into(), rows_max, keys_only, ..group.all_shards() };
+            let page = group.page(scan, NOW_MS);
+            let keys: Vec<Bytes> = page.rows.iter().map(|row| row.key.clone()).collect();
+            prop_assert_eq!(keys, expected.drain(..rows_max.min(expected.len())).collect::<Vec<_>>());
+            let values_match = page.rows.iter().all(|row| match keys_only {
+                true => row.value.is_empty(),
+                false => row.value == row.key,
+            });
+            prop_assert!(values_match);
+            prop_assert_eq!((page.next.as_ref(), &page.omitted_shards), (expected.first(), &foreign));
+            next = page.next;
+        }
+    }
+}
+
+#[test]
+fn short_page_costs_about_one_seek_and_a_few_rows_per_shard() {
+    let mut group = Group::new(vec![1; 32]);
+    for number in 0..2000 {
+        assert!(group.put(format!("key{number:05}").as_bytes(), b"value", 0));
+        assert!(number >= 500 || group.put(format!("{{tag}}{number:05}").as_bytes(), b"value", 0));
+    }
+    for (start, rows_max) in [("key00100", 10), ("key00700", 62), ("key", 500), ("{tag}", 400)] {
+        let (result, seeks, rows) =
+            group.scan(ScanQuery { start: start.into(), rows_max, ..group.all_shards() }, 0);
+        assert!(matches!(result, QueryResult::Page(page) if page.rows.len() == rows_max));
+        assert!(seeks <= 48 && rows <= 2 * rows_max + 2 * 32, "{rows_max}: {seeks} seeks, {rows} rows");
+    }
+}
+
+#[test]
+fn page_of_large_values_omits_shards_instead_of_reading_them_all() {
+    let mut group = Group::new(vec![1; 8]);
+    let value = vec![7; 1 << 20];
+    let shard = |key: &String| shard_of_key(key.as_bytes(), 8).get();
+    for wanted in 0..8 {
+        let key =
+            (0..).map(|number: u32| number.to_string()).find(|key| shard(key) == wanted).expect("a key");
+        assert!(group.put(key.as_bytes(), &value, 0));
+    }
+    let (QueryResult::Page(page), _, rows) = group.scan(group.all_shards(), 0) else { panic!("not a page") };
+    assert_eq!((page.rows.len(), page.next.is_some(), rows), (1, true, 2));
+    assert_eq!(page.omitted_shards, (2..8).map(ShardId).collect::<Vec<_>>());
+}
+
+#[test]
+fn scan_is_refused_for_its_first_shard_and_for_a_malformed_list() {
+    let group = Group::new(vec![1, 2, 1]);
+    let code = |shards: &[u32]| {
+        let scan =
+            ScanQuery { shards: shards.iter().copied().map(ShardId).collect(), ..ScanQuery::default() };
+        match group.scan(scan, 0).0 {
+            QueryResult::Reply(refusal) => refusal.code(),
+            _ => Code::Ok,
+        }
+    };
+    assert_eq!([code(&[0, 1]), code(&[1, 2])], [Code::Ok, Code::WrongGroup]);
+    assert_eq!([code(&[]), code(&[2, 0]), code(&[0, 0]), code(&[0, 3])], [Code::Invalid; 4]);
+}
+
+#[test]
+fn rows_of_a_shard_that_is_moving_out_keep_its_old_config() {
+    let mut group = Group::new(vec![1, 1]);
+    assert!((0..20).all(|number| group.put(number.to_string().as_bytes(), b"", 0)));
+    group.apply(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 2] }));
+    let rows = group.page(group.all_shards(), 0).rows;
+    let configs: BTreeSet<(u32, u64)> =
+        rows.iter().map(|row| (shard_of_key(&row.key, 2).get(), row.config)).collect();
+    assert_eq!((rows.len(), configs), (20, BTreeSet::from([(0, 2), (1, 1)])));
+}
+
+#[test]
+fn one_round_of_ticks_covers_every_shard_whose_expiry_the_page_observes() {
+    let mut group = Group::new(vec![1; 8]);
+    assert!(
+        (0..100).all(|number| group.put(format!("a{number}").as_bytes(), b"", 10)) && group.put(b"b", b"", 0)
+    );
+    let (scan, now_ms) = (ScanQuery { rows_max: 1, ..group.all_shards() }, NOW_MS + 10);
+    assert_eq!(group.page(scan.clone(), NOW_MS).rows[0].key, "a0");
+    assert_eq!(group.scan(scan.clone(), now_ms).0, QueryResult::NeedsTick(scan.shards.clone()));
+    for shard in 0..8 {
+        group.apply(Kind::Tick(Tick { shard, now_ms }));
+    }
+    assert_eq!(group.page(scan, now_ms).rows[0].key, "b");
+}

@@ -1,0 +1,140 @@
+//! The controller creates groups as nodes arrive: once, whatever happens to its leader.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::{Client, ClientOptions};
+use flotilla_node::NodeSettings;
+use flotilla_sim::net::address;
+use flotilla_sim::observe;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use tokio::time::{Instant, sleep};
+
+const NODES: u64 = 6;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `script` on three nodes with one automatic group each. Nodes 4 to 6 have not started yet.
+fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
+    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
+    let plan = SimPlan { nodes: NODES, controllers: 3, shards: 12, settings, sync_ms: (10, 10), ..plan };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let trace = Arc::new(Trace::new(None).expect("no trace file"));
+        let world = World::new(plan, trace, PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        (1..=3).for_each(|node| world.start(node));
+        sleep(Duration::from_secs(3)).await;
+        let options = ClientOptions::new([1, 2, 3].map(address)).timeout(TIMEOUT);
+        let client = Box::pin(Client::connect_with(options, &world.client_env(1))).await.expect("a client");
+        client.admin().configure("groups-per-node", "1").await.expect("the setting exists");
+        wait_for_groups(&client, 3).await;
+        for key in 0..24 {
+            client.put(key.to_string(), "value").await.expect("a write");
+        }
+        script(world.clone(), client.clone()).await;
+        for key in 0..24 {
+            assert!(client.get(key.to_string()).await.expect("a read").is_some(), "key {key} is lost");
+        }
+    }));
+}
+
+/// Waits until at least `count` groups have settled, and returns the config in which each group joined.
+async fn wait_for_groups(client: &Client, count: usize) -> Vec<u64> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let registry = client.admin().registry().await.expect("the registry");
+        let groups = &registry.groups[1..];
+        let configs: Vec<u64> = groups.iter().map(|group| group.incarnation).collect();
+        if configs.len() >= count && groups.iter().all(|group| Some(&group.settled) == configs.iter().max()) {
+            return configs;
+        }
+        assert!(Instant::now() < deadline, "{:?}", client.admin().scheduler_status().await);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Waits until the controller's leader has an entry in its log that it has not applied, and returns its node.
+async fn wait_for_proposal(world: &World) -> u64 {
+    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 0).expect("a leader");
+    let controller = world.host(leader).with_node(|node| node.replicas().controller());
+    let controller = controller.flatten().expect("a controller replica");
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let status = controller.status();
+        if status.last_log > status.raft_state.applied {
+            return leader;
+        }
+        assert!(Instant::now() < deadline, "the controller proposed nothing");
+        sleep(Duration::from_millis(2)).await;
+    }
+}
+
+#[test]
+fn groups_are_created_once_if_the_controller_fails_over_while_it_creates_them() {
+    simulate(async |world, client| {
+        for node in 4..=NODES {
+            world.start(node);
+            sleep(Duration::from_secs(3)).await;
+            let leader = wait_for_proposal(&world).await;
+            let before = world.host(leader).with_node(|node| node.status().config);
+            assert_eq!(before, Some(node - 3), "the unapplied entry is the one that creates group {node}");
+            match node {
+                4 => assert!(world.crash(leader, false)),
+                5 => world.pause(leader, true),
+                // The followers get the entry, but the leader never learns that.
+                _ => (1..=NODES).filter(|it| *it != leader).for_each(|it| world.net.block(it, leader)),
+            }
+            sleep(Duration::from_secs(8)).await;
+            world.net.heal_all();
+            world.pause(leader, false);
+            world.start(leader);
+            wait_for_groups(&client, usize::try_from(node).expect("it is small")).await;
+            // A second creation would be due by now.
+            sleep(Duration::from_secs(7)).await;
+        }
+        assert_eq!(wait_for_groups(&client, 6).await, [1, 1, 1, 2, 3, 4]);
+    });
+}
+
+#[test]
+fn nodes_that_arrive_together_get_their_groups_in_one_config_and_restarts_add_none() {
+    simulate(async |world, client| {
+        for node in 4..=NODES {
+            world.start(node);
+            sleep(Duration::from_secs(3)).await;
+        }
+        assert_eq!(wait_for_groups(&client, 6).await, [1, 1, 1, 2, 2, 2]);
+        let registry = client.admin().registry().await.expect("the registry");
+        assert!(registry.groups[4..].iter().flat_map(|group| &group.replicas).all(|it| it.node >= 4));
+
+        assert!(world.crash(NODES, true));
+        sleep(Duration::from_secs(12)).await;
+        let status = client.admin().scheduler_status().await.expect("a status").auto_join;
+        assert!(status.contains("asks for 5 groups on 5 nodes, and the cluster has 6"), "{status}");
+        world.start(NODES);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(client.admin().query(None).await.expect("a config").latest, 2);
+    });
+}
+
+/// The checks are in `growth.rs`.
+#[test]
+fn groups_are_created_under_faults_without_exceeding_the_target() {
+    let mut created = 0;
+    // These seeds have more shards than groups. New groups wait while a node is down, so most of those in a
+    // run with crashes are created after the faults.
+    for (seed, faults) in [(1, "network,failpoints"), (5, "network,failpoints"), (8, "crash,partition")] {
+        let flags = "--auto-join --migrates false --clients 2 --admins 0 --faults-ms 12000";
+        let options = format!("--seed {seed} --classes {faults} --with {faults} {flags}");
+        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        assert_eq!(summary.violations, [], "{options}");
+        created += summary.counts.get("auto_joins_under_faults").unwrap_or(&0);
+    }
+    assert!(created > 0, "no group was created before the faults ended");
+}

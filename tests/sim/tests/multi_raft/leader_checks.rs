@@ -1,0 +1,147 @@
+//! Leader checks confirm the reads of many groups at once, but never those of a replaced leader.
+
+use flotilla_env::failpoints::probe;
+use flotilla_proto::raft_v1 as pb;
+use flotilla_proto::raft_v1::LeaderCheckResult::{Confirmed, Deposed, NoAnswer, OutOfSync};
+use flotilla_raft_store::test_machine::{PUT, Query, QueryResponse, command};
+use flotilla_types::limits::GROUPS_MAX;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{Cluster, MS, SECOND, route, wait_until};
+
+fn value(text: &'static str) -> QueryResponse {
+    QueryResponse::Value(Some(text.into()))
+}
+
+/// Returns the number of messages for 200 reads of each hibernating group.
+async fn messages_for_reads(groups: u64) -> u64 {
+    let cluster = Cluster::start_hibernating(groups).await;
+    let others = || (cluster.messages("StreamAppends"), cluster.hits(probe::GROUP_WOKEN));
+    let (checks_before, others_before) = (cluster.messages("CheckLeaders"), others());
+    for _ in 0..200 {
+        for result in join_all(cluster.replicas(1).iter().map(|it| it.read(Query::Get("key")))).await {
+            assert_eq!(result, Ok(value("old")));
+        }
+        sleep(3 * MS).await;
+    }
+    assert_eq!(others(), others_before, "reads have woken a group");
+    cluster.messages("CheckLeaders") - checks_before
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_32_groups_share_one_exchange_and_wake_no_group() {
+    // One exchange with each of two nodes has four messages.
+    for messages in [messages_for_reads(1).await, messages_for_reads(32).await] {
+        assert!((800..850).contains(&messages), "{messages}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_leader_that_reaches_all_members_serves_no_read() {
+    let cluster = Cluster::start_hibernating(1).await;
+    cluster.wait_for_tick().await;
+    // Node 2 takes over between two ticks, and nobody tells node 1.
+    cluster.block_requests(2, 1);
+    cluster.block_requests(3, 1);
+    let from_leader = Some(pb::Vote { term: cluster.terms()[0], member: 1, committed: true });
+    let transfer =
+        pb::TransferLeaderRequest { route: Some(route(1, 2)), from_leader, to_leader: 2, last_log_id: None };
+    Box::pin(cluster.connect(2).transfer_leader(transfer)).await.expect("a transfer");
+    let is_ready =
+        || cluster.replica(2).is_leader() && cluster.replica(2).lag().values().any(|it| *it == Some(0));
+    wait_until("node 2 leads", 100 * MS, is_ready).await;
+    sleep(20 * MS).await;
+    cluster.replica(2).propose(command(PUT, "key", "new")).await.expect("a write");
+
+    assert!(cluster.replica(1).is_leader(), "node 1 must not know of its successor");
+    let read = cluster.replica(1).read(Query::Get("key")).await;
+    assert!(read.is_err(), "{read:?}");
+    assert!(cluster.hits(probe::READ_CHECK_REFUSED) > 0 && !cluster.replica(1).is_leader());
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_read_of_a_new_leader_sees_a_write_that_it_did_not_know_to_be_committed() {
+    let mut cluster = Cluster::start(1).await;
+    // A leader check is now much faster than the new leader's first commit.
+    cluster.set_fsync_ms(40);
+    cluster.write_all("new").await;
+    cluster.kill(1).await;
+    let leader = || [2, 3].into_iter().map(|node| cluster.replica(node)).find(|it| it.is_leader());
+    wait_until("another node leads", 3 * SECOND, || leader().is_some()).await;
+    let leader = leader().expect("a leader");
+    assert_eq!(leader.read_local(Query::Get("key")), Ok(value("old")), "it has learned of the commit");
+    assert_eq!(leader.read(Query::Get("key")).await, Ok(value("new")));
+}
+
+/// Returns the check with which the hibernating leader on node 1 keeps `node` from campaigning.
+fn hibernation_check(cluster: &Cluster, node: u64) -> pb::LeaderCheck {
+    let (term, index) = cluster.replica(node).last_log_id().expect("the log has entries");
+    let vote = Some(pb::Vote { term, member: 1, committed: true });
+    pb::LeaderCheck { route: Some(route(1, node)), vote, hibernating_at: Some(pb::LogId { term, index }) }
+}
+
+/// Returns the results, or `None` if the node ends the stream instead.
+async fn send(
+    cluster: &Cluster,
+    node: u64,
+    checks: Vec<pb::LeaderCheck>,
+) -> Option<Vec<pb::LeaderCheckResult>> {
+    let messages = stream::iter([pb::LeaderChecks { checks }]).chain(stream::pending());
+    let replies = Box::pin(cluster.connect(node).check_leaders(messages)).await.expect("a stream");
+    Some(replies.into_inner().message().await.expect("no error")?.results().collect())
+}
+
+/// Returns altered copies of `good`, which is from member 1, and the answer to each.
+fn altered_checks(good: pb::LeaderCheck) -> Vec<(pb::LeaderCheck, pb::LeaderCheckResult)> {
+    let (to, last) = (good.route.expect("a route"), good.hibernating_at.expect("a log id"));
+    let vote = |term, member| Some(pb::Vote { term, member, committed: true });
+    let from_stranger = Some(pb::Route { from_member: 9, ..to });
+    vec![
+        (pb::LeaderCheck { hibernating_at: None, ..good }, Confirmed),
+        (pb::LeaderCheck { vote: vote(last.term - 1, 1), ..good }, Deposed),
+        (pb::LeaderCheck { vote: vote(last.term + 1000, 1), ..good }, OutOfSync),
+        (pb::LeaderCheck { route: from_stranger, vote: vote(last.term, 9), ..good }, OutOfSync),
+        (pb::LeaderCheck { hibernating_at: Some(pb::LogId { index: u64::MAX, ..last }), ..good }, OutOfSync),
+        (pb::LeaderCheck { route: from_stranger, ..good }, NoAnswer),
+        (pb::LeaderCheck { vote: vote(u64::MAX, 1), ..good }, NoAnswer),
+        (pb::LeaderCheck { vote: None, ..good }, NoAnswer),
+        (pb::LeaderCheck { route: Some(pb::Route { cluster_high: 1, ..to }), ..good }, NoAnswer),
+        (pb::LeaderCheck { route: Some(pb::Route { incarnation: 2, ..to }), ..good }, NoAnswer),
+        (pb::LeaderCheck { route: None, ..good }, NoAnswer),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_forged_check_gets_its_own_answer_and_changes_no_term() {
+    let cluster = Cluster::start_hibernating(1).await;
+    let (good, terms) = (hibernation_check(&cluster, 2), cluster.terms());
+    let (checks, expected): (Vec<_>, Vec<_>) =
+        altered_checks(good).into_iter().chain([(good, Confirmed)]).unzip();
+    assert_eq!(send(&cluster, 2, checks).await, Some(expected));
+    assert!(send(&cluster, 2, vec![good; GROUPS_MAX + 1]).await.is_some(), "one check for each group");
+    assert_eq!(send(&cluster, 2, vec![good; GROUPS_MAX + 2]).await, None);
+    cluster.write_all("new").await;
+    assert_eq!(cluster.terms(), terms);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_exact_check_of_a_hibernating_leader_postpones_an_election() {
+    for is_exact in [true, false] {
+        let mut cluster = Cluster::start_hibernating(1).await;
+        let good = [2, 3].map(|node| (node, hibernation_check(&cluster, node)));
+        cluster.cut_power(1).await;
+        let started = Instant::now();
+        while started.elapsed() < 3 * SECOND {
+            for (node, good) in good {
+                let altered = altered_checks(good).into_iter().map(|(check, _)| check);
+                send(&cluster, node, altered.chain(is_exact.then_some(good)).collect())
+                    .await
+                    .expect("a reply");
+            }
+            sleep(100 * MS).await;
+        }
+        assert_eq!(cluster.replica(2).is_leader() || cluster.replica(3).is_leader(), !is_exact);
+    }
+}

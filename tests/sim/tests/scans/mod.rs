@@ -1,0 +1,140 @@
+//! Scripted runs of scans over three groups: how many requests they take, and what they return while shards
+//! move and nodes crash.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::{Client, ScanOptions, ScanRange, VersionedValue};
+use flotilla_node::NodeSettings;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::run;
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use flotilla_types::{GroupId, ShardId, shard_of_key};
+use futures::future::try_join_all;
+use tokio::time::sleep;
+
+const SHARDS: u32 = 12;
+const KEYS: usize = 120;
+
+fn key(number: usize) -> Bytes {
+    format!("key{number:03}").into()
+}
+
+/// Runs `script` on three nodes with three groups, which hold `KEYS` keys.
+fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
+    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
+    let (groups, sync_ms) = ((1..=3).map(|gid| (gid, vec![1, 2, 3])).collect(), (1, 1));
+    let plan = SimPlan { nodes: 3, controllers: 3, shards: SHARDS, groups, settings, sync_ms, ..plan };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let world =
+            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 3)).await;
+        let client = client.with_timeout(Duration::from_secs(30));
+        try_join_all((0..KEYS).map(|number| client.put(key(number), "value"))).await.expect("the writes");
+        sleep(Duration::from_secs(1)).await;
+        script(world, client).await;
+    }));
+}
+
+/// Reads a whole scan, and waits for `pause` after each page.
+async fn scan(
+    client: &Client,
+    range: ScanRange,
+    options: ScanOptions,
+    pause: Duration,
+) -> Vec<(Bytes, VersionedValue)> {
+    let (mut scan, mut rows) = (client.scan(range, options), Vec::new());
+    while let Some(page) = Box::pin(scan.next_page()).await.expect("a page") {
+        rows.extend(page);
+        sleep(pause).await;
+    }
+    assert_eq!(scan.missing_shards(), []);
+    rows
+}
+
+#[test]
+fn scan_asks_each_group_once_and_a_hashtag_only_one() {
+    simulate(async |world, client| {
+        client.put("{tag}1", "value").await.expect("a write");
+        let messages = || world.net.messages.totals().get("Scan").map_or(0, |traffic| traffic.messages);
+        for (prefix, stale, rows, requests) in
+            [("key", false, 10, 3), ("key", true, 10, 3), ("{tag}", false, 1, 1)]
+        {
+            let (before, options) =
+                (messages(), ScanOptions { limit: Some(10), stale, ..ScanOptions::default() });
+            let found = scan(&client, ScanRange::Prefix(prefix.into()), options, Duration::ZERO).await;
+            assert_eq!((found.len(), messages() - before), (rows, 2 * requests), "{prefix}, stale: {stale}");
+        }
+    });
+}
+
+#[test]
+fn scans_return_every_key_once_and_see_earlier_writes_while_shards_move_and_nodes_crash() {
+    simulate(async |world, client| {
+        let is_done = Cell::new(false);
+        let disturb = async {
+            let rng = world.rng.fork("scan moves", 0);
+            for round in 0u64.. {
+                let (shard, gid) = (ShardId(rng.below(SHARDS.into()) as u32), GroupId(1 + rng.below(3)));
+                // The controller may refuse a move. The scans check that enough of them happen.
+                let _ = Box::pin(client.admin().move_shard(shard, gid)).await;
+                let crashed =
+                    (round % 10 == 9).then(|| 1 + rng.below(3)).filter(|node| world.crash(*node, true));
+                sleep(Duration::from_millis(150)).await;
+                crashed.into_iter().for_each(|node| world.start(node));
+                if is_done.get() {
+                    break;
+                }
+            }
+        };
+        let check = async {
+            // The number of times that one scan read a shard from two groups, by whether it was stale.
+            let mut followed = BTreeMap::from([(false, 0), (true, 0)]);
+            for round in 0..12 {
+                let (stale, written) = (round % 3 == 2, (round..KEYS).step_by(10));
+                let writes = try_join_all(written.clone().map(|number| client.put(key(number), "new"))).await;
+                let options = ScanOptions { page: 3 + round, stale, ..ScanOptions::default() };
+                let rows = scan(&client, ScanRange::All, options, Duration::from_millis(80)).await;
+                let keys: Vec<Bytes> = rows.iter().map(|(key, _)| key.clone()).collect();
+                assert_eq!(keys, (0..KEYS).map(key).collect::<Vec<_>>(), "round {round}");
+                for (number, write) in written.zip(writes.expect("the writes")) {
+                    assert!(stale || rows[number].1.version == write.version, "{:?}", rows[number]);
+                }
+                let places: BTreeSet<_> =
+                    rows.iter().map(|(key, row)| (shard_of_key(key, SHARDS), row.gid)).collect();
+                let shards: BTreeSet<_> = places.iter().map(|(shard, _)| shard).collect();
+                *followed.entry(stale).or_default() += places.len() - shards.len();
+            }
+            is_done.set(true);
+            assert!(followed.values().all(|moves| *moves > 0), "too few moves during scans: {followed:?}");
+        };
+        Box::pin(async { tokio::join!(disturb, check) }).await;
+    });
+}
+
+#[test]
+fn keys_that_expire_together_in_all_shards_vanish_without_a_retry() {
+    simulate(async |world, client| {
+        let ttl = Duration::from_millis(500);
+        let puts = (0..KEYS).map(|number| client.put_with_ttl(format!("ttl{number}"), "value", ttl));
+        try_join_all(puts).await.expect("the writes");
+        let messages = || world.net.messages.totals().get("Scan").map_or(0, |traffic| traffic.messages);
+        let mut counts = Vec::new();
+        while counts.last() != Some(&0) {
+            let (before, range) = (messages(), ScanRange::Prefix("ttl".into()));
+            counts.push(scan(&client, range, ScanOptions::default(), Duration::from_millis(20)).await.len());
+            assert_eq!(messages() - before, 2 * 3, "{counts:?}");
+        }
+        assert!(counts[0] == KEYS && counts.is_sorted_by(|earlier, later| earlier >= later), "{counts:?}");
+    });
+}
