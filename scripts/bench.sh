@@ -10,9 +10,10 @@
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
 #   ycsb         the YCSB workloads A to F on the same three systems
 #   large        one long run with several times more data than a node's memory limit
+#   transactions transactions beside puts and gets on the same systems, and the cost of watchers
 #   moves        shard moves in a cluster of nine groups; the results are only printed
 #
-# Each of the first four saves its raw results as performance/PART.json beside the page, and rewrites its own
+# Each of the first five saves its raw results as performance/PART.json beside the page, and rewrites its own
 # section and plot. `flotilla-lab bench page PAGE FILE...` draws them again without measuring.
 #
 #   BENCH_PAGE            Markdown file to update; "" for none (default: wiki/Performance.md)
@@ -31,6 +32,7 @@
 #   BENCH_LARGE_KEYS      large: number of keys, with values of 1 KiB (default: 1000000)
 #   BENCH_LARGE_MEMORY    large: memory limit of each node (default: 256MiB)
 #   BENCH_LARGE_SECONDS   large: length of the run (default: 600)
+#   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
 
@@ -38,7 +40,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/release/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large moves"
+readonly ALL_PARTS="comparison groups ycsb large transactions moves"
 readonly PARTS=${BENCH_PARTS:-$ALL_PARTS} PEERS=${BENCH_PEERS-etcd redis}
 readonly PAGE=${BENCH_PAGE-wiki/Performance.md} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
@@ -159,7 +161,7 @@ measure() {
     log "wrote the results of $part to ${PAGE:-$results}"
 }
 
-# compare_with_peers [FLAG...]: starts the default cluster and the peers, and runs a matrix on them.
+# compare_with_peers SUBCOMMAND [FLAG...]: starts the default cluster and the peers, and measures them.
 compare_with_peers() {
     local peer program targets=flotilla
     start_cluster 0
@@ -173,12 +175,12 @@ compare_with_peers() {
         wait_until_ready "$peer"
         targets+=,$peer
     done
-    measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
-        --disk "$dir" "${TIMING[@]}" "$@"
+    measure "$1" --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
+        --disk "$dir" "${TIMING[@]}" "${@:2}"
 }
 
 run_comparison() {
-    compare_with_peers --ops "${BENCH_OPS:-put,get,scan}" --clients "${BENCH_CLIENTS:-1,16,64,256}"
+    compare_with_peers matrix --ops "${BENCH_OPS:-put,get,scan}" --clients "${BENCH_CLIENTS:-1,16,64,256}"
 }
 
 run_groups() {
@@ -195,7 +197,7 @@ run_groups() {
 }
 
 run_ycsb() {
-    compare_with_peers --ops ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64 \
+    compare_with_peers matrix --ops ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64 \
         --keys "${BENCH_YCSB_KEYS:-1000000}"
 }
 
@@ -205,6 +207,13 @@ run_large() {
     describe_flotilla "\`--memory-limit-bytes $memory\`, with 64 shards in 2 groups"
     measure large --dir "$dir/flotilla-0" --keys "${BENCH_LARGE_KEYS:-1000000}" --value-size 1KiB \
         --duration "${BENCH_LARGE_SECONDS:-600}" --warm-up "$WARM_UP"
+}
+
+run_transactions() {
+    # The peers use the ports of cluster 1.
+    start_cluster 2
+    compare_with_peers transactions --watched-cluster "$FLOTILLA_ENDPOINTS" \
+        --watchers "${BENCH_WATCHERS:-1000}"
 }
 
 run_moves() {

@@ -123,8 +123,12 @@ pub enum Command {
     /// If the comparison fails, the `version` field of the `--json` output is the key's version, or the
     /// shard's write counter if the key does not exist.
     Cas(CasArgs),
+    /// Compare, read and write several keys atomically, in any shards
+    Txn(crate::txn::TxnArgs),
     /// List keys and values in key order
     Scan(ScanArgs),
+    /// Print the changes of keys as they happen, in order for each key
+    Watch(Box<crate::watch::WatchArgs>),
     /// Load tab-separated keys and values from a file
     Import(ImportArgs),
     /// Write all keys and values to a file, in key order

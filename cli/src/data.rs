@@ -31,18 +31,32 @@ pub struct KeyArgs {
 pub struct WriteKeyArgs {
     #[command(flatten)]
     key: KeyArgs,
+    #[command(flatten)]
+    idempotency: IdempotencyArgs,
+}
+
+/// The flag of all commands that write.
+#[derive(clap::Args, Debug)]
+pub struct IdempotencyArgs {
     /// Name for this write, of up to 255 bytes. Repeating the command with the same name within 10 minutes
     /// prints the first result and writes nothing [default: none]
     #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
     idempotency_key: Option<OsString>,
 }
 
+impl IdempotencyArgs {
+    /// Returns a client for one operation, which sends the idempotency key.
+    pub async fn connect(self, global: &GlobalArgs) -> Result<Client> {
+        let client = connect::for_one_operation(global).await?;
+        let keyed = self.idempotency_key.map(|name| client.with_idempotency_key(argument_bytes(name)));
+        Ok(keyed.unwrap_or(client))
+    }
+}
+
 impl WriteKeyArgs {
     /// Returns the key, and a client that sends the idempotency key.
     async fn connect(self, global: &GlobalArgs) -> Result<(Bytes, Client)> {
-        let client = connect::for_one_operation(global).await?;
-        let keyed = self.idempotency_key.map(|name| client.with_idempotency_key(argument_bytes(name)));
-        Ok((argument_bytes(self.key.key), keyed.unwrap_or(client)))
+        Ok((argument_bytes(self.key.key), self.idempotency.connect(global).await?))
     }
 }
 
@@ -122,7 +136,7 @@ pub struct ScanArgs {
     #[arg(allow_hyphen_values = true)]
     prefix: Option<OsString>,
     /// Maximum number of keys to list [default: no limit]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = crate::units::parse_positive)]
     limit: Option<u64>,
     /// Print keys without their values
     #[arg(long)]
@@ -275,7 +289,8 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
                 text.extend(if std::mem::take(&mut is_first) { JSON_START } else { "," }.bytes());
                 serde_json::to_writer(&mut text, &row_json(row, args.keys_only))?;
             } else {
-                format_row(&mut text, row, args.keys_only);
+                let fields = [&row.key[..], &row.found.value];
+                escape::line_to(&mut text, &fields[..if args.keys_only { 1 } else { 2 }]);
             }
         }
         output::raw(&[&text])?;
@@ -321,15 +336,6 @@ fn row_json(ScannedKey { key, found, expires_at_ms, .. }: &ScannedKey, keys_only
     object.insert("version".into(), found.version.into());
     object.extend(expires_at_ms.map(|at| ("expires_at_ms".to_owned(), at.into())));
     object.into()
-}
-
-fn format_row(text: &mut Vec<u8>, row: &ScannedKey, keys_only: bool) {
-    escape::escape_to(text, &row.key);
-    if !keys_only {
-        text.push(b'\t');
-        escape::escape_to(text, &row.found.value);
-    }
-    text.push(b'\n');
 }
 
 fn versioned_json(key: &Bytes, found: Option<&VersionedValue>) -> Value {
@@ -386,13 +392,13 @@ fn report_cas(
 }
 
 /// Returns the raw bytes of an argument, which need not be UTF-8.
-fn argument_bytes(argument: OsString) -> Bytes {
+pub fn argument_bytes(argument: OsString) -> Bytes {
     argument.into_vec().into()
 }
 
 /// Returns the bytes of a value argument, or all of stdin, including any final newline, if the argument is
 /// `-`.
-fn read_value(argument: OsString) -> Result<Bytes> {
+pub fn read_value(argument: OsString) -> Result<Bytes> {
     if argument == "-" { read_stdin() } else { Ok(argument_bytes(argument)) }
 }
 

@@ -60,6 +60,22 @@ pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
+/// Returns the line that has the escaped `fields`, separated by tabs.
+pub(crate) fn line(fields: &[&[u8]]) -> Vec<u8> {
+    let mut text = Vec::new();
+    line_to(&mut text, fields);
+    text
+}
+
+/// Appends [`line()`] to `text`.
+pub(crate) fn line_to(text: &mut Vec<u8>, fields: &[&[u8]]) {
+    for (index, field) in fields.iter().enumerate() {
+        text.extend((index > 0).then_some(b'\t'));
+        escape_to(text, field);
+    }
+    text.push(b'\n');
+}
+
 fn escape_byte(text: &mut Vec<u8>, byte: u8) {
     match byte {
         b'\\' => text.extend(b"\\\\"),

@@ -55,9 +55,11 @@ mod recover;
 mod status;
 mod stop;
 pub mod table;
+mod txn;
 pub mod units;
 mod up;
 mod users;
+mod watch;
 
 use std::process::ExitCode;
 
@@ -164,6 +166,8 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Delete(args) => Box::pin(data::delete(&global, args)).await,
         Command::Cas(args) => Box::pin(data::cas(&global, args)).await,
         Command::Scan(args) => Box::pin(data::scan(&global, args)).await,
+        Command::Txn(args) => Box::pin(txn::run(&global, args)).await,
+        Command::Watch(args) => Box::pin(watch::run(&global, *args)).await,
         Command::Import(args) => Box::pin(import::run(&global, args)).await,
         Command::Export(args) => Box::pin(export::run(&global, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,

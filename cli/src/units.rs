@@ -121,6 +121,11 @@ pub fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(Unit::Bytes.parse(text)?).map_err(|_| "the size is too large".to_owned())
 }
 
+/// Parses a whole number from 1.
+pub(crate) fn parse_positive(text: &str) -> Result<u64, &'static str> {
+    text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
+}
+
 /// Returns a parser like [`parse_size`] that also rejects sizes outside `range`.
 pub fn size_in<T: TryFrom<u64>>(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {

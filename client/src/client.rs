@@ -13,7 +13,6 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::batch::{self, Batch, BatchResult};
 use crate::clock::SessionClock;
 use crate::concurrency_limits::{GroupLimits, Limits};
 use crate::context::ClientContext;
@@ -28,9 +27,9 @@ use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route};
 use crate::retry_loop::{call_with_retry, wait_until};
 use crate::scan::{Scan, ScanOptions, ScanRange};
 use crate::status::{self, ClusterStatus, ReplicaDigest};
+use crate::topology_updates;
 use crate::validate;
 use crate::values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
-use crate::watch;
 
 /// A client of one Flotilla cluster. The [crate documentation](crate) explains its guarantees.
 ///
@@ -55,7 +54,7 @@ pub(crate) struct ClientInner {
 
 impl Drop for ClientInner {
     fn drop(&mut self) {
-        // Stop the topology watcher and the stream workers.
+        // Stop the topology updates and the stream workers.
         self.context.env.spawner.token().cancel();
     }
 }
@@ -134,7 +133,7 @@ impl Client {
             client.context().topology.set_leader(0, &leader.into());
         }
         controller::refresh_topology(client.context(), true, deadline).await?;
-        client.context().env.spawner.spawn(watch::watch_topology(client.inner.context.clone()));
+        client.context().env.spawner.spawn(topology_updates::run(client.inner.context.clone()));
         if let Some(tls) = options.tls {
             client.context().env.spawner.spawn(tls.watch());
         }
@@ -172,11 +171,12 @@ impl Client {
     /// Such a write is safe to repeat, after any error and from any client of the same user: a repeat that
     /// starts within [`IDEMPOTENCY_WINDOW`](crate::IDEMPOTENCY_WINDOW) of the first call returns the first
     /// result and writes nothing. Each call times out after the client's timeout or one minute, whichever is
-    /// shorter. Reads and locks ignore the key.
+    /// shorter. Reads and locks ignore the key, and [`Client::transact`] rejects it.
     ///
-    /// An idempotency key is scoped to the key that is written, which for a batch is its first key. Using it
-    /// for a different write to that key is refused with [`Code::IdempotencyKeyReused`]. A shard that has no
-    /// capacity for it refuses the write with [`Code::IdempotencyKeysFull`].
+    /// An idempotency key is scoped to the key that is written, which for a transaction is its first key with
+    /// the highest slot. Using it for a different write to that key is refused with
+    /// [`Code::IdempotencyKeyReused`]. A shard that has no capacity for it refuses the write with
+    /// [`Code::IdempotencyKeysFull`].
     ///
     /// # Examples
     /// ```no_run
@@ -414,48 +414,6 @@ impl Client {
         self.send_cas(kv::CompareAndSet { key: key.into(), expected: expected.into(), new, ttl_ms: 0 }).await
     }
 
-    /// Applies the operations of a [`Batch`] in order and atomically: either all take effect or none does.
-    ///
-    /// All keys must be in the same shard, which a common `{hashtag}` ensures. A batch has 1 to 1024
-    /// operations and up to 8 MiB + 64 KiB of keys and values. Its gets may return up to 16 KiB of values in
-    /// total, or 256 KiB if the batch contains only gets. If a compare-and-set does not match, the call
-    /// returns [`BatchResult::Failed`] and writes nothing.
-    ///
-    /// # Errors
-    /// The same as [`Client::put`], and:
-    ///
-    /// * [`ClientError::Invalid`] if the batch is empty, too large or spans several shards.
-    /// * [`ClientError::Refused`] with [`Code::TooLarge`] if the gets return too much data, or an append
-    ///   would make a value too large.
-    ///
-    /// If [`ClientError::is_indeterminate`] is true, the whole batch may have been applied or may still be
-    /// applied, but never only part of it. To make a batch safe to repeat, include a compare-and-set with
-    /// [`Expected::Version`].
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn f(client: flotilla_client::Client) -> Result<(), flotilla_client::ClientError> {
-    /// use flotilla_client::{Batch, BatchResult, Expected};
-    ///
-    /// let create_user = Batch::new()
-    ///     .compare_and_set("user:{7}:name", Expected::Absent, Some("Ada".into()))
-    ///     .put("user:{7}:city", "London");
-    /// match client.batch(create_user).await? {
-    ///     BatchResult::Done { written, .. } => println!("created at version {}", written.version),
-    ///     BatchResult::Failed { .. } => println!("user 7 already exists"),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn batch(&self, ops: impl Into<Batch>) -> Result<BatchResult, ClientError> {
-        let ops = ops.into().into_ops();
-        let (op, reply) = self.send_write(Kind::Batch(kv::Batch { ops })).await?;
-        let Some(Kind::Batch(kv::Batch { ops })) = op.kind else {
-            unreachable!("the op is returned unchanged")
-        };
-        Ok(batch::parse_reply(&ops, reply))
-    }
-
     /// Executes any operation of the protocol and returns its outcome, whose code is [`Code::Ok`],
     /// [`Code::NoKey`] or [`Code::CompareFailed`]. This is for programs that translate another protocol.
     ///
@@ -472,9 +430,9 @@ impl Client {
     /// Returns a [`Scan`] that reads the keys in `range` in ascending byte order, one page at a time.
     ///
     /// Nothing is sent, and no error is reported, until [`Scan::next_page`] is called. Because keys are
-    /// distributed by hash, a scan asks every group, however narrow its range. Only a prefix or range within
-    /// one complete `{hashtag}` asks a single shard. A scan is not a point-in-time read: it may or may not
-    /// see writes that are made while it runs.
+    /// distributed by hash, a scan asks every group, however narrow its range. Only one key, or a prefix or
+    /// range within one complete `{hashtag}`, asks a single shard. A scan is not a point-in-time read: it may
+    /// or may not see writes that are made while it runs.
     ///
     /// # Examples
     /// ```no_run
@@ -561,6 +519,10 @@ impl Client {
         &self.inner.context
     }
 
+    pub(crate) fn has_idempotency_key(&self) -> bool {
+        self.idempotency_key.is_some()
+    }
+
     pub(crate) fn deadline(&self) -> Instant {
         deadline_after(self.timeout)
     }
@@ -621,7 +583,7 @@ impl Client {
     fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
         let view = self.context().topology.view();
         validate::validate_op(op, view.registry.shards)?;
-        let shard = validate::first_key(op).and_then(|key| view.shard(key));
+        let shard = validate::primary_key(op).and_then(|key| view.shard(key));
         shard.ok_or_else(|| ClientError::Invalid("the cluster has no shards".to_owned()))
     }
 
@@ -655,12 +617,13 @@ impl Client {
         })
     }
 
-    /// Sends a write, with retries, and returns the operation together with its reply.
+    /// Sends a write or a transaction, with retries, and returns the operation together with its reply.
     pub(crate) fn send_write(&self, kind: Kind) -> BoxFuture<'_, Result<(Op, Reply), ClientError>> {
         Box::pin(async move {
             let mut deadline = self.deadline();
             let mut command = self.command(kind, Consistency::Linearizable);
-            if let Some(key) = self.idempotency_key.as_deref() {
+            let is_write = !command.is_read_only();
+            if let Some(key) = self.idempotency_key.as_deref().filter(|_| is_write) {
                 validate::validate_idempotency_key(key)?;
                 command.idempotency_key = Some(key);
                 // The write id is issued after a wait and may be reissued. That must not happen so late that
@@ -678,7 +641,7 @@ impl Client {
             // The lane is declared after its permit and thus dropped before it, so the next holder of the
             // permit can reuse the lane.
             let mut lane = self.inner.lanes.acquire(shard);
-            let options = CallOptions { is_write: true, ..self.call_options(shard, deadline) };
+            let options = CallOptions { is_write, ..self.call_options(shard, deadline) };
             let mut reissues = 0;
             loop {
                 // A reissued write takes the time of the shard that refused it. After a clock excursion the

@@ -111,7 +111,7 @@ pub(crate) fn redirect_to_leader<T>(leader: LeaderHint) -> RetryDecision<T> {
     RetryDecision::WrongLeader { hint, reason }
 }
 
-fn describe_refusal(reply: &Reply) -> String {
+pub(crate) fn describe_refusal(reply: &Reply) -> String {
     if reply.message.is_empty() {
         format!("group {} replied {:?}", reply.gid, reply.code())
     } else {

@@ -89,6 +89,27 @@ pub enum ClientError {
         /// unreachable. That is typical of NAT and port forwarding.
         answering_endpoint: Option<String>,
     },
+    /// Every run of a [`Client::transact`](crate::Client::transact) closure within the timeout read a key
+    /// that another writer then changed. Nothing was written.
+    #[error(
+        "the transaction conflicted with other writers {attempts} times in {} and had no effect: retry, \
+         increase the timeout, or read fewer keys that change often",
+        format_elapsed(*after)
+    )]
+    Conflict {
+        /// The number of runs.
+        attempts: u32,
+        /// The time spent on them.
+        after: Duration,
+    },
+    /// The cluster no longer has all changes after a watch's cursor, because they are older than its
+    /// retention, or because of a restore or a recovery.
+    /// [`Client::list_and_watch`](crate::Client::list_and_watch) handles this by itself.
+    #[error("{detail}: list the keys again, and watch from there")]
+    Compacted {
+        /// Which changes are missing.
+        detail: String,
+    },
     /// The client's credentials are missing or no longer good, or the user's roles do not allow the request.
     /// Nothing was changed. The call is not retried.
     #[error("{detail}; nothing was written")]
@@ -188,6 +209,10 @@ pub enum ErrorKind {
     Timeout,
     /// [`ClientError::Unreachable`].
     Unreachable,
+    /// [`ClientError::Conflict`].
+    Conflict,
+    /// [`ClientError::Compacted`].
+    Compacted,
     /// [`ClientError::Denied`].
     Denied,
     /// [`ClientError::WrongCluster`].
@@ -212,6 +237,8 @@ impl ClientError {
             Self::Unknown { .. } => ErrorKind::Unknown,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Unreachable { .. } => ErrorKind::Unreachable,
+            Self::Conflict { .. } => ErrorKind::Conflict,
+            Self::Compacted { .. } => ErrorKind::Compacted,
             Self::Denied { .. } => ErrorKind::Denied,
             Self::WrongCluster { .. } => ErrorKind::WrongCluster,
             Self::Incompatible { .. } => ErrorKind::Incompatible,
@@ -224,11 +251,11 @@ impl ClientError {
     /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
     /// useful.
     ///
-    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`] and a [`Code::ReadOnly`],
-    /// [`Code::DiskFull`] or [`Code::IdempotencyKeysFull`] refusal.
+    /// This is true for [`ClientError::Timeout`], [`ClientError::Unreachable`], [`ClientError::Conflict`] and
+    /// a [`Code::ReadOnly`], [`Code::DiskFull`] or [`Code::IdempotencyKeysFull`] refusal.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Timeout { .. } | Self::Unreachable { .. } => true,
+            Self::Timeout { .. } | Self::Unreachable { .. } | Self::Conflict { .. } => true,
             Self::Refused { code, .. } => {
                 matches!(code, Code::ReadOnly | Code::DiskFull | Code::IdempotencyKeysFull)
             }
@@ -239,7 +266,7 @@ impl ClientError {
     /// Returns whether the write may have been applied, or may still be applied, although the call failed.
     ///
     /// Repeating such a write may apply it twice; see [unknown outcomes](crate#unknown-outcomes). Errors of
-    /// gets, scans and queries are never indeterminate.
+    /// gets, scans, watches and queries are never indeterminate.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }

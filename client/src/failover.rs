@@ -72,14 +72,24 @@ async fn list_leaders(context: &ClientContext, target: &AttemptTarget) -> Result
 
 /// Awaits a unary RPC to a shard group's leader until the target's deadline, or until a probe finds that
 /// another replica is the leader.
-pub(crate) async fn rpc_to_leader<T>(
+pub(crate) fn rpc_to_leader<T>(
     context: &ClientContext,
     target: &AttemptTarget,
     call: impl Future<Output = Result<Response<T>, Status>>,
+) -> impl Future<Output = Result<T, EndpointError>> {
+    long_poll_to_leader(context, target, Duration::ZERO, call)
+}
+
+/// Like [`rpc_to_leader`], for a call that the leader may hold for `wait`. Only silence after that counts.
+pub(crate) async fn long_poll_to_leader<T>(
+    context: &ClientContext,
+    target: &AttemptTarget,
+    wait: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, EndpointError> {
-    let started = Instant::now();
+    let started = Instant::now() + wait;
     let leader_probe = async {
-        let mut delay = SILENCE_THRESHOLD;
+        let mut delay = wait + SILENCE_THRESHOLD;
         loop {
             sleep(delay).await;
             if !find_new_leaders(context, &target.address, BTreeSet::from([target.gid])).await.is_empty() {

@@ -20,17 +20,17 @@ const MESSAGE_COMMANDS_MAX: usize = 256;
 /// one keeps the message below the gRPC size limit.
 const MESSAGE_FULL_BYTES: usize = 1024 * 1024;
 
-/// The least that each operation of an atomic batch counts towards `MESSAGE_FULL_BYTES`. It keeps a message
-/// of many tiny operations below the node's limit on the number of fields in a request.
-const BATCH_OP_BYTES_MIN: usize = 128;
+/// The least that each comparison and operation of a transaction counts towards `MESSAGE_FULL_BYTES`. It
+/// keeps a message of many tiny operations below the node's limit on the number of fields in a request.
+const TXN_OP_BYTES_MIN: usize = 128;
 
 /// Returns how much `command` counts towards `MESSAGE_FULL_BYTES`.
 fn message_bytes(command: &CommandRequest) -> usize {
     let ops = match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
-        Some(flotilla_proto::kv_v1::op::Kind::Batch(batch)) => batch.ops.len(),
+        Some(flotilla_proto::kv_v1::op::Kind::Txn(txn)) => crate::validate::txn_len(txn),
         _ => 0,
     };
-    command.encoded_len().max(ops * BATCH_OP_BYTES_MIN)
+    command.encoded_len().max(ops * TXN_OP_BYTES_MIN)
 }
 
 /// An operation queued for the stream worker.

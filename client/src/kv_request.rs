@@ -1,4 +1,4 @@
-//! The [`RetryableRequest`] for a single key-value operation or batch.
+//! The [`RetryableRequest`] for a single key-value operation or transaction.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,7 +11,8 @@ use crate::decision::{RetryDecision, classify_reply};
 use crate::endpoint_error::EndpointError;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::RetryableRequest;
-use crate::validate::first_key;
+use crate::txn::applied_ops;
+use crate::validate::primary_key;
 
 pub(crate) struct CommandCall<'a> {
     pub op: Op,
@@ -46,6 +47,14 @@ impl RetryableRequest for CommandCall<'_> {
 }
 
 impl CommandCall<'_> {
+    /// Returns whether the operation is a get, or a transaction in which neither branch writes.
+    pub fn is_read_only(&self) -> bool {
+        match &self.op.kind {
+            Some(Kind::Txn(txn)) => txn.is_read_only(),
+            kind => matches!(kind, Some(Kind::Get(_))),
+        }
+    }
+
     async fn send(&self, context: &ClientContext, target: &AttemptTarget) -> Result<Reply, EndpointError> {
         let request = |now| CommandRequest {
             gid: target.gid,
@@ -58,22 +67,24 @@ impl CommandCall<'_> {
         context.stream(&target.address)?.call(request, target.deadline).await
     }
 
-    /// Returns whether the reply to a batch has an outcome for each operation, up to a failed compare, and
+    /// Returns whether the reply to a transaction has an outcome for each operation of its branch, and
     /// whether the reply to each increment has its integer.
     fn is_complete(&self, reply: &Reply) -> bool {
         let has_integer = |(op, reply): (&Op, &Reply)| {
             !matches!(op.kind, Some(Kind::Increment(_))) || crate::values::integer(reply).is_some()
         };
-        let Some(Kind::Batch(batch)) = &self.op.kind else { return has_integer((&self.op, reply)) };
-        reply.batch.iter().all(Reply::is_outcome)
-            && batch.ops.iter().zip(&reply.batch).all(has_integer)
-            && (reply.code() == Code::CompareFailed || reply.batch.len() == batch.ops.len())
+        let Some(Kind::Txn(txn)) = &self.op.kind else { return has_integer((&self.op, reply)) };
+        let ops = applied_ops(txn, reply);
+        reply.code() != Code::NoKey
+            && reply.results.len() == ops.len()
+            && reply.results.iter().all(Reply::is_outcome)
+            && ops.iter().zip(&reply.results).all(has_integer)
     }
 
     /// Corrects the session clock from the reply to a write, including a refusal that a wrong timestamp may
     /// have caused. Replies to reads are ignored: only writes advance a shard's time, so theirs may be old.
     fn sync_clock(&self, reply: &Reply) {
-        if self.id.is_none() {
+        if self.id.is_none() || (reply.is_outcome() && self.is_read_only()) {
             return;
         }
         self.shard_time_ms.store(reply.time_ms, Ordering::Relaxed);
@@ -95,10 +106,10 @@ pub(crate) fn describe(op: &Op) -> String {
         Some(Kind::CompareAndSet(_)) => "compare-and-set",
         Some(Kind::Increment(_)) => "increment",
         Some(Kind::Expire(_)) => "expire",
-        Some(Kind::Batch(batch)) => return format!("a batch of {} operations", batch.ops.len()),
+        Some(Kind::Txn(_)) => "the transaction with primary key",
         None => "an operation",
     };
-    format!("{name} \"{}\"", display_key(first_key(op).unwrap_or_default()))
+    format!("{name} \"{}\"", display_key(primary_key(op).unwrap_or_default()))
 }
 
 /// Escapes and truncates `key` for display.

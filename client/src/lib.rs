@@ -9,7 +9,7 @@
 //! and retries through leader elections and shard moves.
 //!
 //! ```no_run
-//! use flotilla_client::{Batch, Client, ClientError, ScanOptions, ScanRange};
+//! use flotilla_client::{Client, ClientError, Ops, ScanOptions, ScanRange};
 //!
 //! # async fn example() -> Result<(), ClientError> {
 //! let client = Client::connect(["127.0.0.1:7101", "127.0.0.1:7102"]).await?;
@@ -19,8 +19,8 @@
 //!     println!("{:?} at version {}", found.value, found.version);
 //! }
 //!
-//! // Keys with the same hashtag are in the same shard, so one atomic batch can write them.
-//! client.batch(Batch::new().put("user:{7}:name", "Ada").put("user:{7}:city", "London")).await?;
+//! // A transaction writes all of its keys or none.
+//! client.txn(Ops::new().put("user:7", "Ada").put("email:ada@example.org", "7")).await?;
 //!
 //! let mut scan = client.scan(ScanRange::Prefix("user:".into()), ScanOptions::default());
 //! while let Some(page) = scan.next_page().await? {
@@ -32,7 +32,9 @@
 //! # }
 //! ```
 //!
-//! [`Client::admin`] gives access to cluster administration and to distributed locks.
+//! [`Client::transact`] runs a closure as a transaction. [`Client::watch`] follows the changes of a key
+//! range, and [`Client::list_and_watch`] keeps a cache current. [`Client::admin`] gives access to cluster
+//! administration and to distributed locks.
 //!
 //! # Data model
 //!
@@ -46,8 +48,9 @@
 //!
 //! # Guarantees
 //!
-//! * Single-key operations and batches are linearizable, also while their shard moves. The exception is
-//!   [`Client::get_stale`]. A [`Scan`] is not a point-in-time read.
+//! * Single-key operations are linearizable and transactions are strictly serializable, also while shards
+//!   move. The exception is [`Client::get_stale`]. A [`Scan`] is not a point-in-time read.
+//! * A [`Watch`] returns each change once, in order for each key, or fails with [`ClientError::Compacted`].
 //! * A write is acknowledged only after a quorum of its group has fsynced it.
 //! * One call applies its write at most once. Every retry carries the same write id, and the cluster uses the
 //!   id to detect duplicates (the client sessions of Ongaro's Raft dissertation, section 6.3).
@@ -89,7 +92,7 @@
 //!
 //! # Not supported
 //!
-//! There are no transactions across shards and no client-side caching of values.
+//! A transaction cannot scan, old versions of a key cannot be read, and the client does not cache values.
 //!
 //! # How a call is routed
 //!
@@ -106,13 +109,13 @@
 //!
 //! The private modules are organized as follows:
 //!
-//! * `client`, `counters`, `ttl`, `scan`, `batch`, `admin`, `users`, `lock` and `status` implement the public
-//!   operations.
+//! * `client`, `counters`, `ttl`, `scan`, `txn`, `transact`, `watch`, `admin`, `users`, `lock` and `status`
+//!   implement the public operations.
 //! * `retry_loop` and `retry` run the retry loop, and `decision` classifies replies for it.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
-//! * `topology` caches the config, the registry and each group's leader, and `watch` keeps the first two
-//!   current. `failover` finds the successor of an unresponsive leader.
+//! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
+//!   first two current. `failover` finds the successor of an unresponsive leader.
 //! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
 //!   its advertised address does not work.
 //! * `probe` asks every node for its status without a quorum, for [`health::assess`].
@@ -122,7 +125,6 @@
 //! so the client is deterministic in a simulation.
 
 mod admin;
-mod batch;
 mod client;
 mod clock;
 mod concurrency_limits;
@@ -150,14 +152,16 @@ mod scan;
 mod status;
 mod stream;
 mod topology;
+mod topology_updates;
+mod transact;
 mod ttl;
+mod txn;
 mod users;
 mod validate;
 mod values;
 mod watch;
 
 pub use admin::{Admin, AdminResult, ConfigQueryResult, LockGrant};
-pub use batch::{Batch, BatchResult, OpResult};
 pub use client::Client;
 pub use discovery::{Discovery, discover, ensure_same_cluster};
 pub use endpoint_error::{EndpointError, EndpointErrorKind};
@@ -181,8 +185,11 @@ pub use reset_clock::ClockReset;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;
+pub use transact::Transaction;
+pub use txn::{OpResult, Ops, Txn, TxnResult};
 pub use users::{AccessReport, AccessUpdate};
 pub use values::{CasResult, Expected, IncrementResult, ReadResult, VersionedValue, WriteResult};
+pub use watch::{Watch, WatchCursor, WatchEvent, WatchEventKind, WatchItem, WatchOptions};
 
 /// The backoff between attempts. It starts low, because most retries follow a leader change that is already
 /// over.

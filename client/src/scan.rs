@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Consistency, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::slot::shard_of_range;
-use flotilla_types::{Bytes, ShardId};
+use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
@@ -46,7 +46,7 @@ const STALE_ATTEMPTS_MAX: u32 = 4;
 /// The delay between those attempts.
 const STALE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// A key returned by [`Scan::next_page_with_expiry`].
+/// A key returned by [`Scan::next_page_with_expiry`], or listed by a [`Watch`](crate::Watch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScannedKey {
     /// The key.
@@ -60,11 +60,13 @@ pub struct ScannedKey {
     pub omitted_bytes: usize,
 }
 
-/// The keys to scan. A prefix or bound may be up to 4 KiB.
+/// The keys to scan or to watch. A key, prefix or bound may be up to 4 KiB.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScanRange {
     /// Every key.
     All,
+    /// Exactly this key.
+    Key(Bytes),
     /// The keys that start with this prefix.
     Prefix(Bytes),
     /// The keys in the half-open range `start..end`, in byte order.
@@ -102,7 +104,7 @@ impl Default for ScanOptions {
 ///
 /// Keys are returned in ascending order and at most once. Every key that exists for the whole duration of the
 /// scan is returned, even if its shard moves. A scan is not a point-in-time read: it may or may not see
-/// concurrent writes, and it may see only part of a concurrent batch.
+/// concurrent writes, and it may see only part of a concurrent transaction.
 ///
 /// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each group. While
 /// shards move, or if values are large, that can grow to as much for each shard. It holds no state on the
@@ -226,12 +228,7 @@ impl Scan {
                 "the page size is {page} rows: it must be 1 to {SCAN_ROWS_MAX}"
             )));
         }
-        let bounds = match &self.range {
-            ScanRange::All => [&Bytes::new(), &Bytes::new()].map(Bytes::clone),
-            ScanRange::Prefix(prefix) => [prefix.clone(), Bytes::new()],
-            ScanRange::Range { start, end } => [start.clone(), end.clone()],
-        };
-        bounds.iter().filter(|bound| !bound.is_empty()).try_for_each(|bound| validate_key(bound))
+        self.range.validate()
     }
 
     fn page_has_capacity(&self) -> bool {
@@ -417,44 +414,77 @@ impl Scan {
     }
 
     async fn fetch(&self, source: &Source, rows: usize, deadline: Instant) -> Result<Fetched, ClientError> {
-        let shard = source.shards[0];
-        let limits = self.client.group_limits(shard);
-        let _permit = self.client.acquire_call_permit(&limits, deadline).await?;
-        let call = ScanPageCall { request: self.request(source, rows), shard };
-        call_with_retry(self.client.context(), &call, self.client.call_options(shard, deadline)).await
+        fetch_page(&self.client, self.request(source, rows), deadline).await
     }
 
     fn request(&self, source: &Source, rows: usize) -> ScanRequest {
-        let (prefix, start, end) = match self.range.clone() {
-            ScanRange::All => Default::default(),
-            ScanRange::Prefix(prefix) => (prefix, Bytes::new(), Bytes::new()),
-            ScanRange::Range { start, end } => (Bytes::new(), start, end),
-        };
         ScanRequest {
-            gid: 0,
             shards: source.shards.iter().map(|shard| shard.get()).collect(),
-            prefix,
-            start,
-            end,
             limit: u32::try_from(rows).unwrap_or(u32::MAX),
             keys_only: self.options.keys_only,
             cursor: source.cursor.clone(),
-            consistency: Consistency::Linearizable.into(),
-            timeout_ms: 0,
-            include_sealed: false,
+            ..self.range.to_request()
         }
     }
 }
 
+/// Fetches one page, with retries. The request is routed like a get of its first shard.
+pub(crate) async fn fetch_page(
+    client: &Client,
+    request: ScanRequest,
+    deadline: Instant,
+) -> Result<Fetched, ClientError> {
+    let shard = ShardId(request.shards[0]);
+    let limits = client.group_limits(shard);
+    let _permit = client.acquire_call_permit(&limits, deadline).await?;
+    call_with_retry(client.context(), &ScanPageCall { request, shard }, client.call_options(shard, deadline))
+        .await
+}
+
 impl ScanRange {
+    /// Checks the length of the key, the prefix or the bounds.
+    pub(crate) fn validate(&self) -> Result<(), ClientError> {
+        let validate_bound = |bound: &Bytes| if bound.is_empty() { Ok(()) } else { validate_key(bound) };
+        match self {
+            Self::All => Ok(()),
+            Self::Key(key) => validate_key(key),
+            Self::Prefix(prefix) => validate_bound(prefix),
+            Self::Range { start, end } => validate_bound(start).and(validate_bound(end)),
+        }
+    }
+
+    /// Returns the inclusive lower and the exclusive upper bound. An empty bound means unbounded.
+    pub(crate) fn bounds(&self) -> (Bytes, Bytes) {
+        match self {
+            Self::All => Default::default(),
+            Self::Key(key) if key.len() < KEY_BYTES_MAX => (key.clone(), [&key[..], &[0]].concat().into()),
+            // A key of the maximum length is the prefix of no other key.
+            Self::Key(prefix) | Self::Prefix(prefix) => (prefix.clone(), prefix_end(prefix).into()),
+            Self::Range { start, end } => (start.clone(), end.clone()),
+        }
+    }
+
     /// Returns the shards that can hold keys of this range, in a cluster of `shards` shards.
-    fn shards(&self, shards: u32) -> Vec<ShardId> {
+    pub(crate) fn shards(&self, shards: u32) -> Vec<ShardId> {
         let only = match self {
-            Self::Prefix(prefix) if shards > 0 => shard_of_range(prefix, &prefix_end(prefix), shards),
-            Self::Range { start, end } if shards > 0 => shard_of_range(start, end, shards),
-            _ => None,
+            _ if shards == 0 => None,
+            Self::Key(key) => Some(shard_of_key(key, shards)),
+            _ => {
+                let (start, end) = self.bounds();
+                shard_of_range(&start, &end, shards)
+            }
         };
         only.map_or_else(|| (0..shards).map(ShardId).collect(), |shard| vec![shard])
+    }
+
+    /// Returns a linearizable request for the first page of this range, without shards.
+    pub(crate) fn to_request(&self) -> ScanRequest {
+        let request = ScanRequest { consistency: Consistency::Linearizable.into(), ..ScanRequest::default() };
+        if let Self::Prefix(prefix) = self {
+            return ScanRequest { prefix: prefix.clone(), ..request };
+        }
+        let (start, end) = self.bounds();
+        ScanRequest { start, end, ..request }
     }
 }
 
@@ -480,11 +510,11 @@ fn likely_rows_max(rows: usize, shards: usize, total: usize) -> usize {
     mean + (4 * mean * (total - shards) / total).isqrt() + 2
 }
 
-fn row_bytes(row: &ScannedKey) -> usize {
+pub(crate) fn row_bytes(row: &ScannedKey) -> usize {
     row.key.len() + row.found.value.len()
 }
 
-fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> ScannedKey {
+pub(crate) fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> ScannedKey {
     ScannedKey {
         key: row.key,
         found: VersionedValue { value: row.value, version: row.version, config: row.config, gid },

@@ -57,7 +57,7 @@ pub(crate) struct TopologyCache {
     /// The endpoints from the client's options, which are the last resort for reaching the controller.
     pub endpoints: Vec<Arc<str>>,
     views: watch::Sender<TopologyView>,
-    /// Tells the `watch` task to query the controller for the latest topology.
+    /// Tells the `topology_updates` task to query the controller for the latest topology.
     pub refresh_needed: Notify,
     cache: Mutex<RoutingCache>,
 }
@@ -134,6 +134,15 @@ impl TopologyCache {
         let owner_overrides = &mut self.cache.lock().owner_overrides;
         if owner_overrides.get(&shard.get()) == Some(&gid) {
             owner_overrides.remove(&shard.get());
+        }
+    }
+
+    /// Records that group `gid` does not serve `shard`. `hinted_gid` (0 for none) and `config` are from its
+    /// redirect.
+    pub fn on_redirect(&self, shard: ShardId, gid: u64, hinted_gid: u64, config: u64) {
+        self.clear_serving_group(shard, gid);
+        if hinted_gid == 0 || config > self.view().config.num {
+            self.refresh_needed.notify_one();
         }
     }
 

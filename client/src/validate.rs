@@ -1,10 +1,14 @@
 //! Checks operations against the size limits before they are sent. The server repeats these checks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::{Expected, Kind};
-use flotilla_proto::kv_v1::{IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op};
-use flotilla_types::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::{Compare, IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op, Txn};
+use flotilla_types::limits::{
+    CROSS_SHARD_TXN_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX, VALUE_BYTES_MAX,
+};
 use flotilla_types::shard_of_key;
 
 use crate::error::ClientError;
@@ -12,14 +16,14 @@ use crate::error::ClientError;
 /// Checks an operation against the limits of a cluster of `shards` shards.
 pub(crate) fn validate_op(op: &Op, shards: u32) -> Result<(), ClientError> {
     match &op.kind {
-        Some(Kind::Batch(batch)) => validate_batch(&batch.ops, shards),
+        Some(Kind::Txn(txn)) => validate_txn(txn, shards),
         _ => validate_single_op(op).map(drop),
     }
 }
 
-/// Returns the first key of `op`, which determines its shard.
-pub(crate) fn first_key(op: &Op) -> Option<&[u8]> {
-    op.first_key().map(|key| &key[..])
+/// Returns the key that determines the shard to which `op` is sent.
+pub(crate) fn primary_key(op: &Op) -> Option<&[u8]> {
+    op.primary_key().map(|key| &key[..])
 }
 
 /// Converts a TTL to whole milliseconds, of which it must have at least one.
@@ -41,9 +45,9 @@ pub(crate) fn validate_idempotency_key(key: &IdempotencyKey) -> Result<(), Clien
     }
 }
 
-/// Checks a non-batch operation and returns the total size of its key and values.
+/// Checks an operation on one key and returns the total size of its key and values.
 fn validate_single_op(op: &Op) -> Result<usize, ClientError> {
-    let key = first_key(op).ok_or_else(|| invalid("the operation is empty: set its `kind`"))?;
+    let key = primary_key(op).ok_or_else(|| invalid("the operation is empty: set its `kind`"))?;
     validate_key(key)?;
     for value in values(op) {
         if value.len() > VALUE_BYTES_MAX {
@@ -52,9 +56,9 @@ fn validate_single_op(op: &Op) -> Result<usize, ClientError> {
     }
     let bytes = key.len() + values(op).map(<[u8]>::len).sum::<usize>();
     // Only a compare-and-set has two values.
-    if bytes > BATCH_BYTES_MAX {
+    if bytes > TXN_BYTES_MAX {
         return Err(invalid(format!(
-            "compare-and-set of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX}: compare by version"
+            "compare-and-set of {bytes} bytes exceeds the limit of {TXN_BYTES_MAX}: compare by version"
         )));
     }
     Ok(bytes)
@@ -69,28 +73,59 @@ pub(crate) fn validate_key(key: &[u8]) -> Result<(), ClientError> {
     }
 }
 
-fn validate_batch(ops: &[Op], shards: u32) -> Result<(), ClientError> {
-    if ops.is_empty() || ops.len() > BATCH_OPS_MAX {
+/// Returns the number of comparisons and operations in `txn`.
+pub(crate) fn txn_len(txn: &Txn) -> usize {
+    txn.compares.len() + txn.then_ops.len() + txn.else_ops.len()
+}
+
+fn validate_txn(txn: &Txn, shards: u32) -> Result<(), ClientError> {
+    let len = txn_len(txn);
+    if !(1..=TXN_OPS_MAX).contains(&len) {
         return Err(invalid(format!(
-            "the batch has {} operations: it must have 1 to {BATCH_OPS_MAX}",
-            ops.len()
+            "the transaction has {len} comparisons and operations: it must have 1 to {TXN_OPS_MAX}"
         )));
     }
-    let mut bytes = 0;
-    let shard = ops.first().and_then(first_key).map(|key| shard_of_key(key, shards));
-    for (index, op) in ops.iter().enumerate() {
-        if matches!(op.kind, Some(Kind::Batch(_))) {
-            return Err(invalid("batches cannot be nested: move the operations to the outer batch"));
-        }
-        bytes += validate_single_op(op)?;
-        if first_key(op).map(|key| shard_of_key(key, shards)) != shard {
-            return Err(invalid(format!(
-                "operation {index} of the batch is in a different shard than operation 0: give the keys a \
-                 common hashtag, as in {{tag}}key"
-            )));
-        }
+    let sizes = txn.compares.iter().map(validate_compare).chain(txn.ops().map(validate_branch_op));
+    let bytes = sizes.sum::<Result<usize, _>>()?;
+    // A client that does not know the number of shards yet reports that when it routes the transaction.
+    let spanned = txn.keys().map(|key| shard_of_key(key, shards.max(1))).collect::<BTreeSet<_>>().len();
+    match spanned {
+        1 if bytes > TXN_BYTES_MAX => Err(too_large("transaction", bytes, TXN_BYTES_MAX)),
+        2.. if bytes > CROSS_SHARD_TXN_BYTES_MAX => Err(invalid(format!(
+            "transaction of {bytes} bytes exceeds the limit of {CROSS_SHARD_TXN_BYTES_MAX} bytes across \
+             shards: split it, or give its keys a common hashtag, as in {{tag}}key"
+        ))),
+        _ if spanned > TXN_SHARDS_MAX => Err(invalid(format!(
+            "the keys of the transaction are in {spanned} shards, and the limit is {TXN_SHARDS_MAX}: split \
+             it, or give related keys a common hashtag, as in {{tag}}key"
+        ))),
+        _ => Ok(()),
     }
-    if bytes > BATCH_BYTES_MAX { Err(too_large("batch", bytes, BATCH_BYTES_MAX)) } else { Ok(()) }
+}
+
+/// Checks a comparison and returns the total size of its key and value.
+fn validate_compare(compare: &Compare) -> Result<usize, ClientError> {
+    validate_key(&compare.key)?;
+    match &compare.condition {
+        None => Err(invalid("a comparison is empty: set its `condition`")),
+        Some(Condition::Value(value)) if value.len() > VALUE_BYTES_MAX => {
+            Err(too_large("value", value.len(), VALUE_BYTES_MAX))
+        }
+        Some(Condition::Value(value)) => Ok(compare.key.len() + value.len()),
+        Some(_) => Ok(compare.key.len()),
+    }
+}
+
+fn validate_branch_op(op: &Op) -> Result<usize, ClientError> {
+    match op.kind {
+        Some(Kind::Txn(_)) => {
+            Err(invalid("transactions cannot be nested: move the operations to the outer transaction"))
+        }
+        Some(Kind::CompareAndSet(_)) => {
+            Err(invalid("a transaction cannot contain a compare-and-set: use a comparison and a put"))
+        }
+        _ => validate_single_op(op),
+    }
 }
 
 /// Returns the values in `op`: the new value and, for a compare-and-set, the expected value.
@@ -120,11 +155,13 @@ fn invalid(message: impl Into<String>) -> ClientError {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_proto::kv_v1::{CompareAndSet, Put};
+
     use super::*;
-    use crate::Batch;
 
     fn put(key: usize, value: usize) -> Op {
-        Batch::new().put(vec![b'k'; key], vec![b'v'; value]).into_ops().remove(0)
+        let put = Put { key: vec![b'k'; key].into(), value: vec![b'v'; value].into(), ttl_ms: 0 };
+        Op { kind: Some(Kind::Put(put)) }
     }
 
     #[test]
@@ -138,22 +175,11 @@ mod tests {
     #[test]
     fn compare_and_set_over_total_size_limit_is_rejected() {
         let cas = |len: usize| {
-            let old = crate::Expected::Value(vec![0; VALUE_BYTES_MAX].into());
-            Batch::new().compare_and_set("k", old, Some(vec![0; len].into())).into_ops().remove(0)
+            let expected = Some(Expected::Value(vec![0; VALUE_BYTES_MAX].into()));
+            let cas = CompareAndSet { key: "k".into(), expected, new: Some(vec![0; len].into()), ttl_ms: 0 };
+            Op { kind: Some(Kind::CompareAndSet(cas)) }
         };
         assert!(validate_op(&cas(1024), 64).is_ok());
         assert!(matches!(validate_op(&cas(VALUE_BYTES_MAX), 64), Err(ClientError::Invalid(_))));
-    }
-
-    #[test]
-    fn batch_must_be_single_shard_and_within_op_limit() {
-        let batch = |ops: Vec<Op>| {
-            let batch = flotilla_proto::kv_v1::Batch { ops };
-            validate_op(&Op { kind: Some(Kind::Batch(batch)) }, 64)
-        };
-        assert!(batch(Batch::new().put("{a}1", "x").delete("{a}2").into_ops()).is_ok());
-        assert!(batch(Batch::new().put("a", "x").delete("b").into_ops()).is_err());
-        assert!(batch(Vec::new()).is_err());
-        assert!(batch(vec![put(1, 1); BATCH_OPS_MAX + 1]).is_err());
     }
 }

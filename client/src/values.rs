@@ -56,7 +56,7 @@ pub struct IncrementResult {
     pub written: WriteResult,
 }
 
-/// The condition of a compare-and-set.
+/// The condition of a compare-and-set, or of a comparison in a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expected {
     /// The key must not exist.

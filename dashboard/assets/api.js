@@ -5,6 +5,8 @@ const TOKEN = "flotilla-token";
 /** Longer than the 10 seconds for which a node retries, so that its own error arrives first. */
 const TIMEOUT_MS = 30_000;
 
+const RECONNECT_MS = 1000;
+
 /** A failed request. `status` is the HTTP status, or 0 if the node did not answer. */
 export class ApiError extends Error {
   constructor(status, message) {
@@ -23,15 +25,22 @@ export function setToken(token) {
   else sessionStorage.setItem(TOKEN, token);
 }
 
-/** Returns the headers and body of a successful response, and throws an `ApiError` otherwise. */
-export async function request(method, path, { json, timeoutMs = TIMEOUT_MS } = {}) {
-  const headers = {};
-  if (hasToken()) headers.Authorization = `Bearer ${sessionStorage.getItem(TOKEN)}`;
-  if (json) headers["Content-Type"] = "application/json";
+function authorization() {
+  return hasToken() ? { Authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : {};
+}
+
+/**
+ * Returns the headers and body of a successful response, and throws an `ApiError` otherwise. The request's body is
+ * `json`, or `body` if that is already JSON text.
+ */
+export async function request(method, path, options = {}) {
+  const { json, body = JSON.stringify(json), timeoutMs = TIMEOUT_MS } = options;
+  const headers = { ...authorization(), ...options.headers };
+  if (body !== undefined) headers["Content-Type"] = "application/json";
   let response, bytes;
   try {
     const signal = AbortSignal.timeout(timeoutMs);
-    response = await fetch(path, { method, headers, body: JSON.stringify(json), signal, cache: "no-store" });
+    response = await fetch(path, { method, headers, body, signal, cache: "no-store" });
     bytes = new Uint8Array(await response.arrayBuffer());
   } catch {
     const outcome = method === "GET" ? "" : " The request may still have taken effect.";
@@ -44,6 +53,42 @@ export async function request(method, path, { json, timeoutMs = TIMEOUT_MS } = {
 /** Like `request`, for a response in JSON. */
 export async function requestJson(method, path, options) {
   return parseJson((await request(method, path, options)).bytes);
+}
+
+/**
+ * Calls `onEvent(name, data)` for each server-sent event of `path` until `signal` aborts, and resumes after the last
+ * one if the connection breaks or the cluster is unavailable. Each interruption is an event named "interrupted". Throws
+ * an `ApiError` if the node refuses the request. An `EventSource` cannot be used, because it cannot send the token.
+ */
+export async function streamEvents(path, signal, onEvent) {
+  const position = {};
+  while (!signal.aborted) {
+    try {
+      const response = await fetch(path, { headers: { ...authorization(), ...position }, signal, cache: "no-store" });
+      const { ok, status } = response;
+      if (!ok) throw new ApiError(status, errorMessage(status, await response.arrayBuffer()));
+      for await (const { event, id, data } of messages(response.body)) {
+        if (id) position["Last-Event-ID"] = id;
+        if (data) onEvent(event, JSON.parse(data));
+      }
+    } catch (error) {
+      if (error.status < 500 && error.status !== 429) throw error;
+    }
+    if (!signal.aborted) onEvent("interrupted", {});
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+  }
+}
+
+/** Yields the fields of each server-sent event in `body`. */
+async function* messages(body) {
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  const field = (line) => /^([^:]*): ?(.*)$/s.exec(line)?.slice(1) ?? [line, ""];
+  let rest = "";
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const complete = (rest + chunk.value).split("\n\n");
+    rest = complete.pop();
+    yield* complete.map((message) => Object.fromEntries(message.split("\n").map(field)));
+  }
 }
 
 function parseJson(bytes) {

@@ -2,7 +2,7 @@
 
 import { leaderCandidates, transferLeader } from "./actions.js";
 import { h, memo } from "./dom.js";
-import { bytes, capitalize, compact, count, groupName } from "./format.js";
+import { bytes, capitalize, compact, count, duration, groupName } from "./format.js";
 import { Filter, badge, button, card, empty, icon, table, worstFirst } from "./widgets.js";
 
 /** Under load, every follower is a few entries behind. */
@@ -40,6 +40,14 @@ function largestLag({ replicas }) {
   return lags.length > 0 ? Math.max(...lags) : null;
 }
 
+/** Shows for how long the oldest prepared transaction has held its locks. */
+function oldestLock({ intents, oldest_intent: oldest }) {
+  if (!oldest) return count(null);
+  const title = `Shard ${oldest.shard}, primary shard ${oldest.primary}; ${count(intents)} prepared in this group`;
+  const age = oldest.age_ms < 1000 ? `${oldest.age_ms} ms` : duration(oldest.age_ms);
+  return h("span", { title }, oldest.age_ms == null ? "unknown age" : age);
+}
+
 function action(group) {
   const isPossible = leaderCandidates(group).length > 0;
   const text = ["Transfer", h("span", { class: "wide" }, " leader"), "…"];
@@ -74,6 +82,7 @@ const view = memo(({ groups, admin }) => {
     { title: "Shards", class: "number wide", cell: data("shards", count) },
     { title: "Keys", class: "number wide", cell: data("keys", count) },
     { title: "Size", class: "number wide", cell: data("bytes", bytes) },
+    { title: "Oldest lock", class: "number wide", cell: oldestLock },
     admin && { title: "Actions", class: "actions", cell: action },
   ];
   const describe = (row) =>

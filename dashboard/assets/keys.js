@@ -1,12 +1,15 @@
-// The key browser, which reads through `/v1/kv` with the user's own permissions. Keys and values are arbitrary bytes
-// that any writer may have chosen, so they are shown only as text, with invisible characters made visible.
+// The key browser, which uses the HTTP API with the user's own permissions. Keys and values are arbitrary bytes that
+// any writer may have chosen, so they are shown only as text, with invisible characters made visible.
 
-import { request, requestJson } from "./api.js";
+import { request, requestJson, streamEvents } from "./api.js";
+import { confirmAction } from "./dialog.js";
 import { h, redraw } from "./dom.js";
-import { bytes, duration, plural } from "./format.js";
-import { button, card, choice, empty, errorBox, facts } from "./widgets.js";
+import { bytes, duration, plural, time } from "./format.js";
+import { button, card, choice, empty, errorBox, facts, table } from "./widgets.js";
 
 const PAGE_KEYS = 100;
+const CHANGES_MAX = 100;
+const CHANGE_NAMES = { put: "Put", delete: "Deleted", expired: "Expired" };
 const TEXT_BYTES_MAX = 64 * 1024;
 const HEX_BYTES_MAX = 4096;
 /** Control and formatting characters, which could hide or reorder the text around them. */
@@ -17,6 +20,10 @@ let listing = { prefix: "", tokens: [] };
 /** The open key: `key`, `isStale`, and `value`, `version` and `ttlMs`, or `error`, once loaded. */
 let opened = null;
 let valueFormat = "Text";
+/** The watch of the listed prefix: `prefix`, its `controller`, `state`, the newest `changes` first, and any `error`. */
+let watching = null;
+/** The response to the last transaction, as JSON text. */
+let txnResult = null;
 
 const encode = (text) => new TextEncoder().encode(text);
 const hex = (byte) => byte.toString(16).padStart(2, "0");
@@ -40,6 +47,12 @@ function decode(data, isCut = false) {
 
 function escapeInvisible(text, except = "") {
   return text.replace(INVISIBLE, (char) => (except.includes(char) ? char : `\\u{${char.codePointAt(0).toString(16)}}`));
+}
+
+/** Escapes the invisible characters of JSON text without changing its meaning. */
+function escapeJson(json) {
+  const escapeUnit = (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return json.replace(INVISIBLE, (char) => char.split("").map(escapeUnit).join(""));
 }
 
 /** Doubles each backslash, as the CLI does, so that no key looks like the escaped form of another. */
@@ -70,6 +83,7 @@ async function fill(target, load) {
 
 function list(prefix, tokens) {
   listing = { prefix, tokens };
+  if (watching && watching.prefix !== prefix) startWatch();
   const token = tokens.length > 0 ? `&page_token=${encodeURIComponent(tokens.at(-1))}` : "";
   fill(listing, async () => {
     const page = await requestJson(
@@ -82,11 +96,25 @@ function list(prefix, tokens) {
 
 function open(key, isStale = false) {
   opened = { key, isStale };
-  fill(opened, () => (/^\.\.?$/.test(keyText(key)) ? readByListing(key) : read(key, isStale)));
+  fill(opened, () => read(key, isStale));
   document.getElementById("value").scrollIntoView({ block: "nearest" });
 }
 
+/** Reads the open key again, and shows the old value meanwhile. At most one read is in flight. */
+async function refreshOpened() {
+  const target = opened;
+  target.isOutdated = true;
+  if (target.isRefreshing) return;
+  target.isRefreshing = true;
+  while (target.isOutdated && target === opened) {
+    target.isOutdated = false;
+    await fill(target, async () => ({ error: null, ...(await read(target.key, target.isStale)) }));
+  }
+  target.isRefreshing = false;
+}
+
 async function read(key, isStale) {
+  if (/^\.\.?$/.test(keyText(key))) return readByListing(key);
   const path = percentEncode(key);
   const { headers, bytes: value } = await request("GET", `/v1/kv/${path}${isStale ? "?stale" : ""}`);
   const ttl = isStale ? {} : await requestJson("GET", `/v1/ttl/${path}`).catch(() => ({}));
@@ -109,18 +137,115 @@ function download(value) {
   URL.revokeObjectURL(link.href);
 }
 
+function stopWatch() {
+  watching?.controller.abort();
+  watching = null;
+}
+
+function startWatch() {
+  stopWatch();
+  const watch = { prefix: listing.prefix, controller: new AbortController(), state: "Connecting…", changes: [] };
+  watching = watch;
+  let frame;
+  const onEvent = (name, data) => {
+    watch.state = name === "interrupted" || name === "failure" ? "Reconnecting…" : "Live";
+    if (name in CHANGE_NAMES) {
+      const key = fieldBytes(data, "key");
+      watch.changes = [{ ...data, name, key, atMs: Date.now() }, ...watch.changes.slice(0, CHANGES_MAX - 1)];
+      if (opened && percentEncode(opened.key) === percentEncode(key)) refreshOpened();
+    }
+    cancelAnimationFrame(frame);
+    frame = requestAnimationFrame(redraw);
+  };
+  const path = `/v1/watch?keys_only&prefix=${percentEncode(encode(watch.prefix))}`;
+  fill(watch, () => streamEvents(path, watch.controller.signal, onEvent));
+}
+
+// A watch makes the shards store events, so it ends when the user leaves the page.
+addEventListener("hashchange", stopWatch);
+
+/** Returns a transaction that replaces the open key's value unless it has changed, or else an example. */
+function txnTemplate() {
+  const field = (name, data) => {
+    const text = decode(data);
+    const base64 = () => btoa(String.fromCharCode(...data));
+    return text === null ? `"${name}_base64": "${base64()}"` : `"${name}": ${escapeJson(JSON.stringify(text))}`;
+  };
+  const isLoaded = opened?.value && !opened.error && opened.value.length <= HEX_BYTES_MAX;
+  const key = field("key", opened?.key ?? encode("example"));
+  const condition = isLoaded ? `"version": ${opened.version}` : '"exists": false';
+  const ttl = isLoaded && opened.ttlMs ? `, "ttl_ms": ${opened.ttlMs}` : "";
+  const put = `{"op": "put", ${key}, ${field("value", isLoaded ? opened.value : encode(""))}${ttl}}`;
+  const lists = { compares: `{${key}, ${condition}}`, then: put, else: `{"op": "get", ${key}}` };
+  const members = Object.entries(lists).map(([name, item]) => `  "${name}": [\n    ${item}\n  ]`);
+  return `{\n${members.join(",\n")}\n}`;
+}
+
+function editTxn() {
+  // Submitting the same text again after a timeout must not apply it twice.
+  let last = {};
+  const run = async ({ body }) => {
+    if (body !== last.body) last = { body, id: Array.from(crypto.getRandomValues(new Uint8Array(16)), hex).join("") };
+    const response = await request("POST", "/v1/txn", { body, headers: { "Idempotency-Key": last.id } });
+    txnResult = decode(response.bytes);
+    list(listing.prefix, listing.tokens);
+    if (opened) refreshOpened();
+    return JSON.parse(txnResult).succeeded
+      ? "The comparisons held, and the `then` operations were applied."
+      : "A comparison failed, and the `else` operations were applied.";
+  };
+  const editor = h("textarea", { name: "body", rows: 14, required: true, spellcheck: "false" }, txnTemplate());
+  confirmAction({
+    title: "Run a transaction?",
+    text: "If all `compares` hold, the `then` operations are applied atomically, and otherwise those of `else`.",
+    fields: h("label", { class: "field" }, "Transaction in JSON", editor),
+    verb: "Run transaction",
+    run,
+  });
+}
+
 /** Loads the list when the user comes to the page. A listing reads every shard, so it is never polled. */
 export function openKeys() {
-  opened = null;
+  opened = txnResult = null;
+  stopWatch();
   list(listing.prefix, []);
 }
 
 export function keys() {
+  const toggleWatch = () => {
+    if (watching) stopWatch();
+    else startWatch();
+    redraw();
+  };
+  const tools = [button(watching ? "Stop watching" : "Watch", toggleWatch), button("Transaction…", editTxn)];
   return h(
     "div",
     { class: "browser" },
-    card({ id: "key-list", title: "Keys" }, searchForm(), keyList(), pager()),
-    valueCard(),
+    card({ id: "key-list", title: "Keys", tools }, searchForm(), keyList(), pager()),
+    h("div", { class: "details" }, valueCard(), txnCard(), changesCard()),
+  );
+}
+
+function txnCard() {
+  const head = { id: "txn-result", title: "Result of the transaction" };
+  return txnResult && card(head, h("pre", { tabindex: 0 }, escapeJson(txnResult)));
+}
+
+function changesCard() {
+  if (!watching) return null;
+  const { changes, error, state } = watching;
+  const columns = [
+    { title: "Received", class: "wide", cell: ({ atMs }) => time(atMs) },
+    { title: "Change", cell: ({ name }) => CHANGE_NAMES[name] },
+    { title: "Key", cell: ({ key }) => button(keyText(key), () => open(key), { class: "quiet" }) },
+    { title: "Version", class: "number", cell: ({ version }) => version },
+  ];
+  return card(
+    { id: "changes", title: "Changes", note: error ? "Ended" : state },
+    error && errorBox(error.message, button("Watch from now", startWatch)),
+    changes.length > 0
+      ? table("Table of changes", columns, changes, ({ shard, version }) => `${shard}/${version}`)
+      : empty("No changes yet", `The last ${CHANGES_MAX} changes of the listed prefix appear here.`),
   );
 }
 

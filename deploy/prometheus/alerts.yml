@@ -180,6 +180,16 @@ groups:
             `flotilla status` shows the move and its last error. Remove the cause, or cancel the move with
             `flotilla ctl cancel-move`.
 
+      - alert: FlotillaTransactionStuck
+        expr: max by (job, gid) (flotilla_replica_oldest_intent_seconds and flotilla_replica_leader == 1) > 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A transaction has held locks in group {{ $labels.gid }} for {{ $value | humanizeDuration }}.
+          runbook: >-
+            `flotilla status` names the transaction's primary shard. Restore the quorum of that shard's group, or the
+            network to it. The locks are then released automatically.
+
       - alert: FlotillaReplicaChangeStuck
         expr: max by (job, gid) (flotilla_replica_change_seconds) > 0
         for: 1h

@@ -261,6 +261,22 @@ tests:
           - {labels: '{alertname="FlotillaShardMoveStuck", severity="warning", gid="1"}', value: 1}
       - {expr: *firing, eval_time: 7m, exp_samples: []}
 
+  - name: an old lock is reported by the leader, but not by a lagging follower
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_replica_leader{job="flotilla", instance="a", gid="1"}', values: '1x5'}
+      - {series: 'flotilla_replica_leader{job="flotilla", instance="a", gid="2"}', values: '0x5'}
+      - {series: 'flotilla_replica_oldest_intent_seconds{job="flotilla", instance="a", gid="1"}', values: '20+60x2 0'}
+      - {series: 'flotilla_replica_oldest_intent_seconds{job="flotilla", instance="a", gid="2"}', values: '20+60x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="FlotillaTransactionStuck", severity="warning", gid="1"}', value: 1}
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+
   - name: a replica change is reported after an hour
     interval: 1m
     input_series:

@@ -51,6 +51,55 @@ def retry(call, request, attempts=5):
             time.sleep(1)
 
 
+def transfer(kv, source, target, amount):
+    """Moves an amount between two keys of any shards, unless the source has too little."""
+    while True:
+        found = retry(kv.Get, pb.GetRequest(key=source))
+        if int(found.value or 0) < amount:
+            return False
+        request = pb.TxnRequest(
+            compares=[pb.Compare(key=source, expected_version=found.version)],
+            then_ops=[
+                pb.Operation(increment=pb.IncrementRequest(key=source, delta=-amount)),
+                pb.Operation(increment=pb.IncrementRequest(key=target, delta=amount)),
+            ],
+            idempotency_key=str(uuid.uuid4()),
+        )
+        # If another writer has changed the source since the get, read it again.
+        if retry(kv.Txn, request).succeeded:
+            return True
+
+
+def watch(kv, prefix):
+    """Yields the responses of a watch, and resumes it from its last cursor after a transient failure."""
+    cursor = ""
+    while True:
+        try:
+            for response in kv.Watch(pb.WatchRequest(prefix=prefix, cursor=cursor)):
+                cursor = response.cursor
+                yield response
+        except grpc.RpcError as error:
+            if error.code() not in TRANSIENT:
+                raise
+            time.sleep(1)
+
+
+def transfer_and_watch(kv):
+    ada, bob = b"python/account/ada", b"python/account/bob"
+    kv.Put(pb.PutRequest(key=ada, value=b"100"))
+
+    # The first response says that the watch is established: it reports every later write.
+    responses = watch(kv, b"python/account/")
+    next(responses)
+    print("transferred:", transfer(kv, ada, bob, 30))
+    balances = {}
+    while len(balances) < 2:
+        balances.update((event.key, event.value) for event in next(responses).events)
+    print("changed:", balances[ada].decode(), balances[bob].decode())
+
+    kv.Txn(pb.TxnRequest(then_ops=[pb.Operation(delete=pb.DeleteRequest(key=key)) for key in (ada, bob)]))
+
+
 def main():
     kv = flotilla_pb2_grpc.KvStub(connect())
 
@@ -74,6 +123,8 @@ def main():
     for page in kv.Scan(pb.ScanRequest(prefix=b"python/")):
         for entry in page.entries:
             print(entry.key.decode(), "=", entry.value.decode())
+
+    transfer_and_watch(kv)
 
 
 if __name__ == "__main__":

@@ -2,26 +2,16 @@
 //!
 //! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin quickstart`.
 
-use std::env::var;
+mod connect;
+
 use std::error::Error;
-use std::path::Path;
 use std::time::Duration;
 
-use flotilla_client::{CasResult, Client, ClientOptions, Environment, Expected, ScanOptions, ScanRange, Tls};
+use flotilla_client::{CasResult, Expected, ScanOptions, ScanRange};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = var("FLOTILLA_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7101".to_owned());
-    let mut options = ClientOptions::new(endpoints.split(','));
-    if let Ok(ca_cert) = var("FLOTILLA_CA_CERT") {
-        let ca_cert = Path::new(&ca_cert);
-        options = match (var("FLOTILLA_TOKEN"), var("FLOTILLA_CERT"), var("FLOTILLA_KEY")) {
-            (Ok(token), ..) => options.tls(Tls::client(ca_cert, None)?).token(token.parse()?),
-            (_, Ok(cert), Ok(key)) => options.tls(Tls::client(ca_cert, Some((cert.as_ref(), key.as_ref())))?),
-            _ => return Err("set FLOTILLA_CERT and FLOTILLA_KEY, or set FLOTILLA_TOKEN".into()),
-        };
-    }
-    let client = Client::connect_with(options, &Environment::real()).await?;
+    let client = connect::connect().await?;
 
     client.put("rust/greeting", "hello").await?;
     let found = client.get("rust/greeting").await?.ok_or("the key is missing")?;

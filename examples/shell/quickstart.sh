@@ -48,3 +48,19 @@ call --fail -X PUT "$API/kv/shell/session?ttl=30m" --data-binary ada
 
 call --fail "$API/kv?prefix=shell/"
 echo
+
+# A watch is established once its first message has arrived. It then reports every later write.
+call --fail -X PUT "$API/kv/shell/account/ada" --data-binary 100
+exec 3< <(call --fail --no-buffer "$API/watch?key=shell/account/ada" 2>/dev/null)
+read -r -u 3 _ || { echo "the watch was refused" >&2 && exit 1; }
+
+# A transaction changes keys of any shards atomically, if its comparisons hold.
+call --fail "$API/txn" --data '{
+    "compares": [{"key": "shell/account/ada", "value": "100"}],
+    "then": [
+        {"op": "increment", "key": "shell/account/ada", "delta": -30},
+        {"op": "increment", "key": "shell/account/bob", "delta": 30}
+    ]
+}'
+echo
+sed -n '/^data: {"key"/ { s/^data/changed/p; q; }' <&3

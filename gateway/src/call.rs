@@ -61,6 +61,19 @@ impl Call {
         Err(Error::new(Reason::Overloaded, message))
     }
 
+    /// Waits for a turn to read a page of keys, and if `needs_memory` also for memory. It does not keep a
+    /// turn while it waits for memory.
+    pub(crate) async fn scan_turn(&self, needs_memory: bool, deadline: Instant) -> Result<Turn<'_>, Error> {
+        loop {
+            let turn = self.turn(Work::GatewayScan, deadline).await?;
+            if !needs_memory || self.quota.has_memory(0) {
+                return Ok(turn);
+            }
+            drop(turn);
+            self.wait_for_memory(0, deadline).await?;
+        }
+    }
+
     /// Waits until the connection may run another request of the class `work`.
     pub(crate) async fn turn(&self, work: Work, deadline: Instant) -> Result<Turn<'_>, Error> {
         let mut turn = pin!(self.quota.turn(work));

@@ -1,6 +1,6 @@
 //! The error of a gateway operation, and its form as a gRPC status.
 
-use flotilla_client::{AdminCode, ClientError, Code};
+use flotilla_client::{AdminCode, ClientError, Code, ErrorKind};
 pub use flotilla_proto::v1::ErrorReason as Reason;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -58,7 +58,7 @@ impl Error {
         match self.reason {
             Reason::OutcomeUnknown => tonic::Code::DeadlineExceeded,
             Reason::InvalidArgument => tonic::Code::InvalidArgument,
-            Reason::TooLarge => tonic::Code::OutOfRange,
+            Reason::TooLarge | Reason::Compacted => tonic::Code::OutOfRange,
             Reason::NotAnInteger | Reason::IdempotencyKeyReused | Reason::LockNotHeld => {
                 tonic::Code::FailedPrecondition
             }
@@ -77,6 +77,7 @@ impl Error {
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
         let reason = match &error {
+            _ if error.kind() == ErrorKind::Compacted => Reason::Compacted,
             ClientError::Unknown { .. } => Reason::OutcomeUnknown,
             ClientError::Invalid(_) => Reason::InvalidArgument,
             ClientError::Timeout { .. } => Reason::Unavailable,

@@ -1,4 +1,5 @@
-//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `scan` and `lock`.
+//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `scan`, `watch` and
+//! `lock`.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,9 +18,11 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::service::Routes;
 
+use crate::call::TIMEOUT_DEFAULT;
 use crate::error::{Error, Reason};
 use crate::metrics::GatewayMetrics;
 use crate::network::GatewayNetwork;
+use crate::scan::SCANNED_VALUE_BYTES_MAX;
 
 /// The size above which a request or a value goes through the large client.
 pub(crate) const SMALL_BYTES_MAX: usize = 128 * 1024;
@@ -52,7 +55,8 @@ pub struct Gateway(Arc<Inner>);
 struct Inner {
     small: Client,
     large: Client,
-    /// That of the small client. Its spawner runs the tasks of both clients.
+    watches: Client,
+    /// That of the small client. Its spawner runs the tasks of all clients, and the watches.
     env: Environment,
     /// Stops with the node, after the clients' tasks.
     node_spawner: Spawner,
@@ -64,7 +68,7 @@ struct Inner {
     metrics: GatewayMetrics,
 }
 
-/// Selects one of the two clients.
+/// Selects the small or the large client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Size {
     Small,
@@ -79,7 +83,7 @@ impl Gateway {
         let (node_spawner, env) = (env.spawner.clone(), env.child());
         let (local, (sender, topology)) = (Arc::default(), watch::channel(TopologyView::default()));
         let options = ClientOptions::default().cluster(cluster).lanes(LANES).max_in_flight(IN_FLIGHT_MAX);
-        let client_env = |class, value_bytes_max| {
+        let client_env = |class, value_bytes_max, scanned_value_bytes_max| {
             let network = Arc::new(GatewayNetwork {
                 node,
                 local: Arc::clone(&local),
@@ -88,15 +92,17 @@ impl Gateway {
                 class,
                 topology: topology.clone(),
                 value_bytes_max,
+                scanned_value_bytes_max,
             });
             Environment { network, ..env.clone() }
         };
-        let (small_env, large_env) = (
-            client_env(ConnectionClass::Client, SMALL_BYTES_MAX),
-            client_env(ConnectionClass::Bulk, VALUE_BYTES_MAX),
-        );
+        let small_env = client_env(ConnectionClass::Client, SMALL_BYTES_MAX, SCANNED_VALUE_BYTES_MAX);
+        let large_env = client_env(ConnectionClass::Bulk, VALUE_BYTES_MAX, SCANNED_VALUE_BYTES_MAX);
         let [small, large] = [&small_env, &large_env].map(|env| Client::embedded(&options, env));
-        let clients = [small.clone(), large.clone()];
+        // A list needs each value in its page. A later get could be newer than the events that follow.
+        let watch_env = client_env(ConnectionClass::Watch, VALUE_BYTES_MAX, VALUE_BYTES_MAX);
+        let watches = Client::embedded(&options, &watch_env);
+        let clients = [small.clone(), large.clone(), watches.clone()];
         env.spawner.spawn(async move {
             while let Some(view) = updates.next().await {
                 clients.iter().for_each(|client| client.set_topology(&view));
@@ -104,7 +110,8 @@ impl Gateway {
             }
         });
         let (calls, metrics) = (TaskTracker::new(), GatewayMetrics::default());
-        Self(Arc::new(Inner { small, large, env: small_env, node_spawner, local, topology, calls, metrics }))
+        let env = small_env;
+        Self(Arc::new(Inner { small, large, watches, env, node_spawner, local, topology, calls, metrics }))
     }
 
     /// Returns the counts and durations of the users' requests, which the protocols record.
@@ -118,8 +125,8 @@ impl Gateway {
         self.0.local.get_or_init(|| routes.prepare());
     }
 
-    /// Refuses new calls and gives those in flight two seconds to finish. Any that remain then fail. A node
-    /// does this before it closes its replicas.
+    /// Refuses new calls and gives those in flight two seconds to finish. Any that remain then fail, and
+    /// so do all watches. A node does this before it closes its replicas.
     pub async fn drain(&self) {
         self.0.calls.close();
         let _ = timeout(DRAIN_TIMEOUT, self.0.calls.wait()).await;
@@ -180,6 +187,11 @@ impl Gateway {
             }
         }
         Ok(token)
+    }
+
+    /// Returns the client for watches, which has the default time limit.
+    pub(crate) fn watch_client(&self) -> Client {
+        self.0.watches.with_timeout(TIMEOUT_DEFAULT)
     }
 
     /// Returns a client whose next call ends by `deadline`.

@@ -21,6 +21,7 @@ use crate::call::Call;
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
 use crate::metrics::{Operation, Outcome, RequestTimer};
+use crate::watch::RESPONSE_EVENTS_MAX;
 
 /// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
@@ -91,7 +92,8 @@ fn operation(path: &str) -> Option<Operation> {
         "CompareAndSet" => Operation::CompareAndSet,
         "Increment" => Operation::Increment,
         "Expire" => Operation::Expire,
-        "Batch" => Operation::Batch,
+        "Txn" => Operation::Txn,
+        "Watch" => Operation::Watch,
         "Lock" => Operation::Lock,
         "Unlock" => Operation::Unlock,
         _ => return None,
@@ -208,8 +210,8 @@ impl Kv for Handler {
         unary!(self.expire(request), Expire)
     }
 
-    async fn batch(&self, request: Request<v1::BatchRequest>) -> Reply<v1::BatchResponse> {
-        unary!(self.batch(request), Batch)
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Reply<v1::TxnResponse> {
+        unary!(self.txn(request), Txn)
     }
 
     async fn lock(&self, request: Request<v1::LockRequest>) -> Reply<v1::LockResponse> {
@@ -247,6 +249,16 @@ impl Kv for Handler {
             }
         });
         Ok(Response::new(pages.boxed()))
+    }
+
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
+        let (call, message) = split(request);
+        let timer = RequestTimer::start(&*self.0.metrics().grpc, Operation::Watch);
+        let responses = self.0.watch(&call, message, RESPONSE_EVENTS_MAX).await;
+        timer.finish(Outcome::of_result(&responses));
+        Ok(Response::new(responses?.map(|response| Ok(response?)).boxed()))
     }
 }
 

@@ -4,9 +4,9 @@
 //!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)
 //!             \               /
 //!                  Gateway            permissions, deadlines, per-connection limits
-//!             /               \
-//!       small client      large client        flotilla-client: routing, retries, write ids
-//!             \               /
+//!             /       |       \
+//!         small     large     watch           flotilla-client: routing, retries, write ids
+//!             \       |       /
 //!               GatewayNetwork        this node: in process; other nodes: their peer ports
 //! ```
 //!
@@ -24,7 +24,8 @@
 //! * Large requests and scans have their own client, and with it their own streams and TCP connections, so
 //!   no small request queues behind one. The size of a get is not known in advance. The small client
 //!   therefore asks the leader to refuse a large value, and the large client then fetches it.
-//! * Requests in progress, unsent replies and the rows that a scan buffers count against the connection's
+//! * Watches have a third client, because their polls stay in flight for seconds.
+//! * Requests in progress, unsent replies and what a scan or a watch buffers count against the connection's
 //!   memory.
 
 mod call;
@@ -41,9 +42,11 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod translate;
+mod watch;
 
 pub use call::Call;
 pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
 pub use gateway::{Gateway, GatewayOptions};
 pub use grpc::KvService;
 pub use scan::Scan;
+pub use watch::WatchStream;

@@ -10,6 +10,7 @@ use flotilla_proto::kv_v1::{Code, Op, Reply};
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason};
+pub use crate::watch::OpenWatches;
 
 /// The duration from which a request is logged as slow.
 pub const SLOW_REQUEST: Duration = Duration::from_secs(1);
@@ -48,7 +49,9 @@ label! {
         CompareAndSet = "compare_and_set",
         Increment = "increment",
         Expire = "expire",
-        Batch = "batch",
+        Txn = "txn",
+        /// The start of a watch. Only the gateway counts it.
+        Watch = "watch",
         Lock = "lock",
         Unlock = "unlock",
     }
@@ -91,7 +94,7 @@ impl Operation {
             Kind::CompareAndSet(_) => Self::CompareAndSet,
             Kind::Increment(_) => Self::Increment,
             Kind::Expire(_) => Self::Expire,
-            Kind::Batch(_) => Self::Batch,
+            Kind::Txn(_) => Self::Txn,
         })
     }
 }
@@ -111,12 +114,13 @@ impl Outcome {
             | Code::NotAnInteger
             | Code::Overflow
             | Code::SessionExpired
+            | Code::Compacted
             | Code::WriteIdReused
             | Code::IdempotencyKeyReused => Self::Rejected,
             Code::PermissionDenied => Self::Denied,
             Code::ReadOnly => Self::ReadOnly,
             Code::DiskFull => Self::DiskFull,
-            Code::Overloaded | Code::IdempotencyKeysFull => Self::Overloaded,
+            Code::Overloaded | Code::IdempotencyKeysFull | Code::KeyLocked => Self::Overloaded,
             Code::Timeout | Code::Unspecified => Self::Timeout,
         }
     }
@@ -128,6 +132,7 @@ impl Outcome {
             | Reason::TooLarge
             | Reason::NotAnInteger
             | Reason::IdempotencyKeyReused
+            | Reason::Compacted
             | Reason::LockHeld
             | Reason::LockNotHeld => Self::Rejected,
             Reason::Unauthenticated | Reason::PermissionDenied => Self::Denied,
@@ -184,6 +189,8 @@ pub struct GatewayMetrics {
     pub grpc: Arc<RequestMetrics>,
     /// The requests under `/v1`.
     pub http: Arc<RequestMetrics>,
+    /// The watches of both protocols.
+    pub watches: OpenWatches,
 }
 
 /// Measures one request of a gateway's user, and records it when it is dropped. A server drops a request

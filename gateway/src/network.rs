@@ -20,8 +20,6 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use crate::scan::SCANNED_VALUE_BYTES_MAX;
-
 /// The method that scans the shards of one group.
 const SCAN_PATH: &str = "/flotilla.kv.v1.ShardKvService/Scan";
 
@@ -39,6 +37,8 @@ pub(crate) struct GatewayNetwork {
     pub topology: watch::Receiver<TopologyView>,
     /// The size above which a leader refuses to send a value to this client.
     pub value_bytes_max: usize,
+    /// The size above which a leader leaves a value out of a scan.
+    pub scanned_value_bytes_max: usize,
 }
 
 impl GatewayNetwork {
@@ -46,7 +46,7 @@ impl GatewayNetwork {
     /// because its peer address may change.
     async fn call(&self, address: &str, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
         let is_scan = request.uri().path() == SCAN_PATH;
-        let value_bytes_max = if is_scan { SCANNED_VALUE_BYTES_MAX } else { self.value_bytes_max };
+        let value_bytes_max = if is_scan { self.scanned_value_bytes_max } else { self.value_bytes_max };
         request.headers_mut().insert(VALUE_BYTES_MAX_METADATA, value_bytes_max.into());
         let registry = self.topology.borrow().registry.clone();
         let Some(record) = registry.nodes.iter().find(|record| record.address == address) else {

@@ -1,4 +1,4 @@
-//! The operations on single keys, and batches.
+//! The operations on single keys, and transactions.
 
 use bytes::Bytes;
 use flotilla_auth::Permission;
@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use crate::call::Call;
 use crate::error::Error;
 use crate::gateway::{Gateway, SMALL_BYTES_MAX, Size};
-use crate::translate::{Operation, batch_op, batch_response};
+use crate::translate::{Operation, txn_op};
 
-/// What each operation of a batch adds to its size, for the work of applying it.
-const BATCH_OP_BYTES: usize = 256;
+/// What each comparison and operation of a transaction adds to its size, for the work of applying it.
+const TXN_OP_BYTES: usize = 256;
 
 impl Gateway {
     /// Reads a key.
@@ -131,13 +131,13 @@ impl Gateway {
         }
     }
 
-    /// Applies operations on one shard atomically.
+    /// Compares keys and applies one of two lists of operations, atomically.
     ///
     /// # Errors
-    /// The same as [`Gateway::put`].
-    pub async fn batch(&self, call: &Call, request: v1::BatchRequest) -> Result<v1::BatchResponse, Error> {
-        let (kind, converters) = batch_op(request.operations)?;
-        Ok(batch_response(self.write(call, kind, request.idempotency_key).await?, converters))
+    /// The same as [`Gateway::put`]. A failed comparison is not an error.
+    pub async fn txn(&self, call: &Call, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
+        let (kind, idempotency_key, converters) = txn_op(request)?;
+        Ok(converters.response(self.write(call, kind, idempotency_key).await?))
     }
 
     async fn single<O: Operation>(&self, call: &Call, request: O) -> Result<O::Response, Error> {
@@ -145,21 +145,22 @@ impl Gateway {
         Ok(O::response(self.write(call, kind, idempotency_key).await?))
     }
 
-    /// Executes an operation that goes through the Raft log.
+    /// Executes a write or a transaction.
     async fn write(&self, call: &Call, kind: Kind, idempotency_key: String) -> Result<Reply, Error> {
         let op = Op { kind: Some(kind) };
         call.caller.check_op(&op)?;
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
-        let batch = match &op.kind {
-            Some(Kind::Batch(batch)) => &batch.ops[..],
-            _ => &[],
+        let (keys, reads) = match &op.kind {
+            Some(Kind::Txn(txn)) => {
+                (txn.keys().count(), txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))))
+            }
+            _ => (0, false),
         };
-        let reads = batch.iter().any(|op| matches!(op.kind, Some(Kind::Get(_))));
-        let (work, size) = if op.encoded_len() + batch.len() * BATCH_OP_BYTES > SMALL_BYTES_MAX {
+        let (work, size) = if op.encoded_len() + keys * TXN_OP_BYTES > SMALL_BYTES_MAX {
             (Work::GatewayLarge, Size::Large)
         } else if reads {
-            // The reply may be large, and a leader cannot refuse it once the batch is applied.
+            // The reply may be large, and a leader cannot refuse it once the transaction is applied.
             (Work::GatewayRead, Size::Large)
         } else {
             (Work::GatewayWrite, Size::Small)

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use flotilla_auth::Permission;
 use flotilla_client::{ScanOptions, ScanRange, ScannedKey};
-use flotilla_env::quota::{Reservation, Work};
+use flotilla_env::quota::Reservation;
 use flotilla_proto::v1;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
@@ -26,9 +26,9 @@ pub(crate) const SCANNED_VALUE_BYTES_MAX: usize = 4 * 1024;
 const PAGE_ROWS_MAX: usize = 1000;
 /// The number of omitted values that one scan reads at a time.
 const CONCURRENT_GETS_MAX: usize = 8;
-/// The most that one scan counts against its connection's memory. A scan of thousands of shards may hold
-/// more, and must still be able to continue.
-const RESERVED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The most that one scan or watch counts against its connection's memory. With thousands of shards it may
+/// hold more, and must still be able to continue.
+pub(crate) const RESERVED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A scan in progress.
 pub struct Scan {
@@ -56,19 +56,10 @@ impl Gateway {
     /// Fails if a bound is longer than a key, or if the caller may not read the whole range.
     pub fn scan(&self, call: &Call, request: v1::ScanRequest) -> Result<Scan, Error> {
         let v1::ScanRequest { prefix, start, end, after, limit, keys_only } = request;
-        for (name, bound) in [("prefix", &prefix), ("start", &start), ("end", &end), ("after", &after)] {
-            if bound.len() > KEY_BYTES_MAX {
-                let len = bound.len();
-                let message = format!("{name} of {len} bytes exceeds the limit of {KEY_BYTES_MAX} bytes");
-                return Err(Error::invalid(message));
-            }
-        }
-        let ends = [end, prefix_end(&prefix).into()];
-        // The bounds are copied, because a slice would keep the whole request in memory.
-        let end =
-            Bytes::copy_from_slice(ends.iter().filter(|end| !end.is_empty()).min().map_or(&[], |end| end));
-        let start = Bytes::copy_from_slice((&prefix).max(&start).max(&after));
-        let is_empty = !end.is_empty() && start >= end;
+        check_bounds([("prefix", &prefix), ("start", &start), ("end", &end), ("after", &after)])?;
+        let range = intersect(&prefix, (&start).max(&after), &end);
+        let is_empty = range.is_none();
+        let (start, end) = range.unwrap_or_default();
         if !is_empty {
             call.caller.check_range(Permission::Read, &start, &end)?;
         }
@@ -113,16 +104,8 @@ impl Scan {
         let (call, deadline) = (self.call.clone(), self.call.deadline());
         call.caller.check_range(Permission::Read, &self.start, &self.end)?;
         let _in_flight = self.gateway.begin_on_keys(deadline).await?;
-        // Only a new scan needs memory to start. It does not keep a turn while it waits for some.
-        let is_new = self.rows.is_none();
-        let _turn = loop {
-            let turn = call.turn(Work::GatewayScan, deadline).await?;
-            if !is_new || call.quota.has_memory(0) {
-                break turn;
-            }
-            drop(turn);
-            call.wait_for_memory(0, deadline).await?;
-        };
+        // Only a new scan needs memory to start.
+        let _turn = call.scan_turn(self.rows.is_none(), deadline).await?;
         let mut entries = Vec::new();
         while entries.is_empty() && self.fill(deadline).await? {
             entries = self.take_entries(deadline).await?;
@@ -190,6 +173,23 @@ impl Scan {
         let track = |value| self.call.quota.track(value);
         Ok(found.map(|found| v1::Entry { key, value: track(found.value), version: found.version }))
     }
+}
+
+/// Checks that none of the named `bounds` is longer than a key.
+pub(crate) fn check_bounds(bounds: [(&str, &Bytes); 4]) -> Result<(), Error> {
+    let Some((name, bound)) = bounds.iter().find(|(_, bound)| bound.len() > KEY_BYTES_MAX) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!("{name} of {} bytes exceeds the limit of {KEY_BYTES_MAX} bytes", bound.len())))
+}
+
+/// Returns the range of the keys in `start..end` that have `prefix`, or `None` if it is empty. An empty end
+/// means no bound. The bounds are copies, because a slice would keep the whole request in memory.
+pub(crate) fn intersect(prefix: &[u8], start: &[u8], end: &[u8]) -> Option<(Bytes, Bytes)> {
+    let prefix_end = prefix_end(prefix);
+    let end = [end, &prefix_end].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
+    let start = prefix.max(start);
+    (end.is_empty() || start < end).then(|| (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)))
 }
 
 fn inline_bytes(row: &ScannedKey) -> usize {

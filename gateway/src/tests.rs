@@ -9,10 +9,10 @@ use flotilla_auth::Caller;
 use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, ShardConfig, TopologyView};
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError};
-use flotilla_env::quota::{NodeQuota, Work};
+use flotilla_env::quota::{CLIENT_WATCHES_MAX, NodeQuota, Work};
 use flotilla_proto::v1;
 use flotilla_types::{ClusterId, NodeId};
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, sleep};
@@ -140,6 +140,31 @@ async fn large_writes_scans_and_readers_of_large_values_stay_off_the_small_conne
     reader.quota.record_read(16 << 20, true);
     failed_get(&gateway, &reader).await;
     assert_eq!(used(), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_are_limited_for_each_connection_and_for_the_node() {
+    let (gateway, _) = gateway(Duration::ZERO);
+    let connections = [(); 5].map(|()| call(60 * SECOND));
+    let watch = |call| gateway.watch(call, v1::WatchRequest::default(), 1).map(Result::err).boxed();
+    let assert_full = async |call, owner| {
+        let error = watch(call).await.expect("a refusal");
+        assert!(error.reason == Reason::Overloaded && error.message.contains(owner), "{error:?}");
+    };
+    sleep(SECOND).await;
+    let mut starting = Vec::new();
+    for call in &connections[..4] {
+        for _ in 0..CLIENT_WATCHES_MAX {
+            let mut watch = watch(call);
+            assert!((&mut watch).now_or_never().is_none(), "the watch waits for the silent node");
+            starting.push(watch);
+        }
+        assert_full(call, "connection").await;
+    }
+    assert_full(&connections[4], "node").await;
+    drop(starting);
+    assert_eq!(gateway.metrics().watches.count(), 0);
+    assert_eq!(watch(&connections[0]).await.map(|error| error.reason), Some(Reason::Unavailable));
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,15 +2,19 @@
 
 use flotilla_env::duration::{TTL_DAYS_MAX, TTL_MS_MAX};
 use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};
 use flotilla_proto::v1;
 use flotilla_proto::v1::compare_and_set_request as cas;
 use flotilla_proto::v1::expire_request::Change;
 use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::operation_result::Response;
-use flotilla_types::limits::BATCH_OPS_MAX;
+use flotilla_types::limits::TXN_OPS_MAX;
 
 use crate::error::Error;
+
+const CONDITION_HINT: &str =
+    "set expected_version or expected_value, or set expected_absent or expected_exists to true";
 
 /// A request that is one operation of a shard group.
 pub(crate) trait Operation: Sized {
@@ -45,7 +49,7 @@ impl Operation for v1::GetRequest {
 
     fn into_op(self) -> Result<(Kind, String), Error> {
         if self.stale {
-            return Err(Error::invalid("a batch cannot read stale values: leave stale unset"));
+            return Err(Error::invalid("a transaction cannot read stale values: leave stale unset"));
         }
         Ok((Kind::Get(kv::Get { key: self.key }), String::new()))
     }
@@ -106,10 +110,9 @@ impl Operation for v1::CompareAndSetRequest {
             Some(cas::Expected::ExpectedExists(true)) => Some(Expected::Exists(true)),
             Some(cas::Expected::ExpectedAbsent(true)) => None,
             _ => {
-                return Err(Error::invalid(
-                    "the compare-and-set has no condition: set expected_version or expected_value, or set \
-                     expected_absent or expected_exists to true",
-                ));
+                return Err(Error::invalid(format!(
+                    "the compare-and-set has no condition: {CONDITION_HINT}"
+                )));
             }
         };
         let new = match write {
@@ -169,27 +172,55 @@ impl Operation for v1::ExpireRequest {
     }
 }
 
-/// Converts the reply to one operation of a batch.
+/// Converts the reply to one operation of a transaction.
 type Converter = fn(Reply) -> Response;
 
-/// Returns the batch of `operations`, and the converter for the reply to each.
-pub(crate) fn batch_op(operations: Vec<v1::Operation>) -> Result<(Kind, Vec<Converter>), Error> {
-    let count = operations.len();
-    if !(1..=BATCH_OPS_MAX).contains(&count) {
-        let message = format!("the batch has {count} operations: it must have 1 to {BATCH_OPS_MAX}");
-        return Err(Error::invalid(message));
-    }
-    let (mut ops, mut converters) = (Vec::with_capacity(count), Vec::with_capacity(count));
-    for (index, operation) in operations.into_iter().enumerate() {
-        let (kind, converter) = batch_item(operation)
-            .map_err(|error| Error::invalid(format!("operation {index} of the batch is invalid: {error}")))?;
-        ops.push(Op { kind: Some(kind) });
-        converters.push(converter);
-    }
-    Ok((Kind::Batch(kv::Batch { ops }), converters))
+/// The converters for the operations of both branches of a transaction.
+pub(crate) struct TxnConverters {
+    then_ops: Vec<Converter>,
+    else_ops: Vec<Converter>,
 }
 
-fn batch_item(operation: v1::Operation) -> Result<(Kind, Converter), Error> {
+/// Returns the transaction of `request`, its idempotency key, and what converts its reply.
+pub(crate) fn txn_op(request: v1::TxnRequest) -> Result<(Kind, String, TxnConverters), Error> {
+    let v1::TxnRequest { compares, then_ops, else_ops, idempotency_key } = request;
+    let count = compares.len() + then_ops.len() + else_ops.len();
+    if !(1..=TXN_OPS_MAX).contains(&count) {
+        return Err(Error::invalid(format!(
+            "the transaction has {count} comparisons and operations: it must have 1 to {TXN_OPS_MAX}"
+        )));
+    }
+    let compares = convert_each("compares", compares, compare)?;
+    let (then_ops, then_converters) = convert_each("then_ops", then_ops, branch_op)?;
+    let (else_ops, else_converters) = convert_each("else_ops", else_ops, branch_op)?;
+    let converters = TxnConverters { then_ops: then_converters, else_ops: else_converters };
+    Ok((Kind::Txn(kv::Txn { then_ops, compares, else_ops }), idempotency_key, converters))
+}
+
+/// Converts the elements of the list `name`. An error names the element.
+pub(crate) fn convert_each<T, U, C: FromIterator<U>>(
+    name: &str,
+    list: Vec<T>,
+    convert: fn(T) -> Result<U, Error>,
+) -> Result<C, Error> {
+    let invalid = |index, error| Error::invalid(format!("{name}[{index}] is invalid: {error}"));
+    let elements = list.into_iter().enumerate();
+    elements.map(|(index, element)| convert(element).map_err(|error| invalid(index, error))).collect()
+}
+
+fn compare(v1::Compare { key, expected }: v1::Compare) -> Result<kv::Compare, Error> {
+    use v1::compare::Expected::{ExpectedAbsent, ExpectedExists, ExpectedValue, ExpectedVersion};
+    let condition = match expected {
+        Some(ExpectedAbsent(true) | ExpectedVersion(0)) => Condition::Exists(false),
+        Some(ExpectedExists(true)) => Condition::Exists(true),
+        Some(ExpectedVersion(version)) => Condition::Version(version),
+        Some(ExpectedValue(value)) => Condition::Value(value),
+        _ => return Err(Error::invalid(format!("it has no condition: {CONDITION_HINT}"))),
+    };
+    Ok(kv::Compare { key, condition: Some(condition) })
+}
+
+fn branch_op(operation: v1::Operation) -> Result<(Op, Converter), Error> {
     let (op, converter): (_, Converter) = match operation.request {
         None => return Err(Error::invalid("it is empty: set get, put or another of its fields")),
         Some(Request::Get(get)) => (get.into_op(), |reply| Response::Get(v1::GetRequest::response(reply))),
@@ -200,9 +231,6 @@ fn batch_item(operation: v1::Operation) -> Result<(Kind, Converter), Error> {
         Some(Request::Delete(delete)) => {
             (delete.into_op(), |reply| Response::Delete(v1::DeleteRequest::response(reply)))
         }
-        Some(Request::CompareAndSet(cas)) => {
-            (cas.into_op(), |reply| Response::CompareAndSet(v1::CompareAndSetRequest::response(reply)))
-        }
         Some(Request::Increment(increment)) => {
             (increment.into_op(), |reply| Response::Increment(v1::IncrementRequest::response(reply)))
         }
@@ -211,19 +239,17 @@ fn batch_item(operation: v1::Operation) -> Result<(Kind, Converter), Error> {
         }
     };
     match op? {
-        (kind, idempotency_key) if idempotency_key.is_empty() => Ok((kind, converter)),
-        _ => Err(Error::invalid("it has an idempotency_key: set that on the batch instead")),
+        (kind, idempotency_key) if idempotency_key.is_empty() => Ok((Op { kind: Some(kind) }, converter)),
+        _ => Err(Error::invalid("it has an idempotency_key: set that on the transaction instead")),
     }
 }
 
-/// Converts the reply to a batch from [`batch_op`].
-pub(crate) fn batch_response(reply: Reply, converters: Vec<Converter>) -> v1::BatchResponse {
-    if reply.code() == Code::CompareFailed {
-        // The replies end with that of the failed operation.
-        let failed_index = u32::try_from(reply.batch.len().saturating_sub(1)).ok();
-        return v1::BatchResponse { succeeded: false, results: Vec::new(), failed_index };
+impl TxnConverters {
+    /// Converts the transaction's outcome.
+    pub(crate) fn response(self, reply: Reply) -> v1::TxnResponse {
+        let succeeded = is_ok(&reply);
+        let results = reply.results.into_iter().zip(if succeeded { self.then_ops } else { self.else_ops });
+        let results = results.map(|(reply, convert)| v1::OperationResult { response: Some(convert(reply)) });
+        v1::TxnResponse { succeeded, results: results.collect() }
     }
-    let results = reply.batch.into_iter().zip(converters);
-    let results = results.map(|(reply, convert)| v1::OperationResult { response: Some(convert(reply)) });
-    v1::BatchResponse { succeeded: true, results: results.collect(), failed_index: None }
 }

@@ -26,7 +26,7 @@
 //! |---|---|
 //! | `server` | the gRPC and HTTP listeners, health and status |
 //! | `metrics` | the Prometheus metrics |
-//! | `kv` | clients' reads and writes |
+//! | `kv` | clients' reads, writes and transactions |
 //! | `controller` | the controller's service and client, the topology cache, bootstrap and registration |
 //! | `replica` | opens and removes replicas, changes Raft membership, runs the reconciler |
 //! | `disk` | watches the free space, reclaims the space of deleted data, scrubs |

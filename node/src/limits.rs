@@ -45,6 +45,8 @@ pub struct Budgets {
     pub proposal_queue_bytes: usize,
     /// The unsent replies at which large reads wait. It exceeds the share of one connection.
     pub reply_bytes: usize,
+    /// The open polls of watchers, without their replies. Each counts as at least 16 KiB.
+    pub poll_bytes: usize,
     /// One chunk of an incoming shard.
     pub chunk_bytes: usize,
     /// The number of small dump files that a restore reads at a time. A large file counts twice.
@@ -70,6 +72,7 @@ impl Budgets {
             entry_cache_bytes: (limit / 16).min(1024 * MIB),
             proposal_queue_bytes: (limit / 32).clamp(MESSAGE_BYTES_MAX, 64 * MIB),
             reply_bytes: (limit / 8).clamp(48 * MIB, 128 * MIB),
+            poll_bytes: (limit / 8).min(256 * MIB),
             chunk_bytes: settings.chunk_bytes.min(limit / 256),
             restore_files: (limit / (128 * MIB)).clamp(2, 6),
         }
@@ -103,6 +106,7 @@ pub fn by_name(settings: &NodeSettings) -> BTreeMap<String, u64> {
         ("entry-cache-bytes", budgets.entry_cache_bytes),
         ("proposal-queue-bytes", budgets.proposal_queue_bytes),
         ("reply-bytes", budgets.reply_bytes),
+        ("poll-bytes", budgets.poll_bytes),
         ("chunk-bytes", budgets.chunk_bytes),
         ("restore-files", budgets.restore_files),
     ];

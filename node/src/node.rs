@@ -25,6 +25,8 @@ use tracing::info;
 use self::wiring::Wiring;
 use crate::controller::bootstrap::BootstrapHandler;
 use crate::error::NodeError;
+use crate::kv::txn::Transactions;
+use crate::kv::watch::Watches;
 use crate::limits::{self, Budgets};
 use crate::options::NodeOptions;
 use crate::replica::Replicas;
@@ -49,6 +51,8 @@ pub struct Node {
     heartbeat: HeartbeatSender,
     bootstrap: BootstrapHandler,
     gateway: flotilla_gateway::Gateway,
+    transactions: Transactions,
+    watches: Watches,
     local_addr: SocketAddr,
     peer_addr: SocketAddr,
     stop_serving: CancellationToken,
@@ -141,6 +145,8 @@ impl Node {
             heartbeat: wiring.heartbeat(),
             bootstrap: wiring.bootstrap(),
             gateway: wiring.gateway.clone(),
+            transactions: wiring.transactions.clone(),
+            watches: wiring.watches.clone(),
             local_addr,
             peer_addr,
             stop_serving,
@@ -201,6 +207,17 @@ impl Node {
     /// returns the same number, the disk has made no progress.
     pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
         self.store.log_write_in_flight()
+    }
+
+    /// Returns roughly how many transactions the node is coordinating and how many requests wait for locks.
+    /// It is 0 exactly if there are none.
+    pub fn pending_transactions(&self) -> usize {
+        self.transactions.pending()
+    }
+
+    /// Returns the number of watchers' polls that are waiting for an event.
+    pub fn waiting_polls(&self) -> usize {
+        self.watches.waiting_polls()
     }
 
     /// Returns the replicas that the node hosts.

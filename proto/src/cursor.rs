@@ -1,7 +1,7 @@
 //! The opaque cursor that a scan returns for its next page.
 //!
-//! A cursor is neither replicated nor stored, and clients must not interpret it. It is a version byte
-//! followed by bincode.
+//! A cursor is neither replicated nor stored, and applications must not interpret it. The Rust client does,
+//! to merge a list with a watch. It is a version byte followed by bincode.
 
 use bincode::Options;
 use serde::{Deserialize, Serialize};

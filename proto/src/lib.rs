@@ -7,7 +7,7 @@
 //! | module | service | callers |
 //! |---|---|---|
 //! | [`v1`] | reads, writes and locks through any node | applications in any language |
-//! | [`kv_v1`] | reads, writes and shard moves | clients, nodes |
+//! | [`kv_v1`] | reads, writes, transactions and shard moves | clients, nodes |
 //! | [`ctrl_v1`] | configs, the registry, administration and locks | clients, nodes |
 //! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
 //! | [`restore_v1`] | restoring a dump | clients, nodes |
@@ -41,7 +41,7 @@ pub mod raft_v1 {
     tonic::include_proto!("flotilla.raft.v1");
 }
 
-/// `ShardKvService`: reads, writes and shard moves.
+/// `ShardKvService`: reads, writes and shard moves. `TxnService`: the two-phase commit of transactions.
 pub mod kv_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.kv.v1");

@@ -73,6 +73,12 @@ pub enum Action {
         /// The restore id.
         restore: u64,
     },
+    /// Sends `Inquire` for the intents, and `Finish` for the decisions, that stay open because their
+    /// coordinator has failed. The leader proposes the resulting commands itself, so the outcome is always
+    /// `Nothing`.
+    ///
+    /// There is one action for the whole group, so that it does not change while transactions come and go.
+    ResolveTxns,
 }
 
 /// The result of performing an [`Action`].
@@ -102,6 +108,15 @@ pub enum Outcome {
 
 impl ShardKv {
     pub(crate) fn pending_actions(&self) -> Vec<Action> {
+        let mut actions = self.actions_without_txns();
+        // Locks must be released during a freeze and a recovery too.
+        if self.has_open_txns() {
+            actions.insert(0, Action::ResolveTxns);
+        }
+        actions
+    }
+
+    fn actions_without_txns(&self) -> Vec<Action> {
         if self.is_restoring() {
             return vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
         }
@@ -151,6 +166,7 @@ impl ShardKv {
         self.moving.is_empty()
             && self.expiring.len() <= EXPIRING_SHARDS_MAX
             && self.group == before.group
+            && self.has_open_txns() == before.has_open_txns()
             && Arc::ptr_eq(&self.moving, &before.moving)
             && Arc::ptr_eq(&self.expiring, &before.expiring)
             && Arc::ptr_eq(&self.configs, &before.configs)

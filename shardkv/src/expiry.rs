@@ -1,12 +1,15 @@
 //! The `Tick` and `Expire` commands, which advance a shard's replicated time and remove expired keys.
 
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader, ShardId, Txn};
 
 use crate::api::command::Tick;
+use crate::api::feed::{Event, EventKind};
 use crate::api::{Code, Reply, RowKind};
 use crate::rows::{KeySpace, RowKey};
 use crate::shard_txn::ShardTxn;
 use crate::state_machine::{ShardKv, ok_reply};
+use crate::txn::OpenTxns;
 
 impl ShardKv {
     /// Advances a shard's replicated time, so that a read can report a key as expired.
@@ -29,8 +32,9 @@ impl ShardKv {
 
     /// Advances a shard's time and deletes expired rows, up to `expire_keys_max` and `expire_bytes_max`.
     ///
-    /// This only reclaims space. Reads ignore an expired key whether or not its row still exists, so the
-    /// write counter does not change.
+    /// Reads ignore an expired key whether or not its row still exists, so the write counter changes only if
+    /// the shard has a change feed: each removed key then takes a version for its event. This command also
+    /// ends a feed whose lease is over.
     pub(crate) fn expire(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Result<Reply, EngineError> {
         let shard = ShardId(tick.shard);
         match self.refuse_unless_serving(shard) {
@@ -40,7 +44,8 @@ impl ShardKv {
         }
         let mut txn = self.begin_txn(rows, shard);
         txn.advance_time(tick.now_ms);
-        txn.remove_expired()?;
+        txn.end_lapsed_feed();
+        txn.remove_expired(self.served_txns(shard))?;
         let state = txn.state;
         self.store_shard(rows, shard, state);
         Ok(ok_reply())
@@ -48,7 +53,9 @@ impl ShardKv {
 }
 
 impl ShardTxn<'_, '_> {
-    fn remove_expired(&mut self) -> Result<(), EngineError> {
+    // Skips locked keys, which an intent may have seen before they expired. They do not count towards the
+    // limit, or enough of them would hide all later keys.
+    fn remove_expired(&mut self, open: Option<&OpenTxns>) -> Result<(), EngineError> {
         if self.state.next_expiry_ms == 0 || self.state.next_expiry_ms > self.state.time_ms {
             return Ok(());
         }
@@ -57,9 +64,13 @@ impl ShardTxn<'_, '_> {
         // No key expires before `next_expiry_ms`. A scan from the start of the index would have to skip the
         // tombstones of all entries removed earlier.
         let start = prefix.key(KeySpace::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
-        let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry)).take(max + 1);
-        let earliest =
-            rows.map(|row| Ok(RowKey::decode(&row?.0))).collect::<Result<Vec<_>, EngineError>>()?;
+        let is_locked = |entry: &Result<_, _>| match (entry, open) {
+            (Ok(Some(RowKey::Expiry { key, .. })), Some(open)) => open.blocker(key, true).is_some(),
+            _ => false,
+        };
+        let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry));
+        let unlocked = rows.map(|row| Ok(RowKey::decode(&row?.0))).filter(|entry| !is_locked(entry));
+        let earliest = unlocked.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;
         for (index, key) in earliest.into_iter().enumerate() {
             let Some(RowKey::Expiry { at_ms, key, .. }) = key else {
@@ -73,6 +84,12 @@ impl ShardTxn<'_, '_> {
             bytes += location.value_bytes();
             self.set_data(&key, location, None);
             self.log_change(RowKind::Data, &key, key.len())?;
+            if self.is_watched() && !mutants::is_injected(Mutant::ExpiryTakesNoVersion) {
+                let previous = self.state.counter;
+                self.state.counter = previous.saturating_add(1);
+                let (kind, version) = (EventKind::Expired.into(), self.state.counter);
+                self.record_events(previous, vec![Event { kind, key, version, ..Event::default() }]);
+            }
         }
         Ok(())
     }

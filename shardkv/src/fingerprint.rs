@@ -6,7 +6,9 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::api::op::{Append, Batch, CompareAndSet, Delete, Expected, Expire, Get, Increment, Kind, Put};
+use crate::api::op::{Append, CompareAndSet, Delete, Expected, Expire, Get, Increment, Kind, Put};
+use crate::api::txn::Condition;
+use crate::api::{Compare, Op, Txn};
 
 /// Returns the fingerprint of `op`. Two different operations have the same one with probability 2^-32.
 pub(crate) fn fingerprint(op: &Kind) -> u32 {
@@ -49,9 +51,25 @@ impl Hash {
                 self.number(7).bytes(key).bytes(&delta.to_le_bytes()).number(*ttl_ms)
             }
             Kind::Expire(Expire { key, ttl_ms }) => self.number(8).bytes(key).number(*ttl_ms),
-            Kind::Batch(Batch { ops }) => {
-                ops.iter().filter_map(|op| op.kind.as_ref()).fold(self.number(6), Self::op)
+            Kind::Txn(Txn { then_ops, compares, else_ops }) => {
+                let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
+                if else_ops.is_empty() { hash } else { hash.number(10).ops(else_ops) }
             }
+        }
+    }
+
+    fn ops(self, ops: &[Op]) -> Self {
+        ops.iter().filter_map(|op| op.kind.as_ref()).fold(self, Self::op)
+    }
+
+    fn compare(self, Compare { key, condition }: &Compare) -> Self {
+        let hash = self.number(9).bytes(key);
+        match condition {
+            None => hash.number(0),
+            Some(Condition::Value(value)) => hash.number(1).bytes(value),
+            Some(Condition::Version(version)) => hash.number(2).number(*version),
+            Some(Condition::Exists(exists)) => hash.number(3).number((*exists).into()),
+            Some(Condition::AbsentSince(version)) => hash.number(4).number(*version),
         }
     }
 }

@@ -7,9 +7,11 @@
 //!   ExpireFreeze(f)  acts like Thaw(f), unless f was renewed after the leader started to time the lease
 //! ```
 //!
-//! While any freeze is active, nothing that a dump contains may change. [`is_allowed_while_frozen`] lists the
-//! commands that are still applied. The check runs at apply time, so every replica refuses the same entries,
-//! including those that were proposed before the freeze committed.
+//! A frozen group still finishes the transactions that it had prepared, and has no proof until it has. From
+//! then on nothing that a dump contains may change. No group prepares or commits while frozen, so once all
+//! groups have proofs, every transaction is applied in all its shards or in none. [`is_allowed_while_frozen`]
+//! lists the commands that are still applied. The check runs at apply time, so every replica refuses the same
+//! entries, including those that were proposed before the freeze committed.
 //!
 //! Reads continue. Replicated time does not advance, so no key expires. A retry of a write that was applied
 //! before the freeze gets its stored reply. Any other write gets `ReadOnly`, which is not stored in the
@@ -26,7 +28,6 @@ use crate::api::freeze::{ExpireFreeze, FREEZE_LEASE_MS_MAX, Freeze, FreezeProof,
 use crate::api::{Code, Reply};
 use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
-use crate::shard_txn::read_session;
 use crate::state::{FreezeRow, GroupRow};
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::validate::{ValidatedWrite, is_read_only, validate_write};
@@ -43,12 +44,14 @@ fn is_allowed_while_frozen(kind: &Kind) -> bool {
     match kind {
         Kind::Freeze(_) | Kind::Thaw(_) | Kind::RenewFreeze(_) | Kind::ExpireFreeze(_) => true,
         Kind::Write(_) | Kind::Tick(_) | Kind::Recovery(_) => true,
+        Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_) => true,
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)
         | Kind::DeleteShards(_)
         | Kind::AckSourceGc(_)
         | Kind::AbandonMove(_)
+        | Kind::Prepare(_)
         | Kind::Expire(_)
         | Kind::ResetClock(_)
         | Kind::SettledReported(_)
@@ -76,13 +79,21 @@ impl ShardKv {
         self.freezes.keys().copied().fold(self.group.max_thawed_id, u64::max)
     }
 
-    /// Returns the proofs of all active freezes, ordered by id.
+    /// Describes all active freezes, ordered by id, as [`Self::active_freeze`] does.
     pub fn active_freezes(&self) -> Vec<FreezeProof> {
-        self.freezes.keys().filter_map(|freeze| self.freeze_proof(*freeze)).collect()
+        self.freezes.keys().filter_map(|freeze| self.active_freeze(*freeze)).collect()
     }
 
-    /// Returns the proof of a freeze, or `None` if the freeze is not active.
+    /// Returns the proof of a freeze. Returns `None` if the freeze is not active, or if the group still has
+    /// intents, which may yet change its keys.
     pub fn freeze_proof(&self, freeze: u64) -> Option<FreezeProof> {
+        let is_final =
+            self.open_intents().next().is_none() || mutants::is_injected(Mutant::FreezeIgnoresIntents);
+        self.active_freeze(freeze).filter(|_| is_final)
+    }
+
+    /// Describes a freeze, or returns `None` if it is not active. Unlike in a proof, `writes` may still grow.
+    pub fn active_freeze(&self, freeze: u64) -> Option<FreezeProof> {
         let row = self.freezes.get(&freeze)?;
         Some(FreezeProof {
             freeze,
@@ -133,24 +144,21 @@ impl ShardKv {
         Ok((reply.code() == Code::ReadOnly).then_some(reply))
     }
 
-    /// Answers a mutating write during a freeze: with the stored reply if it is a retry, otherwise with
-    /// `ReadOnly`. Changes no state, not even the session floor.
+    /// Answers a mutating write or a commit during a freeze: with the stored reply if it is a retry,
+    /// otherwise with `ReadOnly`. Changes no state, not even the session floor.
     pub(crate) fn write_while_frozen(
         &self,
         rows: &dyn Reader,
         write: &ValidatedWrite,
     ) -> Result<Reply, EngineError> {
-        let (state, id) = (self.state(write.shard), write.id);
-        let stored = read_session(rows, state.prefix(write.shard), id.into())?;
-        match stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq) {
-            Some(row) => Ok(self.served_reply(write.shard, row.answer(id, fingerprint(&write.op)))),
-            None => {
-                Ok(match crate::idempotency::answer_repeat(rows, state, write, fingerprint(&write.op))? {
-                    Some(reply) => self.served_reply(write.shard, reply),
-                    None => self.read_only_reply(),
-                })
-            }
+        if let Some(reply) = self.stored_reply(rows, write)? {
+            return Ok(reply);
         }
+        let state = self.state(write.shard);
+        Ok(match crate::idempotency::answer_repeat(rows, state, write, fingerprint(&write.op))? {
+            Some(reply) if !is_read_only(&write.op) => self.served_reply(write.shard, reply),
+            _ => self.read_only_reply(),
+        })
     }
 
     pub(crate) fn freeze(&mut self, rows: &mut Txn<'_>, freeze: Freeze) -> Reply {

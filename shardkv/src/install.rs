@@ -9,7 +9,9 @@ use bytes::Bytes;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
 
+use crate::api::feed::Event;
 use crate::api::{Chunk, Code, FinalShardState, Reply, Row, RowKind, TransferCursor, TransferPhase};
+use crate::feed::check_moved_events;
 use crate::idempotency::decode_record;
 use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
@@ -18,6 +20,7 @@ use crate::sideload::NewRow;
 use crate::state::{Phase, Pulling, Serving};
 use crate::state_machine::{ShardKv, ok_reply};
 use crate::transfer::row_size;
+use crate::txn::check_moved_txns;
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow};
 
@@ -54,6 +57,7 @@ impl ShardKv {
             Some(sideloaded) => sideloaded.chunk_bytes,
             None => chunk.rows.iter().map(|row| row_size(&row.key, row.value.as_ref()) as u64).sum(),
         };
+        let bytes = bytes.saturating_add(chunk.events.iter().map(Event::size).sum::<usize>() as u64);
         let mut txn = self.begin_txn(rows, shard);
         match &chunk.sideloaded {
             Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
@@ -62,6 +66,12 @@ impl ShardKv {
         if ends_data_rows(&chunk) {
             txn.wait_for_ingest()?;
         }
+        txn.install_events(&chunk.events);
+        if let Some(last) = &chunk.last {
+            txn.install_feed(last.feed, txn.state.counter.max(last.counter));
+            self.import_txns(&mut txn, last);
+        }
+        let copied_events = txn.take_copied_events();
         let mut state = txn.state;
         let from = GroupId(pulling.from);
         let Some(last) = chunk.last else {
@@ -69,12 +79,14 @@ impl ShardKv {
                 cursor: chunk.next,
                 bytes_done: pulling.bytes_done.saturating_add(bytes),
                 bytes_remaining: chunk.remaining_bytes,
+                events_after: copied_events.start,
+                events_through: copied_events.end,
                 ..pulling
             }));
             self.store_shard(rows, shard, state);
             return Ok(ok_reply());
         };
-        start_serving(&mut state, last);
+        start_serving(&mut state, *last);
         self.store_shard(rows, shard, state);
         self.add_pending_source_gc(rows, config, shard, from);
         self.resume_reconfiguration(rows, shard, config);
@@ -149,6 +161,7 @@ fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
 
 // Checks what the shard's invariants depend on. Corruption in transit is already covered by checksums.
 fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
+    check_moved_events(chunk)?;
     let cursor = chunk.cursor.clone().unwrap_or_default();
     let mut new_keys_from = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
     let mut checked_rows = Vec::with_capacity(chunk.rows.len());
@@ -173,6 +186,7 @@ fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'stati
         (Some(next), None) if is_behind_rows(next, checked_rows.last()) => {
             Err("its next cursor is not past its last row")
         }
+        (_, Some(last)) => check_moved_txns(last, chunk.shard, shards).map(|()| checked_rows),
         _ => Ok(checked_rows),
     }
 }

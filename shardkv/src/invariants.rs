@@ -23,7 +23,9 @@ pub(crate) fn shard_violation(
     let is_reset = is_restoring && new.counter == 0;
     let is_clock_reset = new.clock.resets != old.clock.resets;
     let accepts_rows = old.is_serving() || matches!(old.phase, Some(Phase::Pulling(_)));
-    let counts = |state: &ShardState| (state.keys, state.bytes, state.sessions, state.idempotency_bytes);
+    let counts = |state: &ShardState| {
+        [state.keys, state.bytes, state.sessions, state.idempotency_bytes, state.txn_rows]
+    };
     let is_unchanged = new.counter == old.counter && (new.phase.is_none() || counts(new) == counts(old));
     first_violation([
         (is_legal_transition(old.phase.as_ref(), new.phase.as_ref()), "illegal phase transition"),
@@ -32,10 +34,19 @@ pub(crate) fn shard_violation(
             "a present shard changed its prefix",
         ),
         (new.counter >= old.counter || is_reset, "the write counter decreased"),
+        (new.removed >= old.removed || is_reset, "the highest removed version decreased"),
+        (new.prepares >= old.prepares, "the prepare number decreased"),
+        (new.txn_epoch >= old.txn_epoch, "the transaction epoch decreased"),
         (new.time_ms >= old.time_ms || is_clock_reset, "the replicated time decreased"),
         (new.floor_ms >= old.floor_ms || is_clock_reset, "the session floor decreased"),
+        (
+            new.feed
+                .as_ref()
+                .is_none_or(|feed| [feed.deleted, feed.compacted, feed.mark, new.counter].is_sorted()),
+            "the positions of the change feed are out of order",
+        ),
         (accepts_rows || is_unchanged, "an absent or sealed shard was written to"),
-        (new.phase.is_some() || counts(new) == (0, 0, 0, 0), "an absent shard has non-zero row counts"),
+        (new.phase.is_some() || counts(new) == [0; 5], "an absent shard has non-zero row counts"),
     ])
 }
 

@@ -113,6 +113,18 @@
 //! A write id covers the retries of one call. An application that repeats a call, perhaps from another
 //! process, adds an [`IdempotencyKey`](api::IdempotencyKey). The `idempotency` module explains its records.
 //!
+//! # Transactions
+//!
+//! A [`Txn`](api::Txn) within one shard is one write. One across shards uses two-phase commit: each
+//! *participant* shard stores an *intent* that locks its keys, and the *primary* shard commits by an ordinary
+//! write that also stores a *decision*. Intents and decisions belong to their shard and move with it. The
+//! `txn` module explains the protocol.
+//!
+//! # Change feeds
+//!
+//! While a shard is watched, it stores an *event* for each of its versions, and retains the latest ones.
+//! Events move with their shard, so a watcher's position is valid in any group. See the `feed` module.
+//!
 //! # Versions and time
 //!
 //! Each shard has a *write counter*, which every mutation increments. A key's version is the counter's value
@@ -131,7 +143,10 @@
 //! - While a shard is moving out, every row that has changed has exactly one change-log entry, except for
 //!   evicted sessions. Only a replica that has applied the seal can send the final chunk.
 //! - The counts of keys, bytes and sessions are exact, and every index matches the rows that it indexes.
-//! - While a group is frozen for a cloud migration, no shard's rows, counter, time or floor change.
+//! - No two intents hold conflicting locks, and a locked key's row does not change before its intent
+//!   finishes.
+//! - While a group has the proof of a freeze, no shard's keys, sessions, counter, time or floor change.
+//! - A shard with a change feed has an event for every version after the feed's `compacted`.
 //! - Reopening the stored rows yields a state machine equal to the one that wrote them.
 //!
 //! Builds with debug assertions check every change of a shard's state (see the `invariants` module).
@@ -140,7 +155,8 @@
 //!
 //! - A seal has no timeout. If the target loses its quorum after the seal, the shard is unavailable until the
 //!   target recovers, because only the target knows whether it has accepted writes.
-//! - A batch is atomic within one shard. There are no transactions across shards.
+//! - While a primary's group has no quorum, the keys that its transactions have locked in other groups are
+//!   unavailable. A transaction cannot lock a range of keys.
 //! - Groups are known here only by their ids. The node resolves them to addresses, limits the transfer rate,
 //!   and throttles writers if the delta phase does not converge.
 //!
@@ -149,7 +165,9 @@
 //! - [`api`]: commands, queries and replies.
 //! - [`rows`], [`values`], [`state`]: the storage layout.
 //! - `write`, `validate`, `session`, `idempotency`, `write_stager`, `shard_txn`: the write path.
+//! - `txn`: transactions, their locks and their two-phase commit.
 //! - `read` and `scan`: gets, and the merge of shards into a page.
+//! - `feed`: change feeds, which watchers read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, [`export`], `restore`: cloud migration, that is, backup and restore.
 //! - `recovery`: the group's part in a recovery from a lost quorum, the one exception to the rules of moves.
@@ -157,9 +175,11 @@
 mod actions;
 mod changelog;
 mod clock;
+pub mod coordinator;
 mod digest;
 mod expiry;
 pub mod export;
+mod feed;
 mod fingerprint;
 mod freeze;
 mod gc;
@@ -183,6 +203,7 @@ pub mod state;
 mod state_machine;
 mod status;
 mod transfer;
+mod txn;
 mod validate;
 pub mod values;
 mod write;
@@ -192,4 +213,5 @@ pub use actions::{Action, Outcome};
 pub use flotilla_shardkv_api as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;
-pub use write::READ_ONLY_BATCH_BYTES_MAX;
+pub use txn::{build_commit, merge_evaluations};
+pub use validate::validate_txn;

@@ -42,9 +42,19 @@ pub struct KvLimits {
     /// The age of a write id, in milliseconds, from which a write with an unknown idempotency key is refused.
     /// Default: two minutes.
     pub idempotency_attempt_age_max_ms: u64,
-    /// The maximum total size of the values read by a batch that also writes. These values are stored in the
-    /// session row, to answer retries. Default: 16 KiB.
-    pub batch_reads_bytes_max: usize,
+    /// The maximum total size of the values read by a transaction that can write. These values are stored in
+    /// the session row, to answer retries. Default: 16 KiB.
+    pub txn_reads_bytes_max: usize,
+    /// The maximum number of intents per shard. Default: 256.
+    pub intents_max: u64,
+    /// The maximum number of locks that the intents of a shard hold. Default: 4096.
+    pub locks_max: u64,
+    /// The maximum total size of a shard's intents, which must fit into its final chunk. Default: 4 MiB.
+    pub intent_bytes_max: u64,
+    /// The maximum total size of a group's intents and of the stored values that they lock. Default: 64 MiB.
+    pub group_intent_bytes_max: u64,
+    /// The maximum number of decisions per shard. Default: 1024.
+    pub decisions_max: u64,
     /// The target of a move asks for the seal once the source reports that at most this many bytes remain.
     /// Default: 64 KiB.
     pub seal_threshold_bytes: u64,
@@ -56,9 +66,9 @@ pub struct KvLimits {
     pub expire_keys_max: usize,
     /// The total size of the removed values at which an `Expire` command stops. Default: 1 MiB.
     pub expire_bytes_max: usize,
-    /// The maximum total size of the stored values that one batch reads, changes or deletes. Once the writes
-    /// of one log entry have touched this much, its remaining writes are refused as `Overloaded`. Default:
-    /// 32 MiB.
+    /// The maximum total size of the stored values that a transaction reads, changes or deletes in one shard.
+    /// Once the commands of one log entry have touched this much, its remaining writes are refused as
+    /// `Overloaded`. Default: 32 MiB.
     pub touched_bytes_max: usize,
 }
 
@@ -71,7 +81,12 @@ impl Default for KvLimits {
             idempotency_bytes_max: 64 * 1024 * 1024,
             idempotency_retention_ms: 15 * 60 * 1000,
             idempotency_attempt_age_max_ms: 2 * 60 * 1000,
-            batch_reads_bytes_max: 16 * 1024,
+            txn_reads_bytes_max: 16 * 1024,
+            intents_max: 256,
+            locks_max: 4096,
+            intent_bytes_max: 4 * 1024 * 1024,
+            group_intent_bytes_max: 64 * 1024 * 1024,
+            decisions_max: 1024,
             seal_threshold_bytes: 64 * 1024,
             delta_rounds_max: 7,
             expire_keys_max: 256,

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use flotilla_types::{EngineError, Reader, ShardId, shard_of_key};
 
-use crate::api::{Code, QueryResult, Reply};
+use crate::api::txn::{Intent, LockConflict};
+use crate::api::{Code, LockMode, QueryResult, Reply};
 use crate::rows::KeySpace;
 use crate::shard_txn::read_data;
 use crate::state_machine::ShardKv;
@@ -29,6 +30,15 @@ pub(crate) fn visibility(row: &DataRow, time_ms: u64, now_ms: u64) -> Visibility
     }
 }
 
+/// Returns the replicated time at which to read a key that `intent` has locked exclusively, or the conflict
+/// if the read must wait. An intent that came after the read began was prepared at a moment within the read.
+pub(crate) fn time_under_lock(intent: &Intent, shard: ShardId, mode: LockMode) -> Result<u64, LockConflict> {
+    match mode {
+        LockMode::WaitUpTo(number) if intent.number > number => Ok(intent.time_ms),
+        _ => Err(intent.conflict(shard)),
+    }
+}
+
 impl ShardKv {
     pub(crate) fn get(
         &self,
@@ -36,6 +46,7 @@ impl ShardKv {
         shard: ShardId,
         key: &Bytes,
         now_ms: u64,
+        mode: LockMode,
     ) -> Result<QueryResult, EngineError> {
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return Ok(QueryResult::Reply(refusal));
@@ -44,16 +55,21 @@ impl ShardKv {
             return Ok(QueryResult::Reply(self.with_gid(refusal)));
         }
         let state = self.state(shard);
-        let now_ms = state.to_replicated_ms(self.read_time_ms(now_ms));
+        let lock = self.locks_for_read(shard, mode).and_then(|open| open.blocker(key, false));
+        let (time_ms, now_ms) = match lock.map(|intent| time_under_lock(intent, shard, mode)) {
+            None => (state.time_ms, state.to_replicated_ms(self.read_time_ms(now_ms))),
+            Some(Ok(time_ms)) => (time_ms, 0),
+            Some(Err(conflict)) => return Ok(QueryResult::Locked(conflict)),
+        };
         let absent = Reply { code: Code::NoKey.into(), version: state.counter, ..Reply::default() };
         let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
         let reply = match row {
             None => absent,
-            Some(row) => match visibility(&row, state.time_ms, now_ms) {
+            Some(row) => match visibility(&row, time_ms, now_ms) {
                 Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(vec![shard])),
                 Visibility::Expired => absent,
-                Visibility::Live => row.read_at(state.time_ms.max(now_ms)),
+                Visibility::Live => row.read_at(time_ms.max(now_ms)),
             },
         };
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))

@@ -150,7 +150,12 @@ impl ShardKv {
         self.forget_moves(rows, config)?;
         let mut refilling = false;
         for (shard, owner) in config.owners() {
-            let mut state = self.state(shard).clone();
+            let mut txn = self.begin_txn(rows, shard);
+            // Watchers may have seen versions that this copy has lost. The version floor is above them all.
+            if reset.damaged.binary_search(&shard.get()).is_ok() {
+                txn.discard_feed();
+            }
+            let mut state = txn.state;
             if owner == self.options.gid {
                 keep_copy(&mut state, shard, config.number(), reset, now_ms);
             } else {
@@ -218,6 +223,10 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
         // Lost writes used versions and write ids that this copy does not know. No version may be issued
         // again, or a stale compare-and-set would succeed, and a retry of a lost write must not look new.
         state.counter = state.counter.max(reset.version_floor);
+        // Likewise, lost commands may have removed keys, used prepare numbers and ended epochs.
+        state.removed = state.counter;
+        state.prepares = state.prepares.max(reset.version_floor);
+        state.txn_epoch = state.txn_epoch.max(reset.version_floor);
         state.time_ms = state.time_ms.max(state.to_replicated_ms(now_ms));
         state.floor_ms = state.floor_ms.max(state.unix_time_ms());
     }

@@ -71,7 +71,8 @@ impl ShardKv {
 
     /// Returns the first shard that has been written to, or `None` if the group is empty.
     pub fn first_written_shard(&self) -> Option<ShardId> {
-        let is_empty = |state: &ShardState| state.counter == 0 && state.keys == 0 && state.sessions == 0;
+        let is_empty =
+            |state: &ShardState| [state.counter, state.keys, state.sessions, state.txn_rows] == [0; 4];
         self.shards.iter().find(|(_, state)| !is_empty(state)).map(|(shard, _)| shard)
     }
 
@@ -131,6 +132,8 @@ impl ShardKv {
         if let Some((code, message)) = refusal {
             return Reply::refused(code, message);
         }
+        // Restored keys have no events. They raise the counters, so earlier positions are then compacted.
+        self.discard_feeds(rows);
         self.store_group(rows, GroupRow { open_restore_id: restore, ..self.group });
         ok_reply()
     }
@@ -187,6 +190,8 @@ impl ShardKv {
         }
         let mut state = txn.state;
         state.counter = state.counter.max(batch.counter);
+        // A dump does not say which keys were removed.
+        state.removed = state.counter;
         state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
         state.floor_ms = state.floor_ms.max(batch.floor_ms);
         let mut clock = batch.clock.unwrap_or_default();

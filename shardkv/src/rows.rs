@@ -15,6 +15,9 @@
 //!   10 acquired(8) shard(4) 04 kind(1) key                   ChangeIndex
 //!   10 acquired(8) shard(4) 05 at(8) key                     Expiry
 //!   10 acquired(8) shard(4) 06 at(8) slot(2) digest(16)      IdempotencyExpiry
+//!   10 acquired(8) shard(4) 07 number(8)                     Intent
+//!   10 acquired(8) shard(4) 08 epoch(8) nonce(8)             Decision
+//!   10 acquired(8) shard(4) 09 version(8)                    Event
 //!   \_____________________/ \/
 //!         ShardPrefix       KeySpace
 //! ```
@@ -143,6 +146,30 @@ pub enum RowKey {
         /// The changed row's key, without the shard prefix.
         key: Bytes,
     },
+    /// A prepared transaction, which holds locks. Value: `Intent` (protobuf). Deleted by `Finish`.
+    Intent {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The prepare number.
+        number: u64,
+    },
+    /// A committed attempt with this primary shard. Value: `Decision` (protobuf). Deleted when every
+    /// participant has applied it.
+    Decision {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The attempt's epoch.
+        epoch: u64,
+        /// The attempt's nonce.
+        nonce: u64,
+    },
+    /// A change of a watched shard. Value: `Event` (protobuf). Deleted after the feed has discarded it.
+    Event {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The version of the change.
+        version: u64,
+    },
     /// An index of keys by expiry time. It has exactly one entry per data row with a TTL. Value: empty.
     Expiry {
         /// The shard's prefix.
@@ -180,6 +207,12 @@ pub enum KeySpace {
     Expiry = 5,
     /// [`RowKey::IdempotencyExpiry`].
     IdempotencyExpiry = 6,
+    /// [`RowKey::Intent`].
+    Intent = 7,
+    /// [`RowKey::Decision`].
+    Decision = 8,
+    /// [`RowKey::Event`].
+    Event = 9,
 }
 
 /// The length of a shard prefix plus the key-space byte.
@@ -271,6 +304,11 @@ impl RowKey {
             Self::ChangeIndex { prefix, kind, key } => {
                 prefix.key(KeySpace::ChangeIndex, &[&[*kind as u8], key])
             }
+            Self::Intent { prefix, number } => prefix.key(KeySpace::Intent, &[&number.to_be_bytes()]),
+            Self::Decision { prefix, epoch, nonce } => {
+                prefix.key(KeySpace::Decision, &[&epoch.to_be_bytes(), &nonce.to_be_bytes()])
+            }
+            Self::Event { prefix, version } => prefix.key(KeySpace::Event, &[&version.to_be_bytes()]),
             Self::Expiry { prefix, at_ms, key } => prefix.key(KeySpace::Expiry, &[&at_ms.to_be_bytes(), key]),
         }
     }
@@ -317,6 +355,9 @@ impl RowKey {
             }
             5 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
             6 => Self::IdempotencyExpiry { prefix, at_ms: input.u64()?, id: input.array()? },
+            7 => Self::Intent { prefix, number: input.u64()? },
+            8 => Self::Decision { prefix, epoch: input.u64()?, nonce: input.u64()? },
+            9 => Self::Event { prefix, version: input.u64()? },
             _ => return None,
         })
     }

@@ -7,18 +7,25 @@
 //!
 //! A page covers the first of the requested shards, or the scan is refused. It *omits* any other shard that
 //! the group does not serve, and those for which it has no capacity. The client asks for them again.
+//!
+//! A page ends before the first key that a transaction has locked exclusively, which may not have a row yet.
+//! The page that starts at such a key waits for the lock, as a get does.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use flotilla_types::engine::prefix_end;
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
+use crate::api::txn::Intent;
 use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
-use crate::read::{Visibility, visibility};
+use crate::read::{Visibility, time_under_lock, visibility};
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
+use crate::shard_txn::read_data;
+use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::{DataRow, or_corrupt};
 
@@ -61,8 +68,14 @@ impl ShardKv {
             }
         }
 
+        let lock = self.first_lock(query, &page.omitted_shards);
+        if let Some((_, shard, intent)) = lock.filter(|(key, ..)| **key == query.start) {
+            return self.scan_locked_key(rows, query, shard, intent, page);
+        }
+        let locked_key = lock.map(|(key, ..)| key);
+
         let (mut bytes, mut taken_bytes, mut skipped, mut needs_tick) = (0, 0, 0, BTreeSet::new());
-        while let Some(found) = merge.pop()? {
+        while let Some(found) = merge.pop_before(locked_key)? {
             let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
             let state = self.state(prefix.shard);
             let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
@@ -75,10 +88,7 @@ impl ShardKv {
                 }
                 Visibility::Live => {
                     bytes += found.key.len() + row.value.len();
-                    // Clients see Unix time, which differs from replicated time after a clock reset.
-                    let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
-                    let (key, value, version) = (found.key.into(), row.value, row.version);
-                    page.rows.push(ScanRow { key, value, version, expires_at_ms, omitted_bytes: 0, config });
+                    page.rows.push(scan_row(found.key.into(), row, state, config));
                 }
             }
             taken_bytes += found.stored_bytes;
@@ -93,7 +103,49 @@ impl ShardKv {
         if !needs_tick.is_empty() {
             return Ok(QueryResult::NeedsTick(needs_tick.into_iter().collect()));
         }
-        page.next = merge.heap.pop().map(|Reverse(next)| Bytes::from(next.key));
+        let next_row = merge.heap.pop().map(|Reverse(next)| Bytes::from(next.key));
+        page.next = next_row.into_iter().chain(locked_key.cloned()).min();
+        Ok(QueryResult::Page(page))
+    }
+
+    // Returns the first exclusively locked key in the range and the shards that the page covers.
+    fn first_lock(&self, query: &ScanQuery, omitted: &[ShardId]) -> Option<(&Bytes, ShardId, &Intent)> {
+        let is_covered = |shard: &&ShardId| {
+            query.shards.binary_search(shard).is_ok() && omitted.binary_search(shard).is_err()
+        };
+        let locks = self.open_txns.keys().filter(is_covered).filter_map(|&shard| {
+            let (key, intent) = self.locks_for_read(shard, query.locks)?.first_exclusive(&query.start)?;
+            Some((key, shard, intent))
+        });
+        locks.min_by_key(|(key, ..)| *key).filter(|(key, ..)| query.end.is_empty() || **key < query.end)
+    }
+
+    // Completes a page whose first key is locked. It covers that key alone, which is read at an earlier
+    // moment than other keys would be.
+    fn scan_locked_key(
+        &self,
+        rows: &dyn Reader,
+        query: &ScanQuery,
+        shard: ShardId,
+        intent: &Intent,
+        mut page: ScanPage,
+    ) -> Result<QueryResult, EngineError> {
+        let time_ms = match time_under_lock(intent, shard, query.locks) {
+            Ok(time_ms) => time_ms,
+            Err(conflict) => return Ok(QueryResult::Locked(conflict)),
+        };
+        let (state, key) = (self.state(shard), &query.start);
+        let stored = read_data(rows, &state.prefix(shard).key(KeySpace::Data, &[key]))?;
+        if let Some(mut row) = stored.filter(|row| !row.is_expired(time_ms)) {
+            if query.keys_only {
+                row.value = Bytes::new();
+            }
+            page.rows.push(scan_row(key.clone(), row, state, self.served_reply(shard, Reply::ok()).config));
+        }
+        // The smallest valid key after `key`. It is empty if there is none.
+        let next = if key.len() < KEY_BYTES_MAX { [&key[..], &[0]].concat() } else { prefix_end(key) };
+        let is_in_range = !next.is_empty() && (query.end.is_empty() || next[..] < query.end[..]);
+        page.next = is_in_range.then(|| next.into());
         Ok(QueryResult::Page(page))
     }
 
@@ -114,6 +166,12 @@ impl ShardKv {
         let reads_sealed = query.include_sealed && self.phase(shard) == ShardPhase::Sealed;
         if reads_sealed { None } else { self.refuse_unless_serving(shard) }
     }
+}
+
+fn scan_row(key: Bytes, row: DataRow, state: &ShardState, config: u64) -> ScanRow {
+    // Clients see Unix time, which differs from replicated time after a clock reset.
+    let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
+    ScanRow { key, value: row.value, version: row.version, expires_at_ms, omitted_bytes: 0, config }
 }
 
 /// A k-way merge of the data rows of shards. The heap always holds the next row of every shard that has one.
@@ -178,8 +236,11 @@ impl<'a> Merge<'a> {
         self.read_run(self.shards.len() - 1, &prefix.key(KeySpace::Data, &[&self.query.start]))
     }
 
-    /// Removes the row with the smallest key.
-    fn pop(&mut self) -> Result<Option<FoundRow>, EngineError> {
+    /// Removes the row with the smallest key, unless that key is at or after `end`.
+    fn pop_before(&mut self, end: Option<&Bytes>) -> Result<Option<FoundRow>, EngineError> {
+        if self.heap.peek().zip(end).is_some_and(|(Reverse(row), end)| row.key[..] >= end[..]) {
+            return Ok(None);
+        }
         let Some(Reverse(row)) = self.heap.pop() else { return Ok(None) };
         self.heap_bytes -= row.stored_bytes;
         if row.ends_run {

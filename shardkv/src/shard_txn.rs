@@ -82,7 +82,8 @@ impl ShardTxn<'_, '_> {
         let mut found = None;
         self.rows.get_with(&location.row_key, &mut |stored| found = Some(DataRow::decode_header(stored)))?;
         let header = found.map(|header| or_corrupt(header, "data")).transpose()?;
-        location.existing = header.map(|(expires_at_ms, bytes)| RowMeta { bytes, expires_at_ms });
+        location.existing =
+            header.map(|(version, expires_at_ms, bytes)| RowMeta { version, bytes, expires_at_ms });
         Ok(location)
     }
 
@@ -117,6 +118,7 @@ impl ShardTxn<'_, '_> {
             new_expiry = new.expires_at_ms;
         } else {
             self.rows.delete(row_key);
+            self.state.removed = self.state.removed.max(existing.map_or(0, |old| old.version));
         }
         self.update_expiry_index(key, existing.map_or(0, |old| old.expires_at_ms), new_expiry);
     }
@@ -147,8 +149,14 @@ impl ShardTxn<'_, '_> {
         }
         if new_ms != 0 {
             self.rows.put(RowKey::Expiry { prefix, at_ms: new_ms, key: key.clone() }.encode(), Bytes::new());
-            let next = self.state.next_expiry_ms;
-            self.state.next_expiry_ms = if next == 0 { new_ms } else { next.min(new_ms) };
+            self.lower_next_expiry(new_ms);
+        }
+    }
+
+    /// Makes `Expire` due no later than `at_ms`. 0 means never.
+    pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
+        if at_ms != 0 && (self.state.next_expiry_ms == 0 || at_ms < self.state.next_expiry_ms) {
+            self.state.next_expiry_ms = at_ms;
         }
     }
 
@@ -197,6 +205,7 @@ pub(crate) fn subtract(count: &mut u64, amount: u64) {
 }
 
 /// The result of looking up a key for a write. It saves encoding the engine key a second time.
+#[derive(Clone)]
 pub(crate) struct RowLocation {
     row_key: Bytes,
     /// The row that the write replaces, if any.
@@ -209,6 +218,11 @@ impl RowLocation {
         self.existing.is_some_and(|row| row.expires_at_ms == 0 || row.expires_at_ms > time_ms)
     }
 
+    /// Returns whether a row is stored although it has expired at `time_ms`.
+    pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
+        self.existing.is_some() && !self.is_live(time_ms)
+    }
+
     /// Returns the length of the stored value, even if it has expired, or 0 if there is none.
     pub(crate) fn value_bytes(&self) -> usize {
         self.existing.map_or(0, |row| row.bytes as usize)
@@ -218,6 +232,7 @@ impl RowLocation {
 /// The fields of a replaced data row that are needed to update the counts and the expiry index.
 #[derive(Clone, Copy)]
 struct RowMeta {
+    version: u64,
     /// The length of the value.
     bytes: u64,
     expires_at_ms: u64,
@@ -225,7 +240,7 @@ struct RowMeta {
 
 impl From<&DataRow> for RowMeta {
     fn from(row: &DataRow) -> Self {
-        Self { bytes: row.value.len() as u64, expires_at_ms: row.expires_at_ms }
+        Self { version: row.version, bytes: row.value.len() as u64, expires_at_ms: row.expires_at_ms }
     }
 }
 

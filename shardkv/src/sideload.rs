@@ -47,7 +47,8 @@ impl ShardKv {
     fn split_chunk(&self, chunk: &Chunk, bytes_min: usize) -> Option<(Kind, Vec<KvPair>)> {
         let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
         let is_base = chunk.next.as_ref().is_some_and(|next| next.phase() == TransferPhase::Rows);
-        if chunk.last.is_some() || !is_base || total_size(&chunk.rows) < bytes_min {
+        if chunk.last.is_some() || !chunk.events.is_empty() || !is_base || total_size(&chunk.rows) < bytes_min
+        {
             return None;
         }
         // The cursor is not checked here, because the previous chunk may still be in flight.
@@ -63,6 +64,7 @@ impl ShardKv {
             cursor: chunk.cursor.clone(),
             next: chunk.next.clone(),
             rows: Vec::new(),
+            events: Vec::new(),
             last: None,
             remaining_bytes: chunk.remaining_bytes,
             sideloaded: Some(sideloaded),

@@ -3,6 +3,7 @@
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
+use crate::api::feed::FeedState;
 use crate::api::{ShardClock, ShardPhase, TransferCursor};
 use crate::rows::ShardPrefix;
 
@@ -99,7 +100,8 @@ pub struct ShardState {
     /// A lower bound on the age buckets of all sessions. The eviction scan starts here.
     #[prost(uint64, tag = "11")]
     pub oldest_bucket: u64,
-    /// A lower bound on the expiry times of all keys. 0 means that no key has a TTL.
+    /// A lower bound on the expiry times of all keys that are not locked. 0 means that none of them has a
+    /// TTL.
     #[prost(uint64, tag = "12")]
     pub next_expiry_ms: u64,
     /// The group to redirect clients to: the target of the last outgoing move, or the source of an abandoned
@@ -124,6 +126,21 @@ pub struct ShardState {
     /// How `time_ms` and `floor_ms` relate to Unix time.
     #[prost(message, required, tag = "25")]
     pub clock: ShardClock,
+    /// The last prepare number that an intent was given. It never decreases.
+    #[prost(uint64, tag = "30")]
+    pub prepares: u64,
+    /// The transaction epoch. Only attempts that began in it can commit. It never decreases.
+    #[prost(uint64, tag = "31")]
+    pub txn_epoch: u64,
+    /// The highest version of any row that was deleted or removed after its expiry, or an upper bound on it.
+    #[prost(uint64, tag = "32")]
+    pub removed: u64,
+    /// The number of intents and decisions.
+    #[prost(uint64, tag = "33")]
+    pub txn_rows: u64,
+    /// The change feed, while the shard is watched. It is boxed because every write clones this state.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub feed: Option<Box<FeedState>>,
 }
 
 /// The phase of a shard that is not absent.
@@ -161,6 +178,12 @@ pub struct Pulling {
     /// from it.
     #[prost(uint64, tag = "4")]
     pub bytes_remaining: u64,
+    /// The version before the first event that has been copied and kept.
+    #[prost(uint64, tag = "5")]
+    pub events_after: u64,
+    /// The version of the last such event. All versions in between have one too.
+    #[prost(uint64, tag = "6")]
+    pub events_through: u64,
 }
 
 /// The source's state of a move.
@@ -258,7 +281,7 @@ impl ShardState {
     /// seen.
     pub(crate) fn reset(&mut self, config: ConfigNum) {
         self.start_empty(config);
-        (self.counter, self.restored_time_ms) = (0, 0);
+        (self.counter, self.removed, self.restored_time_ms) = (0, 0, 0);
     }
 
     /// Returns whether the shard has data rows. If not, reads must skip the engine: after a crash it may hold
@@ -276,7 +299,8 @@ impl ShardState {
     }
 
     fn reset_counts(&mut self) {
-        (self.keys, self.bytes, self.sessions) = (0, 0, 0);
+        self.feed = None;
+        (self.keys, self.bytes, self.sessions, self.txn_rows) = (0, 0, 0, 0);
         (self.oldest_bucket, self.next_expiry_ms, self.last_change) = (0, 0, 0);
         (self.idempotency_bytes, self.next_idempotency_expiry_ms) = (0, 0);
     }

@@ -14,14 +14,18 @@ use flotilla_types::{
 use crate::actions::{Action, Outcome};
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
-use crate::api::{Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
+use crate::api::{self, Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
 use crate::invariants::{group_violation, shard_violation};
 use crate::options::Options;
 use crate::rows::RowKey;
 use crate::shard_table::ShardTable;
 use crate::shard_txn::ShardTxn;
 use crate::state::{FreezeRow, GroupRow, ShardState};
+use crate::txn::OpenTxns;
 use crate::values::{decode_u64, or_corrupt};
+
+/// The number of keys up to which a `ReadTxn` counts as a point read, for which apply waits.
+const POINT_READ_KEYS_MAX: usize = 8;
 
 /// The replicated state machine of a shard group.
 ///
@@ -43,6 +47,8 @@ pub struct ShardKv {
     pub(crate) pending_source_gcs: Arc<BTreeMap<(ConfigNum, ShardId), GroupId>>,
     /// The active freezes, by id.
     pub(crate) freezes: Arc<BTreeMap<u64, FreezeRow>>,
+    /// The intents and decisions of the shards that have any.
+    pub(crate) open_txns: Arc<BTreeMap<ShardId, Arc<OpenTxns>>>,
     /// The shards whose state row must be written at the end of the current apply batch.
     dirty_shards: BTreeSet<ShardId>,
 }
@@ -123,6 +129,9 @@ impl ShardKv {
     fn cache_state(&mut self, shard: ShardId, state: ShardState) {
         set_membership(&mut self.moving, shard, state.move_config().is_some());
         set_membership(&mut self.expiring, shard, state.next_expiry_ms != 0);
+        if state.txn_rows == 0 && self.open_txns.contains_key(&shard) {
+            Arc::make_mut(&mut self.open_txns).remove(&shard);
+        }
         self.shards.set(shard, state);
     }
 
@@ -151,6 +160,7 @@ impl ShardKv {
             expiring: Arc::default(),
             pending_source_gcs: Arc::default(),
             freezes: Arc::default(),
+            open_txns: Arc::default(),
             dirty_shards: BTreeSet::new(),
         }
     }
@@ -181,6 +191,7 @@ impl StateMachine for ShardKv {
                 return Err(unexpected_key(&key));
             }
             kv.cache_state(shard, ShardState::decode_from(value)?);
+            kv.load_txns(rows, shard)?;
         }
         Ok(kv)
     }
@@ -191,14 +202,17 @@ impl StateMachine for ShardKv {
             refusal.or_else(|| self.refuse_if_recovering(kind))
         };
         if let Some(refusal) = command.kind.as_ref().and_then(refusal) {
-            return Ok(Response { reply: Some(refusal) });
+            return Ok(refusal.into());
         }
         let reply = match command.kind {
             None => Reply::refused(
                 Code::Invalid,
                 "the command has no kind; its proposer may run an incompatible version",
             ),
-            Some(Kind::Write(write)) => self.write(rows, write)?,
+            Some(Kind::Write(write)) => return self.write(rows, write),
+            Some(Kind::Prepare(prepare)) => return self.prepare(rows, prepare),
+            Some(Kind::Inquire(inquire)) => return Ok(self.inquire(inquire)),
+            Some(Kind::Finish(finish)) => self.finish(rows, finish)?,
             Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config),
             Some(Kind::InsertShards(chunk)) => self.insert_shards(rows, chunk)?,
             Some(Kind::Seal(seal)) => self.seal(rows, seal),
@@ -207,6 +221,7 @@ impl StateMachine for ShardKv {
             Some(Kind::AbandonMove(move_id)) => self.abandon_move(rows, move_id),
             Some(Kind::Tick(tick)) => self.tick(rows, tick),
             Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
+            Some(Kind::RenewFeeds(renewal)) => self.renew_feeds(rows, renewal),
             Some(Kind::ResetClock(reset)) => self.reset_clock(rows, reset),
             Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
             Some(Kind::Freeze(freeze)) => self.freeze(rows, freeze),
@@ -219,7 +234,7 @@ impl StateMachine for ShardKv {
             Some(Kind::Recovery(step)) => self.recovery_step(rows, step)?,
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
         };
-        Ok(Response { reply: Some(reply) })
+        Ok(reply.into())
     }
 
     fn finish_batch(&mut self, rows: &mut Txn<'_>) {
@@ -230,7 +245,9 @@ impl StateMachine for ShardKv {
 
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
-            Query::Get { shard, key, now_ms } => self.get(rows, shard, &key, now_ms),
+            Query::Get { shard, key, now_ms, locks } => self.get(rows, shard, &key, now_ms, locks),
+            Query::ReadTxn { shard, part, now_ms } => self.read_txn(rows, shard, &part, now_ms),
+            Query::BeginTxn(write) => self.begin_attempt(rows, write),
             Query::Scan { scan, now_ms } => self.scan(rows, &scan, now_ms),
             Query::Transfer { shard, config, cursor, seal, bytes_max } => {
                 let request = crate::transfer::TransferRequest { shard, config, cursor, seal, bytes_max };
@@ -242,6 +259,7 @@ impl StateMachine for ShardKv {
             Query::Restore { restore, file, shard } => {
                 self.restore_state(rows, restore, file, shard).map(QueryResult::Restore)
             }
+            Query::Changes(query) => self.changes(rows, &query).map(QueryResult::Changes),
             Query::Freeze(freeze) => Ok(QueryResult::Freeze(self.freeze_proof(freeze))),
             Query::Status => Ok(QueryResult::Status(self.status())),
             Query::Digest => self.digest(rows).map(QueryResult::Digest),
@@ -266,17 +284,24 @@ impl StateMachine for ShardKv {
 }
 
 impl PerformanceHints<Command, Query> for ShardKv {
-    // Only a batch can nest, and so exceed the protobuf decoder's recursion limit. A single operation always
-    // decodes.
+    // Only transactions and their replies can nest, and so exceed the protobuf decoder's recursion limit.
     fn skip_decode_check(command: &Command) -> bool {
-        let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
-        matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))
+        let is_flat = |txn: &api::Txn| txn.ops().all(|op| op.key().is_some());
+        match &command.kind {
+            Some(Kind::Write(write)) => match &write.op {
+                _ if write.commit.is_some() => false,
+                Some(Op { kind: Some(OpKind::Txn(txn)) }) => is_flat(txn),
+                op => op.is_some(),
+            },
+            Some(Kind::Prepare(prepare)) => is_flat(&prepare.part),
+            kind => matches!(kind, Some(Kind::Finish(_) | Kind::Inquire(_))),
+        }
     }
 
     // Move commands must not linger, because all writers of the shard may be waiting for one during the
     // cutover.
     fn may_linger(command: &Command) -> bool {
-        matches!(&command.kind, Some(Kind::Write(_)))
+        matches!(&command.kind, Some(Kind::Write(_) | Kind::Prepare(_) | Kind::Finish(_)))
     }
 
     fn may_block(command: &Command) -> bool {
@@ -301,6 +326,9 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn is_point_read(&self, query: &Query) -> bool {
         match query {
             Query::Get { .. } | Query::PrecheckWrite(_) | Query::Freeze(_) | Query::Status => true,
+            Query::BeginTxn(_) => true,
+            Query::ReadTxn { part, .. } => part.keys().count() <= POINT_READ_KEYS_MAX,
+            Query::Changes(query) => self.is_near_feed_heads(query),
             Query::Transfer { shard, config, cursor: Some(cursor), .. } => {
                 self.is_nearly_caught_up(*shard, *config, cursor)
             }
@@ -309,7 +337,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
     }
 
     fn is_bulk_scan(query: &Query) -> bool {
-        matches!(query, Query::Transfer { .. } | Query::Digest)
+        matches!(query, Query::Transfer { .. } | Query::Changes(_) | Query::Digest)
     }
 
     fn is_bulk_loading(&self) -> bool {
@@ -322,9 +350,9 @@ impl PerformanceHints<Command, Query> for ShardKv {
         const SESSION_BYTES: u64 = 48;
         let shard_bytes = |state: &ShardState| {
             let sessions = state.sessions * SESSION_BYTES + state.idempotency_bytes;
-            state.bytes + state.keys * KEY_OVERHEAD_BYTES + sessions
+            (state.bytes + state.keys * KEY_OVERHEAD_BYTES + sessions).saturating_add(state.feed_bytes())
         };
-        self.shards.iter().map(|(_, state)| shard_bytes(state)).sum()
+        self.shards.iter().map(|(_, state)| shard_bytes(state)).fold(0, u64::saturating_add)
     }
 }
 

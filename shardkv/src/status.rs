@@ -5,6 +5,7 @@ use flotilla_types::{ConfigNum, ShardId};
 use crate::api::{GroupStatus, MoveStatus, ShardStatus, TransferPhase};
 use crate::state::{Phase, Pulling, ShardState};
 use crate::state_machine::ShardKv;
+use crate::txn::OpenTxns;
 
 impl ShardKv {
     pub(crate) fn status(&self) -> GroupStatus {
@@ -21,6 +22,8 @@ impl ShardKv {
     fn shard_status(&self, shard: ShardId, state: &ShardState) -> ShardStatus {
         // The time of a shard that is still being copied is left over from an earlier stay.
         let has_time = state.time_ms != 0 && !matches!(state.phase, Some(Phase::Pulling(_)));
+        let (intents, oldest_intent, decisions) =
+            self.served_txns(shard).map(OpenTxns::status).unwrap_or_default();
         ShardStatus {
             time_ms: if has_time { state.unix_time_ms() } else { 0 },
             id_time_ms: if has_time { state.accepted_id_time_ms() } else { 0 },
@@ -31,6 +34,10 @@ impl ShardKv {
             bytes: state.bytes,
             sessions: state.sessions,
             version: state.counter,
+            intents,
+            oldest_intent,
+            decisions,
+            feed_events: state.feed.as_ref().map(|feed| state.counter - feed.compacted),
             moving: move_status(state).or_else(|| self.deletion_status(shard, state)),
         }
     }

@@ -4,6 +4,10 @@
 //! named in the change log until little enough remains to seal the shard. It works in *rounds*: a round ends
 //! when the cursor has passed every change that existed when the round began.
 //!
+//! The delta phase also sends the events of the shard's change feed, by version. They never change, so they
+//! need no change-log entries. They belong to the rounds, so the write throttle and the seal account for
+//! them.
+//!
 //! The source keeps no state between requests, so any replica that has applied the move's config may build
 //! the next chunk from its own rows. A lagging replica is safe: every row that changes during the move has a
 //! change-log entry, and the copy ends only when a replica that has applied the seal finds no entry beyond
@@ -17,9 +21,11 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
 
+use crate::api::feed::Event;
 use crate::api::{
     Chunk, FinalShardState, ROUNDS_SEALED, Row, RowKind, TransferCursor, TransferPhase, TransferReply,
 };
+use crate::feed::read_events;
 use crate::moves::SourcePosition;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, RowKey, ShardPrefix};
 use crate::state::{BePulling, ShardState};
@@ -85,12 +91,16 @@ impl ShardKv {
             state,
             moving,
             chunk_rows: Vec::new(),
+            events: Vec::new(),
             bytes: 0,
             bytes_max: request.bytes_max.min(VALUE_BYTES_MAX),
             seal_threshold_bytes: self.options.limits.seal_threshold_bytes,
         };
-        let chunk =
+        let mut chunk =
             Chunk { shard: request.shard.get(), config: request.config.get(), ..builder.build(cursor)? };
+        if let Some(last) = &mut chunk.last {
+            self.export_txns(request.shard, last);
+        }
         Ok(TransferReply::Chunk(chunk))
     }
 
@@ -101,12 +111,22 @@ impl ShardKv {
         config: ConfigNum,
         cursor: &TransferCursor,
     ) -> bool {
-        cursor.counter >= cursor.round_until
+        is_round_over(cursor)
             && matches!(
                 self.source_position(shard, config),
                 SourcePosition::InProgress(moving) if can_use_point_reads(&moving, cursor)
             )
+            && event_backlog(self.state(shard), cursor) <= POINT_READ_CHANGES_MAX
     }
+}
+
+fn is_round_over(cursor: &TransferCursor) -> bool {
+    cursor.counter >= cursor.round_until && cursor.event >= cursor.round_until_event
+}
+
+/// Returns the number of events that remain to be copied after `cursor`.
+fn event_backlog(state: &ShardState, cursor: &TransferCursor) -> u64 {
+    state.counter.saturating_sub(cursor.event.max(state.compacted()))
 }
 
 fn can_use_point_reads(moving: &BePulling, cursor: &TransferCursor) -> bool {
@@ -121,6 +141,7 @@ struct ChunkBuilder<'r> {
     state: &'r ShardState,
     moving: BePulling,
     chunk_rows: Vec<Row>,
+    events: Vec<Event>,
     bytes: usize,
     bytes_max: usize,
     /// The target asks for the seal once no more than this remains.
@@ -154,8 +175,13 @@ impl<'r> ChunkBuilder<'r> {
                 TransferCursor { phase, counter, rounds: 1, ..start }
             };
         }
+        // No later state of the shard needs the events that this replica has discarded or never had.
+        next.event = next.event.max(self.state.compacted());
         self.begin_round(&mut next);
-        let remaining = self.add_delta_rows(&mut next)?;
+        // The events of the next round come last, or busy writers could keep this round from ever ending.
+        self.add_events(next.round_until_event, &mut next)?;
+        let rows_remaining = self.add_delta_rows(&mut next)?;
+        let remaining = rows_remaining.saturating_add(self.add_events(self.state.counter, &mut next)?);
         // `ROUNDS_SEALED` tells the target that the shard is sealed. From then on it asks for the final
         // chunk, however much remains, and no longer redirects clients to the source.
         if self.moving.sealed {
@@ -167,11 +193,12 @@ impl<'r> ChunkBuilder<'r> {
     }
 
     // Estimates what writers will change while this chunk is installed, so that the seal follows a small
-    // chunk. The largest row is left out: otherwise one large value that is rewritten constantly would
-    // prevent the seal.
+    // chunk. The largest row and event are left out: otherwise one large value that is rewritten constantly
+    // would prevent the seal.
     fn expected_backlog(&self) -> u64 {
         let largest = self.chunk_rows.iter().map(|row| row_size(&row.key, row.value.as_ref())).max();
-        let bytes = self.bytes - largest.unwrap_or(0);
+        let largest_event = self.events.iter().map(Event::size).max();
+        let bytes = self.bytes - largest.unwrap_or(0) - largest_event.unwrap_or(0);
         if !self.moving.sealed && bytes > LARGE_CHUNK_BYTES { bytes as u64 } else { 0 }
     }
 
@@ -216,7 +243,7 @@ impl<'r> ChunkBuilder<'r> {
     // large. In the latter case the round was small only because writers changed its rows again, which moved
     // their entries to the next round.
     fn begin_round(&self, next: &mut TransferCursor) {
-        if next.counter < next.round_until {
+        if !is_round_over(next) {
             return;
         }
         let (sent, before) = (next.round_bytes, next.previous_round_bytes);
@@ -224,7 +251,7 @@ impl<'r> ChunkBuilder<'r> {
         let fits_cutover = is_small && self.bytes_max as u64 > self.seal_threshold_bytes;
         let is_stalled = before > 0 && !fits_cutover && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(is_stalled));
-        next.round_until = self.moving.last_change;
+        (next.round_until, next.round_until_event) = (self.moving.last_change, self.state.counter);
         (next.round_bytes, next.previous_round_bytes) = (0, sent);
     }
 
@@ -245,6 +272,31 @@ impl<'r> ChunkBuilder<'r> {
             }
             self.add(change.kind, change.key, value);
             next.counter = number;
+        }
+        Ok(0)
+    }
+
+    // Adds the events after the cursor up to version `until`, and moves the cursor exactly past them. Returns
+    // an estimate of the bytes that remain, which is 0 only if no event does.
+    fn add_events(&mut self, until: u64, next: &mut TransferCursor) -> Result<u64, EngineError> {
+        let use_point_reads = event_backlog(self.state, next) <= POINT_READ_CHANGES_MAX;
+        let positions = next.event..until.min(self.state.counter);
+        for event in read_events(self.rows, self.prefix, positions, use_point_reads) {
+            let mut event = event?;
+            let (version, bytes) = (event.version, event.size());
+            if !self.has_space(bytes) {
+                let average = self.state.feed_bytes() / (self.state.counter - self.state.compacted());
+                return Ok(average.saturating_mul(self.state.counter - version).saturating_add(bytes as u64));
+            }
+            if version <= next.round_until_event {
+                next.round_bytes = next.round_bytes.saturating_add(bytes as u64);
+            }
+            if mutants::is_injected(Mutant::EventsNotMoved) {
+                event = Event { version, ..Event::default() };
+            }
+            self.bytes += bytes;
+            self.events.push(event);
+            next.event = version;
         }
         Ok(0)
     }
@@ -294,9 +346,13 @@ impl<'r> ChunkBuilder<'r> {
         self.rows.get(&self.prefix.key(key_space, &[&change.key]))
     }
 
-    // The first row always fits, however large it is.
     fn fits(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
-        self.chunk_rows.is_empty() || self.bytes + row_size(key, value) <= self.bytes_max
+        self.has_space(row_size(key, value))
+    }
+
+    // The first row or event always fits, however large it is.
+    fn has_space(&self, bytes: usize) -> bool {
+        self.bytes == 0 || self.bytes + bytes <= self.bytes_max
     }
 
     fn add(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
@@ -315,7 +371,10 @@ impl<'r> ChunkBuilder<'r> {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;
         let rows = self.state.bytes + self.state.keys * per_key + self.state.idempotency_bytes;
-        (rows + self.state.sessions * per_session).saturating_sub(sent).max(1)
+        (rows + self.state.sessions * per_session)
+            .saturating_add(self.state.feed_bytes())
+            .saturating_sub(sent)
+            .max(1)
     }
 
     fn finish(self, cursor: TransferCursor, next: TransferCursor, remaining_bytes: u64, last: bool) -> Chunk {
@@ -324,12 +383,15 @@ impl<'r> ChunkBuilder<'r> {
             time_ms: self.state.time_ms,
             floor_ms: self.state.floor_ms,
             clock: Some(self.state.clock.clone()),
+            feed: self.state.feed.as_deref().copied(),
+            ..FinalShardState::default()
         };
         Chunk {
             cursor: Some(cursor),
             next: Some(next),
             rows: self.chunk_rows,
-            last: last.then_some(metadata),
+            events: self.events,
+            last: last.then(|| Box::new(metadata)),
             remaining_bytes,
             ..Chunk::default()
         }

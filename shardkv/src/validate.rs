@@ -1,11 +1,17 @@
 //! Stateless validation of writes: required fields, size limits, and that all keys belong to the named shard.
 
-use flotilla_types::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use flotilla_types::limits::{
+    CROSS_SHARD_TXN_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX, VALUE_BYTES_MAX,
+};
 use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
-use crate::api::op::{Expected, Kind, Op};
-use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, WriteId};
+use crate::api::op::{Expected, Kind};
+use crate::api::txn::{AttemptId, Commit, Condition, Vote};
+use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
 use crate::rows::IdempotencyId;
 
@@ -16,10 +22,43 @@ pub(crate) struct ValidatedWrite {
     pub(crate) idempotency_id: Option<IdempotencyId>,
     pub(crate) op: Kind,
     pub(crate) now_ms: u64,
+    pub(crate) commit: Option<Box<ValidatedCommit>>,
+}
+
+/// The commit of a transaction across shards, with one vote for each participant.
+pub(crate) struct ValidatedCommit {
+    pub(crate) attempt: AttemptId,
+    pub(crate) votes: Vec<Vote>,
+    /// The primary's comparisons and operations.
+    pub(crate) part: Txn,
+    /// The number of shards in the cluster.
+    pub(crate) shards: u32,
 }
 
 /// Validates a write for a cluster of `shards` shards. The error is an `Invalid` or `TooLarge` refusal.
-pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
+pub(crate) fn validate_write(mut write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
+    let Some(commit) = write.commit.take() else { return validate_fields(write, shards, false) };
+    let write = validate_request(write, shards)?;
+    let Commit { attempt, votes } = *commit;
+    let mut parts = match &write.op {
+        Kind::Txn(txn) => txn.split(shards),
+        _ => return invalid("only a transaction can be committed"),
+    };
+    let part = parts.remove(&write.shard).unwrap_or_default();
+    let has_all_votes = parts.keys().map(|shard| shard.get()).eq(votes.iter().map(|vote| vote.intent.shard));
+    if attempt.primary != write.shard.get() || votes.is_empty() || !has_all_votes {
+        return invalid("a commit needs an attempt of this shard, and the vote of each other shard in order");
+    }
+    let commit = ValidatedCommit { attempt, votes, part, shards };
+    Ok(ValidatedWrite { commit: Some(Box::new(commit)), ..write })
+}
+
+/// Like [`validate_write`], for a client's request at its primary shard. It ignores `write.commit`.
+pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWrite, Reply> {
+    validate_fields(write, shards, true)
+}
+
+fn validate_fields(write: Write, shards: u32, may_span_shards: bool) -> Result<ValidatedWrite, Reply> {
     let shard = ShardId(write.shard);
     if write.shard >= shards {
         return invalid(format!("shard {shard} does not exist: this cluster has shards 0 to {}", shards - 1));
@@ -31,12 +70,18 @@ pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite
         return invalid("seq and issued_at_ms of a write id must be greater than 0");
     }
     let Some(op) = write.op.and_then(|op| op.kind) else { return invalid("the write has no operation") };
-    let validator = Validator { shard, shards };
     match &op {
-        Kind::Batch(batch) => validator.check_batch(&batch.ops)?,
-        single => validator.check_op(single).map(drop)?,
+        Kind::Txn(txn) if may_span_shards => {
+            validate_txn(txn, shards)?;
+            check_shard(txn.primary_key(), shard, shards)?;
+        }
+        Kind::Txn(txn) => validate_shard_txn(txn, shard, shards)?,
+        single => {
+            check_op(single)?;
+            check_shard(single.key(), shard, shards)?;
+        }
     }
-    let idempotency_id = match write.idempotency_key.as_ref().zip(op.first_key()) {
+    let idempotency_id = match write.idempotency_key.as_ref().zip(op.primary_key()) {
         None => None,
         Some((key, _)) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.key.len()) => {
             return invalid(format!(
@@ -46,7 +91,38 @@ pub(crate) fn validate_write(write: Write, shards: u32) -> Result<ValidatedWrite
         }
         Some((key, written_key)) => Some(idempotency_id(key, written_key)),
     };
-    Ok(ValidatedWrite { shard, id, idempotency_id, op, now_ms: write.now_ms })
+    Ok(ValidatedWrite { shard, id, idempotency_id, op, now_ms: write.now_ms, commit: None })
+}
+
+/// Validates a whole transaction, on keys of any shards, for a cluster of `shards` shards.
+///
+/// # Errors
+/// Returns the `Invalid` or `TooLarge` refusal that the state machine would give.
+pub fn validate_txn(txn: &Txn, shards: u32) -> Result<(), Reply> {
+    let bytes = check_txn(txn)?;
+    match txn.keys().map(|key| shard_of_key(key, shards)).collect::<BTreeSet<_>>().len() {
+        1 => Ok(()),
+        count if count > TXN_SHARDS_MAX => Err(Reply::refused(
+            Code::TooLarge,
+            format!(
+                "the transaction's keys belong to {count} shards, which exceeds the limit of {TXN_SHARDS_MAX}; \
+                 split it, or give related keys the same {{hashtag}}"
+            ),
+        )),
+        _ => check_cross_shard_size(bytes),
+    }
+}
+
+/// Validates a transaction whose keys must all belong to `shard`.
+pub(crate) fn validate_shard_txn(txn: &Txn, shard: ShardId, shards: u32) -> Result<(), Reply> {
+    check_txn(txn)?;
+    check_shard(txn.keys(), shard, shards)
+}
+
+/// Validates a participant's part of a transaction across shards.
+pub(crate) fn validate_part(part: &Txn, shard: ShardId, shards: u32) -> Result<(), Reply> {
+    check_cross_shard_size(check_txn(part)?)?;
+    check_shard(part.keys(), shard, shards)
 }
 
 /// Checks a key's length.
@@ -70,88 +146,104 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Reply> {
     Err(Reply::refused(Code::Invalid, message))
 }
 
-struct Validator {
+// Validates a transaction whatever its shards are, and returns the total size of its keys and values.
+fn check_txn(txn: &Txn) -> Result<usize, Reply> {
+    let len = txn.compares.len() + txn.then_ops.len() + txn.else_ops.len();
+    if !(1..=TXN_OPS_MAX).contains(&len) {
+        let message =
+            format!("the transaction has {len} comparisons and operations; it must have 1 to {TXN_OPS_MAX}");
+        return Err(Reply::refused(if len == 0 { Code::Invalid } else { Code::TooLarge }, message));
+    }
+    let mut bytes = 0;
+    for compare in &txn.compares {
+        bytes += match &compare.condition {
+            None => return invalid("a comparison of the transaction has no condition"),
+            Some(Condition::Value(value)) => check_sizes(&compare.key, [value, b""])?,
+            Some(_) => check_sizes(&compare.key, [b"", b""])?,
+        };
+    }
+    for op in txn.ops() {
+        bytes += match &op.kind {
+            None => return invalid("the transaction contains an empty operation"),
+            Some(Kind::CompareAndSet(_)) => {
+                return invalid("a transaction cannot contain a compare-and-set; use a comparison and a put");
+            }
+            Some(single) => check_op(single)?,
+        };
+    }
+    if bytes > TXN_BYTES_MAX { too_large("the transaction", bytes, TXN_BYTES_MAX) } else { Ok(bytes) }
+}
+
+fn check_cross_shard_size(bytes: usize) -> Result<(), Reply> {
+    if bytes <= CROSS_SHARD_TXN_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!(
+        "the transaction is {bytes} bytes, which exceeds the limit of {CROSS_SHARD_TXN_BYTES_MAX} bytes across \
+         shards; split it, or give its keys the same {{hashtag}}"
+    );
+    Err(Reply::refused(Code::TooLarge, message))
+}
+
+// Validates one operation, and returns the total size of its key and values.
+fn check_op(op: &Kind) -> Result<usize, Reply> {
+    let (key, values): (_, [&[u8]; 2]) = match op {
+        Kind::Get(get) => (&get.key, [b"", b""]),
+        Kind::Put(put) => (&put.key, [&put.value, b""]),
+        Kind::Append(append) => (&append.key, [&append.suffix, b""]),
+        Kind::Delete(delete) => (&delete.key, [b"", b""]),
+        Kind::Increment(increment) => (&increment.key, [b"", b""]),
+        Kind::Expire(expire) => (&expire.key, [b"", b""]),
+        Kind::CompareAndSet(cas) => {
+            let expected: &[u8] = match &cas.expected {
+                Some(Expected::Value(value)) => value,
+                _ => b"",
+            };
+            (&cas.key, [cas.new.as_deref().unwrap_or_default(), expected])
+        }
+        Kind::Txn(_) => {
+            return invalid("transactions cannot be nested; move the operations into the outer transaction");
+        }
+    };
+    let bytes = check_sizes(key, values)?;
+    // Only a compare-and-set can exceed this limit, because it has two values.
+    if bytes > TXN_BYTES_MAX {
+        let message = format!(
+            "the compare-and-set is {bytes} bytes, which exceeds the limit of {TXN_BYTES_MAX} bytes; compare \
+             by version instead of by value"
+        );
+        return Err(Reply::refused(Code::TooLarge, message));
+    }
+    Ok(bytes)
+}
+
+// Checks the lengths of a key and its values, and returns their sum.
+fn check_sizes(key: &[u8], values: [&[u8]; 2]) -> Result<usize, Reply> {
+    check_key(key)?;
+    match values.iter().find(|value| value.len() > VALUE_BYTES_MAX) {
+        Some(value) => too_large("the value", value.len(), VALUE_BYTES_MAX),
+        None => Ok(key.len() + values.iter().map(|value| value.len()).sum::<usize>()),
+    }
+}
+
+fn check_shard<'k>(
+    keys: impl IntoIterator<Item = &'k Bytes>,
     shard: ShardId,
     shards: u32,
-}
-
-impl Validator {
-    fn check_batch(&self, ops: &[Op]) -> Result<(), Reply> {
-        if ops.is_empty() || ops.len() > BATCH_OPS_MAX {
-            let (len, max) = (ops.len(), BATCH_OPS_MAX);
-            let code = if ops.is_empty() { Code::Invalid } else { Code::TooLarge };
-            return Err(Reply::refused(
-                code,
-                format!("the batch has {len} operations; it must have 1 to {max}"),
-            ));
+) -> Result<(), Reply> {
+    match keys.into_iter().map(|key| shard_of_key(key, shards)).find(|actual| *actual != shard) {
+        Some(actual) => {
+            invalid(format!("a key belongs to shard {actual}, but the write is for shard {shard}"))
         }
-        let mut bytes = 0;
-        for op in ops {
-            match &op.kind {
-                None => return invalid("the batch contains an empty operation"),
-                Some(Kind::Batch(_)) => {
-                    return invalid("batches cannot be nested; move the operations into the outer batch");
-                }
-                Some(single) => bytes += self.check_op(single)?,
-            }
-        }
-        if bytes > BATCH_BYTES_MAX { too_large("the batch", bytes, BATCH_BYTES_MAX) } else { Ok(()) }
-    }
-
-    // Validates one operation, and returns the total size of its key and values.
-    fn check_op(&self, op: &Kind) -> Result<usize, Reply> {
-        let (key, values): (_, [&[u8]; 2]) = match op {
-            Kind::Get(get) => (&get.key, [b"", b""]),
-            Kind::Put(put) => (&put.key, [&put.value, b""]),
-            Kind::Append(append) => (&append.key, [&append.suffix, b""]),
-            Kind::Delete(delete) => (&delete.key, [b"", b""]),
-            Kind::Increment(increment) => (&increment.key, [b"", b""]),
-            Kind::Expire(expire) => (&expire.key, [b"", b""]),
-            Kind::CompareAndSet(cas) => {
-                let expected: &[u8] = match &cas.expected {
-                    Some(Expected::Value(value)) => value,
-                    _ => b"",
-                };
-                (&cas.key, [cas.new.as_deref().unwrap_or_default(), expected])
-            }
-            Kind::Batch(_) => return invalid("batches cannot be nested"),
-        };
-        self.check_key_shard(key)?;
-        for value in values {
-            if value.len() > VALUE_BYTES_MAX {
-                return too_large("the value", value.len(), VALUE_BYTES_MAX);
-            }
-        }
-        let bytes = key.len() + values.iter().map(|value| value.len()).sum::<usize>();
-        // Only a compare-and-set can exceed this limit, because it has two values.
-        if bytes > BATCH_BYTES_MAX {
-            let message = format!(
-                "the compare-and-set is {bytes} bytes, which exceeds the limit of {BATCH_BYTES_MAX} bytes; \
-                 compare by version instead of by value"
-            );
-            return Err(Reply::refused(Code::TooLarge, message));
-        }
-        Ok(bytes)
-    }
-
-    fn check_key_shard(&self, key: &[u8]) -> Result<(), Reply> {
-        check_key(key)?;
-        let shard = shard_of_key(key, self.shards);
-        if shard != self.shard {
-            return invalid(format!(
-                "a key belongs to shard {shard}, but the write is for shard {}",
-                self.shard
-            ));
-        }
-        Ok(())
+        None => Ok(()),
     }
 }
 
-/// Returns whether `op` is a get or a batch of gets.
+/// Returns whether `op` is a get or a transaction without writes.
 pub(crate) fn is_read_only(op: &Kind) -> bool {
     match op {
         Kind::Get(_) => true,
-        Kind::Batch(batch) => batch.ops.iter().all(|op| matches!(op.kind, Some(Kind::Get(_)))),
+        Kind::Txn(txn) => txn.is_read_only(),
         _ => false,
     }
 }
@@ -163,15 +255,9 @@ mod tests {
 
     #[test]
     fn oversized_compare_and_set_is_refused() {
-        let validator = Validator { shard: ShardId(0), shards: 1 };
         let cas = |old: usize, new: usize| {
             let (expected, new) = (Some(Expected::Value(vec![0; old].into())), Some(vec![0; new].into()));
-            validator.check_op(&Kind::CompareAndSet(CompareAndSet {
-                key: "k".into(),
-                expected,
-                new,
-                ttl_ms: 0,
-            }))
+            check_op(&Kind::CompareAndSet(CompareAndSet { key: "k".into(), expected, new, ttl_ms: 0 }))
         };
         assert!(cas(VALUE_BYTES_MAX, 1024).is_ok());
         let refused = cas(VALUE_BYTES_MAX, VALUE_BYTES_MAX).expect_err("two maximal values exceed the limit");

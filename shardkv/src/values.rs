@@ -11,7 +11,7 @@ use crate::rows::Decoder;
 const FORMAT: u8 = 1;
 /// The format byte of a session row that has a fingerprint.
 const FORMAT_FINGERPRINTED: u8 = 2;
-/// The format byte of a session row that has a fingerprint, and TTLs or a value outside of a batch.
+/// The format byte of a session row that has a fingerprint, and TTLs or a value outside of a transaction.
 const FORMAT_FULL: u8 = 3;
 /// The bit of a stored code that holds [`OpResult::created`].
 const CREATED_BIT: u8 = 0x80;
@@ -53,14 +53,14 @@ impl DataRow {
         Some(Self { version: input.u64()?, expires_at_ms: input.u64()?, value: input.rest() })
     }
 
-    /// Returns the expiry time and the value length of an encoded row, or `None` if it is malformed.
-    pub(crate) fn decode_header(bytes: &Bytes) -> Option<(u64, u64)> {
+    /// Returns the version, expiry time and value length of an encoded row, or `None` if it is malformed.
+    pub(crate) fn decode_header(bytes: &Bytes) -> Option<(u64, u64, u64)> {
         let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
             return None;
         }
-        let (_version, expires_at_ms) = (input.u64()?, input.u64()?);
-        Some((expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
+        let (version, expires_at_ms) = (input.u64()?, input.u64()?);
+        Some((version, expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
     }
 
     /// Returns whether the key has expired at `time_ms`.
@@ -78,7 +78,7 @@ impl DataRow {
 /// A session: the last write of one lane and its reply. The layout is:
 ///
 /// ```text
-/// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) batch_len(2)
+/// format(1) [fingerprint(4)] seq(8) issued_at(8) code(1) version(8) results_len(2)
 ///     { code(1) version(8) value_len(4) value }*
 /// ```
 ///
@@ -96,8 +96,8 @@ pub struct SessionRow {
     pub fingerprint: Option<u32>,
     /// The result of the last write.
     pub result: OpResult,
-    /// The result of each operation, if the last write was a batch.
-    pub batch: Vec<OpResult>,
+    /// The result of each operation, if the last write was a transaction.
+    pub results: Vec<OpResult>,
 }
 
 /// The stored result of one operation.
@@ -107,7 +107,7 @@ pub struct OpResult {
     pub code: Code,
     /// The version in the reply.
     pub version: u64,
-    /// The value that an increment, or a get inside a batch, returned.
+    /// The value that an increment, or a get inside a transaction, returned.
     pub value: Option<Bytes>,
     /// The remaining TTL in the reply.
     pub ttl_ms: u64,
@@ -151,24 +151,24 @@ impl OpResult {
 }
 
 impl SessionRow {
-    /// The size of the key (client and lane) plus the value of a session without batch results.
+    /// The size of the key (client and lane) plus the value of a session without a transaction's results.
     pub const TYPICAL_BYTES: usize = 12 + 32;
 
     /// Returns the session row that records `reply` for write `seq`, without a fingerprint.
     pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
-        let batch = reply.batch.iter().map(OpResult::from_reply).collect();
-        Self { seq, issued_at_ms, fingerprint: None, result: OpResult::from_reply(reply), batch }
+        let results = reply.results.iter().map(OpResult::from_reply).collect();
+        Self { seq, issued_at_ms, fingerprint: None, result: OpResult::from_reply(reply), results }
     }
 
     /// Rebuilds the recorded reply, to answer a retry.
     pub fn into_reply(self) -> Reply {
-        let batch = self.batch.into_iter().map(OpResult::into_reply).collect();
-        Reply { batch, ..self.result.into_reply() }
+        let results = self.results.into_iter().map(OpResult::into_reply).collect();
+        Reply { results, ..self.result.into_reply() }
     }
 
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(32 + self.batch.len() * 13);
+        let mut out = Vec::with_capacity(32 + self.results.len() * 13);
         let is_full = self.format() == FORMAT_FULL;
         out.push(self.format());
         if let Some(fingerprint) = self.fingerprint {
@@ -177,9 +177,9 @@ impl SessionRow {
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
         self.result.encode(&mut out, is_full, is_full);
-        let len = u16::try_from(self.batch.len()).expect("a batch has at most 1024 operations");
+        let len = u16::try_from(self.results.len()).expect("a branch has at most 1024 operations");
         out.extend_from_slice(&len.to_be_bytes());
-        self.batch.iter().for_each(|result| result.encode(&mut out, true, is_full));
+        self.results.iter().for_each(|result| result.encode(&mut out, true, is_full));
         out
     }
 
@@ -196,13 +196,13 @@ impl SessionRow {
         let is_full = format == FORMAT_FULL;
         let result = OpResult::decode(&mut input, is_full, is_full)?;
         let len = input.u16()?;
-        let batch = (0..len).map(|_| OpResult::decode(&mut input, true, is_full)).collect::<Option<_>>()?;
-        let row = Self { seq, issued_at_ms, fingerprint, result, batch };
+        let results = (0..len).map(|_| OpResult::decode(&mut input, true, is_full)).collect::<Option<_>>()?;
+        let row = Self { seq, issued_at_ms, fingerprint, result, results };
         (input.is_exhausted() && row.format() == format).then_some(row)
     }
 
     fn format(&self) -> u8 {
-        let has_ttl = self.result.ttl_ms != 0 || self.batch.iter().any(|result| result.ttl_ms != 0);
+        let has_ttl = self.result.ttl_ms != 0 || self.results.iter().any(|result| result.ttl_ms != 0);
         match self.fingerprint {
             None => FORMAT,
             Some(_) if has_ttl || self.result.value.is_some() => FORMAT_FULL,

@@ -2,7 +2,8 @@
 //!
 //! The steps are: validate the write, check that the group serves the shard, look up the session, execute the
 //! operations, and store the reply in the session. A frozen group stops after the session lookup. If the
-//! write has an idempotency key, its record is looked up and stored along with the session.
+//! write has an idempotency key, its record is looked up and stored along with the session. The commit of a
+//! transaction across shards is such a write too, which also stores its decision.
 //!
 //! Ownership is checked before the session, because a session row is authoritative only in the group that
 //! serves the shard. An absent shard's rows are garbage, a pulling shard's rows are incomplete, and a sealed
@@ -10,78 +11,108 @@
 //! that a retry gets the original reply whatever has happened to the key since.
 
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, Txn};
+use flotilla_types::{EngineError, Reader, Txn};
 
-use crate::api::command::Write;
-use crate::api::op::{Batch, Kind};
-use crate::api::{Code, Reply, WriteId};
+use crate::api::command::{TxnResult, Write};
+use crate::api::op::Kind;
+use crate::api::{Code, Reply, Response, WriteId};
 use crate::fingerprint::fingerprint;
 use crate::idempotency::IdempotencyLookup;
 use crate::session::SessionLookup;
-use crate::shard_txn::ShardTxn;
+use crate::shard_txn::{ShardTxn, read_session};
 use crate::state_machine::ShardKv;
+use crate::txn::OpenTxns;
 use crate::validate::{ValidatedWrite, is_read_only, validate_write};
 use crate::values::SessionRow;
 use crate::write_stager::{StagedWrite, WriteStager};
 
-/// The maximum total size of the values that a read-only batch may return. Such batches go through the Raft
-/// log, so every replica builds their replies, many per apply batch. Larger values must be read by single
-/// gets, which bypass the log.
-pub const READ_ONLY_BATCH_BYTES_MAX: usize = 256 * 1024;
 /// The retry delay suggested to a write whose log entry has no budget left.
 const RETRY_AFTER_MS: u64 = 10;
 
 impl ShardKv {
-    pub(crate) fn write(&mut self, rows: &mut Txn<'_>, write: Write) -> Result<Reply, EngineError> {
-        let validated = match validate_write(write, self.options.shards) {
-            Ok(validated) => validated,
-            Err(refusal) => return Ok(self.with_gid(refusal)),
+    pub(crate) fn write(&mut self, rows: &mut Txn<'_>, write: Write) -> Result<Response, EngineError> {
+        let write = match validate_write(write, self.options.shards) {
+            Ok(write) => write,
+            Err(refusal) => return Ok(self.with_gid(refusal).into()),
         };
-        let shard = validated.shard;
+        let reply = self.write_validated(rows, &write)?;
+        let decision = write.commit.and_then(|commit| self.decision(write.shard, commit.attempt).cloned());
+        Ok(Response { reply: Some(reply), txn: decision.map(|it| TxnResult::Committed(Box::new(it))) })
+    }
+
+    fn write_validated(&mut self, rows: &mut Txn<'_>, write: &ValidatedWrite) -> Result<Reply, EngineError> {
+        let shard = write.shard;
         if let Some(refusal) = self.refuse_unless_serving(shard) {
             return Ok(refusal);
         }
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
-            return if is_read_only(&validated.op) {
-                let reply = self.begin_txn(rows, shard).stage(&validated.op)?.0;
+            return if is_read_only(&write.op) && write.commit.is_none() {
+                let reply = self.begin_txn(rows, shard).stage(write, self.served_txns(shard))?.0;
                 Ok(self.served_reply(shard, reply))
             } else {
-                self.write_while_frozen(&*rows, &validated)
+                self.write_while_frozen(&*rows, write)
             };
         }
         let mut txn = self.begin_txn(rows, shard);
-        let reply = txn.write(validated)?;
-        let state = txn.state;
-        self.store_shard_deferred(shard, state);
+        let (reply, is_executed) = txn.write(write, self.served_txns(shard))?;
+        if let Some(commit) = write.commit.as_ref().filter(|_| is_executed) {
+            self.record_decision(&mut txn, commit, &reply);
+        }
+        self.store_shard_deferred(shard, txn.state);
         Ok(self.served_reply(shard, reply))
+    }
+
+    /// Answers `write` from its session if it is a retry. Changes no state, not even the session floor.
+    pub(crate) fn stored_reply(
+        &self,
+        rows: &dyn Reader,
+        write: &ValidatedWrite,
+    ) -> Result<Option<Reply>, EngineError> {
+        if is_read_only(&write.op) {
+            return Ok(None);
+        }
+        let (state, id) = (self.state(write.shard), write.id);
+        let stored = read_session(rows, state.prefix(write.shard), id.into())?;
+        let row = stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq);
+        Ok(row.map(|row| self.served_reply(write.shard, row.answer(id, fingerprint(&write.op)))))
     }
 }
 
 impl ShardTxn<'_, '_> {
-    fn write(&mut self, write: ValidatedWrite) -> Result<Reply, EngineError> {
+    // Returns the reply, and whether this command executed the write. If not, the reply is a refusal or that
+    // of an earlier command. `open` are the shard's open transactions.
+    fn write(
+        &mut self,
+        write: &ValidatedWrite,
+        open: Option<&OpenTxns>,
+    ) -> Result<(Reply, bool), EngineError> {
         self.advance_time(write.now_ms);
         if is_read_only(&write.op) {
             // Reads need no session. A retry reads again, which is linearizable because the call is still
             // open.
-            return Ok(self.stage(&write.op)?.0);
+            return self.stage(write, open).map(|(reply, staged)| (reply, staged.is_some()));
         }
         let fingerprint = fingerprint(&write.op);
         match self.lookup_session(write.id)? {
             SessionLookup::New(before) => {
                 self.evict_idempotency_records(write.idempotency_id.is_some())?;
-                let (reply, staged, new_record) = match self.lookup_idempotency_key(&write, fingerprint)? {
+                let lookup = self.lookup_idempotency_key(write, fingerprint)?;
+                let is_new = matches!(lookup, IdempotencyLookup::New(_));
+                let (reply, staged, new_record) = match lookup {
                     IdempotencyLookup::New(id) => {
-                        let (reply, staged) = self.stage(&write.op)?;
+                        let (reply, staged) = self.stage(write, open)?;
                         (reply, staged, id)
                     }
                     // The session stores this reply too, because it outlives the record.
                     IdempotencyLookup::Repeat(reply) => (reply, Some(WriteStager::new(self).finish()), None),
-                    IdempotencyLookup::Refused(refusal) => return Ok(refusal),
+                    IdempotencyLookup::Refused(refusal) => return Ok((refusal, false)),
                 };
-                let Some(staged) = staged else { return Ok(reply) };
+                let Some(staged) = staged else { return Ok((reply, false)) };
                 if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some()
                 {
-                    return staged.commit(self).map(|()| Reply::refused(Code::WrongGroup, "injected bug"));
+                    return staged
+                        .commit(self)
+                        .map(|()| (Reply::refused(Code::WrongGroup, "injected bug"), false));
                 }
                 // The `HashOrder` mutant swaps the next two steps at random, to make replicas diverge.
                 // Without it, `record_first` is false.
@@ -97,10 +128,10 @@ impl ShardTxn<'_, '_> {
                     self.record_idempotency_key(id, fingerprint, &reply)?;
                 }
                 self.evict_sessions()?;
-                Ok(reply)
+                Ok((reply, is_new))
             }
-            SessionLookup::Duplicate(row) => Ok(row.answer(write.id, fingerprint)),
-            SessionLookup::Refused(refusal) => Ok(refusal),
+            SessionLookup::Duplicate(row) => Ok((row.answer(write.id, fingerprint), false)),
+            SessionLookup::Refused(refusal) => Ok((refusal, false)),
         }
     }
 
@@ -111,18 +142,26 @@ impl ShardTxn<'_, '_> {
         self.state.time_ms = self.state.time_ms.max(self.state.to_replicated_ms(now_ms));
     }
 
-    // Executes `op` and returns its reply and effects. A failed compare has empty effects but is still
-    // recorded in the session. A refusal has none (`None`) and is not recorded.
-    fn stage(&self, op: &Kind) -> Result<(Reply, Option<StagedWrite>), EngineError> {
-        // An entry is applied atomically, so all values that it changes are in memory at once.
-        if self.rows.entry_bytes() >= self.limits.touched_bytes_max {
-            return Ok((entry_overloaded(self.limits.touched_bytes_max), None));
+    // Executes `write` and returns its reply and effects. A failed compare-and-set has empty effects but is
+    // still recorded in the session. A refusal has none (`None`) and is not recorded.
+    fn stage(
+        &self,
+        write: &ValidatedWrite,
+        open: Option<&OpenTxns>,
+    ) -> Result<(Reply, Option<StagedWrite>), EngineError> {
+        let commit = write.commit.as_deref();
+        let refusal = commit
+            .and_then(|commit| self.refuse_commit(commit.attempt, open))
+            .or_else(|| Some(self.key_locked(open?.op_blocker(&write.op)?)))
+            .or_else(|| self.refuse_if_entry_is_full());
+        if let Some(refusal) = refusal {
+            return Ok((refusal, None));
+        }
+        if let Kind::Txn(txn) = &write.op {
+            return self.stage_txn(txn, commit);
         }
         let mut stager = WriteStager::new(self);
-        let reply = match op {
-            Kind::Batch(batch) => self.run_batch(&mut stager, batch)?,
-            single => stager.run(single)?,
-        };
+        let reply = stager.run(&write.op)?;
         match reply.code() {
             Code::Ok | Code::NoKey => Ok((reply, Some(stager.finish()))),
             Code::CompareFailed => Ok((reply, Some(WriteStager::new(self).finish()))),
@@ -130,41 +169,11 @@ impl ShardTxn<'_, '_> {
         }
     }
 
-    fn run_batch(&self, stager: &mut WriteStager<'_, '_, '_>, batch: &Batch) -> Result<Reply, EngineError> {
-        // The values read by a batch that also writes are stored in the session row, so their limit is lower.
-        let writes = !batch.ops.iter().filter_map(|op| op.kind.as_ref()).all(is_read_only);
-        let max = if writes { self.limits.batch_reads_bytes_max } else { READ_ONLY_BATCH_BYTES_MAX };
-        let mut read_bytes = 0;
-        let mut batch_reply = Reply { version: self.state.counter, ..Reply::ok() };
-        for op in batch.ops.iter().filter_map(|op| op.kind.as_ref()) {
-            let reply = stager.run(op)?;
-            if matches!(op, Kind::Get(_)) {
-                read_bytes += reply.value.as_ref().map_or(0, |value| value.len());
-            }
-            if read_bytes > max {
-                return Ok(batch_reads_too_large(max));
-            }
-            if stager.touched_bytes() > self.limits.touched_bytes_max {
-                return Ok(batch_touches_too_much(self.limits.touched_bytes_max));
-            }
-            batch_reply.code = reply.code;
-            batch_reply.message.clone_from(&reply.message);
-            batch_reply.batch.push(reply);
-            match batch_reply.code() {
-                Code::Ok => {}
-                Code::NoKey => batch_reply.code = Code::Ok.into(),
-                // The whole batch is discarded, so the reply must not expose the versions that it had staged.
-                _ => {
-                    batch_reply
-                        .batch
-                        .iter_mut()
-                        .for_each(|reply| reply.version = reply.version.min(batch_reply.version));
-                    return Ok(batch_reply);
-                }
-            }
-        }
-        batch_reply.version = stager.counter();
-        Ok(batch_reply)
+    /// Returns a refusal if the earlier commands of this log entry have used up its budget. An entry is
+    /// applied atomically, so all values that it changes are in memory at once.
+    pub(crate) fn refuse_if_entry_is_full(&self) -> Option<Reply> {
+        let max = self.limits.touched_bytes_max;
+        (self.rows.entry_bytes() >= max).then(|| entry_overloaded(max))
     }
 
     fn record_session(
@@ -187,16 +196,4 @@ fn entry_overloaded(max: usize) -> Reply {
          retry in {RETRY_AFTER_MS} ms"
     );
     Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
-}
-
-fn batch_touches_too_much(max: usize) -> Reply {
-    let message =
-        format!("the stored values of the batch's keys exceed the limit of {max} bytes; split the batch");
-    Reply::refused(Code::TooLarge, message)
-}
-
-fn batch_reads_too_large(max: usize) -> Reply {
-    let message =
-        format!("the batch reads more than the limit of {max} bytes; read the values with separate gets");
-    Reply::refused(Code::TooLarge, message)
 }

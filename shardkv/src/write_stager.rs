@@ -1,5 +1,5 @@
 //! Executes the operations of one write in a private buffer. Each operation sees the effects of the earlier
-//! ones, and the buffer is committed or dropped as a whole, which makes a batch atomic.
+//! ones, and the buffer is committed or dropped as a whole, which makes a transaction atomic.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,19 @@ use bytes::{Bytes, BytesMut};
 use flotilla_types::EngineError;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
+use crate::api::feed::{Event, EventKind};
 use crate::api::op::{Append, CompareAndSet, Expected, Expire, Increment, Kind, Put};
-use crate::api::{Code, Reply, RowKind};
+use crate::api::txn::Condition;
+use crate::api::{Code, Reply, RowKind, Txn};
 use crate::shard_txn::{RowLocation, ShardTxn};
 use crate::validate::too_large;
 use crate::values::DataRow;
 
+/// The maximum length of a value that an increment reads or writes.
+pub(crate) const INTEGER_BYTES_MAX: usize = "-9223372036854775808".len();
+
 /// A write in progress: the keys that it has touched, and the resulting write counter.
+#[derive(Clone)]
 pub(crate) struct WriteStager<'s, 'w, 't> {
     txn: &'s ShardTxn<'w, 't>,
     keys: StagedKeys,
@@ -22,7 +28,7 @@ pub(crate) struct WriteStager<'s, 'w, 't> {
 }
 
 /// A map of staged keys that avoids allocating in the common case of a single key.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct StagedKeys {
     single: Option<(Bytes, StagedKey)>,
     /// All keys, once there are two or more. Values are boxed because a B-tree node always allocates space
@@ -30,11 +36,16 @@ struct StagedKeys {
     multiple: BTreeMap<Bytes, Box<StagedKey>>,
 }
 
+#[derive(Clone)]
 struct StagedKey {
     location: RowLocation,
     row: Option<DataRow>,
     /// Whether the key exists after its latest change, or `None` if it has not been changed.
     exists: Option<bool>,
+    /// The version of the latest change.
+    version: u64,
+    /// The version that reports the expiry of the stored row, if a change has replaced it in a watched shard.
+    expired_version: Option<u64>,
 }
 
 /// The effects of a fully executed write, ready to be committed.
@@ -88,7 +99,10 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn touch(&mut self, key: &Bytes, location: RowLocation, row: Option<DataRow>) {
         self.touched_bytes += location.value_bytes();
         self.txn.rows.charge(location.value_bytes());
-        self.keys.insert(key.clone(), StagedKey { location, row, exists: None });
+        self.keys.insert(
+            key.clone(),
+            StagedKey { location, row, exists: None, version: 0, expired_version: None },
+        );
     }
 
     /// Returns the write counter after the operations staged so far.
@@ -100,8 +114,31 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         StagedWrite { keys: self.keys, counter: self.counter }
     }
 
-    /// Executes one operation other than a batch. After a refusal or a failed compare, the caller must drop
-    /// the stager.
+    /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
+    pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
+        let (time_ms, removed) = (self.txn.state.time_ms, self.txn.state.removed);
+        for compare in &txn.compares {
+            let stored = self.stored_row(&compare.key)?;
+            let holds = match (&compare.condition, stored.filter(|row| !row.is_expired(time_ms))) {
+                (Some(Condition::Value(value)), Some(row)) => row.value == *value,
+                (Some(Condition::Version(version)), Some(row)) => row.version == *version,
+                (Some(Condition::Exists(exists)), row) => row.is_some() == *exists,
+                // A row that was written after `version` is still stored, or `removed` has reached its
+                // version.
+                (Some(Condition::AbsentSince(version)), None) => {
+                    stored.map_or(0, |row| row.version).max(removed) <= *version
+                }
+                _ => false,
+            };
+            if !holds {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must
+    /// drop the stager.
     pub(crate) fn run(&mut self, op: &Kind) -> Result<Reply, EngineError> {
         match op {
             Kind::Get(get) => Ok(self.get(&get.key)?),
@@ -114,7 +151,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Kind::CompareAndSet(cas) => self.compare_and_set(cas),
             Kind::Increment(increment) => self.increment(increment),
             Kind::Expire(expire) => self.expire(expire),
-            Kind::Batch(_) => Ok(Reply::refused(Code::Invalid, "batches cannot be nested")),
+            Kind::Txn(_) => Ok(Reply::refused(Code::Invalid, "transactions cannot be nested")),
         }
     }
 
@@ -149,7 +186,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             return Ok(too_large::<()>("the value after the append", len, VALUE_BYTES_MAX)
                 .expect_err("always an error"));
         }
-        // Drop the staged reference, so that later appends of a batch extend the first one's copy in place.
+        // Drop the staged reference, so that later appends to the key extend the first one's copy in place.
         self.keys.get_mut(&append.key).expect("the key was loaded").row = None;
         let mut value = old.try_into_mut().unwrap_or_else(|shared| {
             let mut copy = BytesMut::with_capacity(len);
@@ -237,28 +274,35 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Reply { code: Code::NoKey.into(), version: self.counter, ..Reply::default() }
     }
 
-    fn load(&mut self, key: &Bytes) -> Result<(), EngineError> {
+    /// Returns the key's row including staged changes, even if it has expired.
+    pub(crate) fn stored_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
         if self.keys.get(key).is_none() {
             let (location, row) = self.txn.read_for_update(key)?;
             self.touch(key, location, row);
         }
-        Ok(())
+        Ok(self.keys.get(key).and_then(|staged| staged.row.as_ref()))
     }
 
     // Returns the key's row including staged changes, or `None` if the key is absent or expired.
     fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
-        self.load(key)?;
         let time_ms = self.txn.state.time_ms;
-        let row = self.keys.get(key).and_then(|staged| staged.row.as_ref());
-        Ok(row.filter(|row| !row.is_expired(time_ms)))
+        Ok(self.stored_row(key)?.filter(|row| !row.is_expired(time_ms)))
     }
 
     // Stages a new value and expiry time, or a deletion, under the next version. The key must already be
     // staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
+        let staged = self.keys.get_mut(key).expect("callers stage the key first");
+        if self.txn.is_watched()
+            && staged.exists.is_none()
+            && staged.location.is_expired(self.txn.state.time_ms)
+        {
+            self.counter = self.counter.saturating_add(1);
+            staged.expired_version = Some(self.counter);
+        }
         self.counter = self.counter.saturating_add(1);
         let version = self.counter;
-        let staged = self.keys.get_mut(key).expect("callers stage the key first");
+        staged.version = version;
         let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.txn.state.time_ms));
         staged.row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
         staged.exists = Some(staged.row.is_some());
@@ -269,20 +313,49 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
 /// Parses a value as Redis does. It must be exactly what an increment would have written: no plus sign, no
 /// leading zero and no white space.
 fn parse_integer(value: &[u8]) -> Option<i64> {
-    const DIGITS_MAX: usize = "-9223372036854775808".len();
-    let text = std::str::from_utf8((value.len() <= DIGITS_MAX).then_some(value)?).ok()?;
+    let text = std::str::from_utf8((value.len() <= INTEGER_BYTES_MAX).then_some(value)?).ok()?;
     text.parse().ok().filter(|number: &i64| number.to_string() == text)
 }
 
+impl StagedKey {
+    // Returns the events of a changed key. `offset_ms` is by how much the shard's time is ahead of Unix time.
+    fn events(&self, key: &Bytes, offset_ms: u64) -> impl Iterator<Item = Event> + use<> {
+        let event = |kind: EventKind, version| Event {
+            kind: kind.into(),
+            key: key.clone(),
+            version,
+            ..Event::default()
+        };
+        let change = match &self.row {
+            None => event(EventKind::Delete, self.version),
+            Some(row) => Event {
+                value: row.value.clone(),
+                expires_at_ms: row.expires_at_ms.saturating_sub(offset_ms),
+                ..event(EventKind::Put, self.version)
+            },
+        };
+        self.expired_version.map(|version| event(EventKind::Expired, version)).into_iter().chain([change])
+    }
+}
+
 impl StagedWrite {
-    /// Writes the final row of each changed key, and the write counter.
+    /// Writes the final row of each changed key, the write counter, and the events if the shard is watched.
     pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
-        txn.state.counter = self.counter;
+        self.commit_with(txn, true)
+    }
+
+    /// Like [`Self::commit`]. Only an injected bug passes false for `has_events`.
+    pub(crate) fn commit_with(self, txn: &mut ShardTxn<'_, '_>, has_events: bool) -> Result<(), EngineError> {
+        let (previous, mut events) = (std::mem::replace(&mut txn.state.counter, self.counter), Vec::new());
         for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.exists.is_some()) {
+            if has_events && txn.is_watched() {
+                events.extend(staged.events(&key, txn.state.clock.offset_ms));
+            }
             txn.set_data(&key, staged.location, staged.row.as_ref());
             let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
             txn.log_change(RowKind::Data, &key, key.len() + value)?;
         }
+        txn.record_events(previous, events);
         Ok(())
     }
 }

@@ -49,7 +49,7 @@ enum CertCommand {
     /// Create the certificate of a node
     CreateNode {
         /// Node id
-        #[arg(value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(value_name = "N", value_parser = crate::units::parse_positive)]
         node: u64,
         /// Comma-separated DNS names and IP addresses at which nodes and clients reach this node, including
         /// those of any load balancer

@@ -10,6 +10,8 @@ use crate::GlobalArgs;
 
 /// Arguments of `flotilla ctl join`.
 #[derive(clap::Args, Debug)]
+#[command(override_usage = "flotilla ctl join [OPTIONS] <GID=NODE,NODE,...>...\n       \
+    flotilla ctl join [OPTIONS] --count <N>\n       flotilla ctl join [OPTIONS] --nodes <NODE,NODE,...>")]
 #[command(after_help = "All groups join in one config. The command returns when that config is committed \
     or, with --wait, when the shards have moved. To let the controller add groups as nodes arrive, run \
     `flotilla ctl settings groups-per-node=1`.")]

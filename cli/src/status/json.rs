@@ -140,6 +140,12 @@ fn shard(status: &ShardStatus) -> Value {
         "id_time_ms": status.id_time_ms,
         "version": status.version,
         "moving": status.moving.as_ref().map(move_status),
+        "intents": status.intents,
+        "oldest_intent": status.oldest_intent.map(|intent| {
+            json!({ "primary": intent.primary, "prepared_at_ms": intent.prepared_at_ms, "keys": intent.keys })
+        }),
+        "decisions": status.decisions,
+        "feed_events": status.feed_events,
     })
 }
 

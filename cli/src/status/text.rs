@@ -23,6 +23,7 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text += &replica_change_lines(view);
     text.extend(view.scheduler.as_ref().and_then(show::auto_join).map(|line| format!("{line}\n")));
     text += &format!("\n{}", shard_line(view, health));
+    text.extend(transaction_line(&health.groups));
     text.extend(view.backups.iter().map(backups::text));
     text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
     if !health.moves.is_empty() {
@@ -142,6 +143,17 @@ fn shard_line(view: &ClusterView, health: &Health) -> String {
     text + &format!("; config {}\n", config.num)
 }
 
+/// Describes the prepared transactions, if there are any.
+fn transaction_line(groups: &[GroupHealth]) -> Option<String> {
+    let oldest = groups.iter().filter_map(|group| group.oldest_intent).max_by_key(|intent| intent.age_ms)?;
+    let intents = groups.iter().map(|group| group.intents).fold(0, u64::saturating_add);
+    let age = oldest.age_ms.map_or_else(|| "an unknown time".to_owned(), format::millis);
+    Some(format!(
+        "transactions: {intents} prepared; the oldest has held locks in shard {} for {age} (primary shard {})\n",
+        oldest.shard, oldest.primary
+    ))
+}
+
 /// Formats the most recent finished moves as a table.
 fn finished_moves_table(history: &[(u64, &MoveProgress)]) -> String {
     if history.is_empty() {
@@ -201,6 +213,21 @@ mod tests {
     use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupRecord, NodeRecord, Replica};
 
     use super::*;
+
+    #[test]
+    fn transaction_line_names_the_oldest_lock() {
+        let group = |shard, age_ms| GroupHealth {
+            intents: 2,
+            oldest_intent: Some(flotilla_health::OldestIntent { shard, keys: 1, primary: 9, age_ms }),
+            ..GroupHealth::default()
+        };
+        assert_eq!(transaction_line(&[GroupHealth::default()]), None);
+        let line = transaction_line(&[group(1, Some(5)), group(2, Some(9000)), group(3, None)]).unwrap();
+        assert!(
+            line.starts_with("transactions: 6 prepared; the oldest has held locks in shard 2 for 9"),
+            "{line}"
+        );
+    }
 
     #[test]
     fn node_state_shows_a_drain_and_a_clean_stop() {

@@ -133,7 +133,10 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
         && let Err(status) =
             crate::init::request(global, &endpoints[0], Some(dir.record.cluster), dir.record.shards).await
     {
-        return Ok(Readiness::Waiting(format!("initialising the cluster: {}", status.message())));
+        // The call is repeated until a config appears, and an earlier one may have succeeded.
+        let is_done = status.message().contains("already initialised");
+        let detail = if is_done { "waiting for the controller" } else { status.message() };
+        return Ok(Readiness::Waiting(format!("initialising the cluster: {detail}")));
     }
     if view.config.is_none() || view.leader(0).is_none() {
         let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
@@ -152,7 +155,8 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
     if dir.record.stage != CreationStage::Complete {
         let missing = missing_nodes(view, dir.record.nodes);
         if missing > 0 {
-            return Ok(Readiness::Waiting(format!("waiting for {missing} nodes to register")));
+            let nodes = dir.record.nodes;
+            return Ok(Readiness::Waiting(format!("waiting for {missing} of {nodes} nodes to register")));
         }
         let missing = missing_groups(view, &dir.record);
         let is_configured = dir.record.groups_per_node == 0

@@ -144,6 +144,28 @@ fn usage_error_exits_with_2() {
 }
 
 #[test]
+fn malformed_txn_or_watch_is_refused_before_connecting() {
+    for (line, expected) in [
+        ("txn put a", "expected a value, but found the end"),
+        ("txn put a 1 2", "expected an operation (get, put,"),
+        ("txn put a 1 else get a", "found `else`"),
+        ("txn if exists a put a 1", "expected `and` or `then`, but found `put`"),
+        ("txn if then put a 1", "expected a condition"),
+        ("txn if version a -1 then", "expected a version"),
+        ("txn increment a get a", "expected an integer"),
+        ("txn expire a 0", "expected a duration"),
+        ("txn put a - put b -", "only one value"),
+        ("watch --prefix=a", "unexpected argument"),
+        ("watch a --exact b", "cannot be used with"),
+        ("watch --cursor 17", "cursor"),
+        ("watch --cursor-file /dev/null", "not a regular file"),
+    ] {
+        let arguments: Vec<_> = line.split(' ').chain(["--endpoints", CLOSED_ENDPOINT]).collect();
+        assert_fails(&arguments, EXIT_USAGE, &[expected]);
+    }
+}
+
+#[test]
 fn unreachable_cluster_exits_with_3_within_timeout() {
     let commands: [&[&str]; 7] = [
         &["get", "key"],

@@ -52,7 +52,8 @@ fn caches_and_queues_leave_half_of_any_memory_limit_free() {
     for limit in [GIB / 4, GIB / 2, GIB, 2 * GIB, 4 * GIB, 256 * GIB] {
         let mut budgets = budgets(&NodeSettings { memory_limit_bytes: limit, ..NodeSettings::default() });
         budgets.retain(|name, _| {
-            name.ends_with("-bytes") && name != "memory-limit-bytes" && name != "reply-bytes"
+            name.ends_with("-bytes")
+                && !["memory-limit-bytes", "reply-bytes", "poll-bytes"].contains(&&name[..])
         });
         let total = budgets.values().sum::<u64>() as usize;
         assert!((limit / 4..=limit / 2 + limit / 64).contains(&total), "{limit}: {budgets:?}");

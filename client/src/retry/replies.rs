@@ -68,10 +68,7 @@ impl RetryState<'_> {
         self.on_response(target, reason, true);
         let Route::Shard(shard) = self.options.route else { return };
         let topology = &self.context.topology;
-        topology.clear_serving_group(shard, target.gid);
-        if hint.gid == 0 || config > topology.view().config.num {
-            topology.refresh_needed.notify_one();
-        }
+        topology.on_redirect(shard, target.gid, hint.gid, config);
         self.denied_gids.push(target.gid);
         let next = if hint.gid != 0 { Some(hint.gid) } else { topology.owner(shard) };
         match next.filter(|gid| !self.denied_gids.contains(gid)) {

@@ -11,4 +11,6 @@ mod large_clusters;
 mod public_api;
 mod routing;
 mod scans;
+mod transactions;
+mod watches;
 mod writes;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use flotilla_client::{
-    AdminCode, Batch, Bytes, Client, ClientError, ClientOptions, Code, Environment, ErrorKind, Expected,
-    GroupId, Move, NewGroup, Registry, ScanOptions, ScanRange, ShardConfig, ShardId,
+    AdminCode, Bytes, Client, ClientError, ClientOptions, Code, Environment, ErrorKind, Expected, GroupId,
+    Move, NewGroup, OpResult, Ops, Registry, ScanOptions, ScanRange, ShardConfig, ShardId, Transaction, Txn,
+    TxnResult, Watch, WatchCursor, WatchEvent, WatchEventKind, WatchItem, WatchOptions,
 };
 
 use crate::fake::{Behavior, FakeCluster, ok, refuse};
@@ -22,10 +23,25 @@ async fn api_is_usable_without_other_crates() -> Result<(), ClientError> {
     assert_eq!(page.map(|page| page.len()), Some(1));
     node.on_command(|_, command| {
         let mut reply = ok(command);
-        reply.batch.push(ok(command));
+        reply.results.push(ok(command));
         Behavior::Reply(reply)
     });
-    client.batch(Batch::new().put("k", "v")).await?;
+    let txn = Txn::new().when("k", Expected::Exists).when_absent_since("l", 7).then(Ops::new().put("k", "v"));
+    let TxnResult { results, written, .. } = client.txn(txn).await?;
+    assert_eq!(results, [OpResult::Written(written)]);
+    client.get_many(["k"]).await?;
+    let body = |tx: Transaction| async move {
+        tx.put("l", tx.get("k").await?.unwrap_or_default());
+        Ok::<_, ClientError>(())
+    };
+    client.transact(body).await?;
+
+    let cursor = client.watch(ScanRange::All, WatchOptions::default()).await?.cursor();
+    let from = cursor.map(|cursor| WatchCursor::from_bytes(&cursor.to_bytes())).transpose()?;
+    let mut watch: Watch =
+        client.list_and_watch(ScanRange::All, WatchOptions { from, ..Default::default() }).await?;
+    cluster.put("k", "w");
+    assert!(matches!(watch.next().await?, WatchItem::Event(WatchEvent { kind: WatchEventKind::Put, .. })));
 
     let admin = client.admin();
     let grant = admin.lock("l", "me", Duration::from_secs(1), Duration::ZERO).await?;

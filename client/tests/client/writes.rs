@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::fake::{
     Behavior, FakeCluster, TIME_MS, closed_port, connect, hinted, now_ms, ok, options, refuse, try_connect,
 };
-use flotilla_client::{Batch, BatchResult, CasResult, ClientError, ErrorKind, Expected, OpResult};
+use flotilla_client::{CasResult, ClientError, ErrorKind, Expected};
 use flotilla_env::{Clock, Environment};
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, WriteId};
 use flotilla_types::Bytes;
@@ -112,17 +112,6 @@ async fn missing_reply_or_unknown_code_is_indeterminate() {
         assert!(error.is_indeterminate() && node.received().len() > requests, "{code:?}: {error}");
         let error = client.get("k").await.unwrap_err();
         assert!(!error.is_indeterminate(), "a read changes nothing: {error}");
-    }
-}
-
-#[tokio::test]
-async fn incomplete_batch_reply_is_indeterminate() {
-    let (_cluster, node) = FakeCluster::single().await;
-    let client = connect(&[&node]).await.with_timeout(Duration::from_millis(300));
-    for batch in [vec![Reply::ok()], vec![Reply::ok(), Reply::default()]] {
-        node.on_command(move |_, command| Behavior::Reply(Reply { batch: batch.clone(), ..ok(command) }));
-        let error = client.batch(Batch::new().put("{a}1", "x").put("{a}2", "y")).await.unwrap_err();
-        assert!(error.is_indeterminate(), "{error}");
     }
 }
 
@@ -248,29 +237,6 @@ async fn reply_codes_map_to_distinct_results() {
 }
 
 #[tokio::test]
-async fn batch_returns_a_result_per_operation() {
-    let (_cluster, node) = FakeCluster::single().await;
-    let batch = || Batch::new().put("{a}1", "x").delete("{a}2").get("{a}3");
-    node.on_command(|_, command| {
-        let one = |code: Code, version| Reply { code: code.into(), version, ..Reply::default() };
-        let batch = vec![one(Code::Ok, 3), one(Code::NoKey, 3), one(Code::NoKey, 3)];
-        Behavior::Reply(Reply { batch, version: 3, ..ok(command) })
-    });
-    let client = connect(&[&node]).await;
-    let BatchResult::Done { results, written } = client.batch(batch()).await.unwrap() else { panic!() };
-    assert_eq!(results, [OpResult::Written(written), OpResult::NoKey, OpResult::Read(None)]);
-    node.on_command(|_, _| {
-        let batch = [Code::Ok, Code::CompareFailed].map(|code| Reply {
-            code: code.into(),
-            version: 4,
-            ..Reply::default()
-        });
-        Behavior::Reply(Reply { batch: batch.to_vec(), ..refuse(Code::CompareFailed, 1) })
-    });
-    assert_eq!(client.batch(batch()).await.unwrap(), BatchResult::Failed { index: 1, version: 4 });
-}
-
-#[tokio::test]
 async fn invalid_request_is_not_sent() {
     let (_cluster, node) = FakeCluster::single().await;
     let client = connect(&[&node]).await;
@@ -280,8 +246,6 @@ async fn invalid_request_is_not_sent() {
         client.put("", "v").await.unwrap_err(),
         client.put(long, "v").await.unwrap_err(),
         client.append("k", huge).await.unwrap_err(),
-        client.batch(Batch::new()).await.unwrap_err(),
-        client.batch(Batch::new().put("a", "x").put("b", "y")).await.unwrap_err(),
         client.put_with_ttl("k", "v", Duration::ZERO).await.unwrap_err(),
     ];
     for error in errors {

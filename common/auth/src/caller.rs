@@ -210,8 +210,8 @@ impl Caller {
         })
     }
 
-    /// Checks that the caller may execute `op`, including every operation of a batch. A write whose reply
-    /// depends on the stored value also takes read permission.
+    /// Checks that the caller may execute `op`, including both branches of a transaction. A comparison
+    /// in a transaction takes read permission, and so does a write whose reply depends on the stored value.
     ///
     /// # Errors
     /// Returns `PERMISSION_DENIED` if not.
@@ -296,12 +296,15 @@ fn check_key(rights: &Rights, permission: Permission, key: &[u8]) -> Result<(), 
     }
 }
 
-// The decoder's recursion limit bounds the nesting of batches.
+// The decoder's recursion limit bounds the nesting of transactions.
 fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
     let (permission, key) = match &op.kind {
         // An operation without a kind does nothing, and is refused as invalid.
         None => return Ok(()),
-        Some(Kind::Batch(batch)) => return batch.ops.iter().try_for_each(|op| check_op(rights, op)),
+        Some(Kind::Txn(txn)) => {
+            txn.compares.iter().try_for_each(|compare| check_key(rights, Permission::Read, &compare.key))?;
+            return txn.ops().try_for_each(|op| check_op(rights, op));
+        }
         Some(Kind::Get(get)) => (Permission::Read, &get.key),
         Some(Kind::Put(put)) => (Permission::Write, &put.key),
         Some(Kind::Append(append)) => (Permission::Write, &append.key),

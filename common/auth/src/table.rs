@@ -41,18 +41,20 @@ pub const RPCS: &[(&str, Methods)] = &[
         "flotilla.v1.Kv",
         &[
             (User, &["Get", "Put", "Append", "Delete", "CompareAndSet", "Increment", "Expire"]),
-            (User, &["Batch", "Scan", "Lock", "Unlock"]),
+            (User, &["Txn", "Scan", "Watch", "Lock", "Unlock"]),
         ],
     ),
     (
         "flotilla.kv.v1.ShardKvService",
         &[
-            (User, &["Command", "CommandBatch", "CommandStream", "Scan", "GetStatus", "ListLeaders"]),
+            (User, &["Command", "CommandBatch", "CommandStream", "Scan", "Changes"]),
+            (User, &["GetStatus", "ListLeaders"]),
             (AdminRead, &["GetDigest"]),
             (Admin, &["ResetClock", "Compact"]),
             (Node, &["GetShardsData", "DeleteShardsData"]),
         ],
     ),
+    ("flotilla.kv.v1.TxnService", &[(Node, &["Steps"])]),
     (
         "flotilla.raft.v1.RaftService",
         &[(Node, &["StreamAppends", "CheckLeaders", "Vote", "TransferLeader", "InstallSnapshot"])],

@@ -42,6 +42,8 @@ pub mod failpoint {
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
         /// A move pipelines the chunks of its base phase although there is client traffic.
         FORCED_MOVE_PIPELINING = "hasty_move";
+        /// A poll's read of change feeds returns at most one event.
+        TINY_CHANGES_PAGE = "tiny_changes_page";
         /// A log entry holds only one proposal.
         TINY_ENTRY = "tiny_entry";
         /// A log read for replication returns only one entry.
@@ -82,6 +84,12 @@ pub mod failpoint {
         TINY_PARTS = "tiny_parts";
         /// An RPC to a replica of another group times out after a few milliseconds.
         EARLY_PEER_TIMEOUT = "early_peer_timeout";
+        /// The coordinator of a transaction sleeps before a step.
+        SLOW_TXN_STEP = "slow_txn_step";
+        /// The coordinator of a transaction stops before the commit, a `Finish` or the decision's deletion.
+        ABANDONED_TXN = "abandoned_txn";
+        /// A primary's leader commits an inquiry about an attempt that it is still driving.
+        EARLY_INQUIRY = "early_inquiry";
     }
 }
 
@@ -137,12 +145,40 @@ pub mod probe {
         STALE_CONFIG_REFUSED = "stale_config_refused";
         /// An operation was refused with `WrongGroup`.
         WRONG_GROUP_RETURNED = "wrong_group_returned";
+        /// A poll was so far behind that it read its events by a scan.
+        FEED_SCANNED = "feed_scanned";
+        /// A leader ended change feeds that no poll had renewed.
+        FEED_ENDED = "feed_ended";
         /// A group became read-only for a cloud migration.
         GROUP_FROZEN = "group_frozen";
         /// An interrupted multipart upload was resumed.
         UPLOAD_RESUMED = "upload_resumed";
         /// A write was refused with `SessionExpired`.
         SESSION_EXPIRED_REFUSED = "session_expired_refused";
+        /// A coordinator began an attempt, and has not sent a `Prepare` yet.
+        TXN_BEGAN = "txn_began";
+        /// A participant's leader applied a `Prepare`, and has not sent its vote yet.
+        TXN_VOTED = "txn_voted";
+        /// A coordinator has all votes, and has not proposed the commit yet.
+        TXN_PREPARED = "txn_prepared";
+        /// A coordinator proposed the commit.
+        TXN_COMMIT_PROPOSED = "txn_commit_proposed";
+        /// An attempt committed, and neither the client nor a participant has been told.
+        TXN_COMMITTED = "txn_committed";
+        /// Every participant applied its `Finish`, and the decision still exists.
+        TXN_FINISHED = "txn_finished";
+        /// A decision was deleted.
+        TXN_FORGOTTEN = "txn_forgotten";
+        /// A coordinator released the locks of an attempt in order to begin another.
+        TXN_CONFLICT = "txn_conflict";
+        /// A read, a write or a commit waited for a lock.
+        TXN_LOCK_WAIT = "txn_lock_wait";
+        /// An inquiry went through the log, and its verdict was to abort.
+        TXN_INQUIRY_ABORTED = "txn_inquiry_aborted";
+        /// An intent or a decision was resolved without its coordinator.
+        TXN_RECOVERED = "txn_recovered";
+        /// The second round of a read-only transaction found a change.
+        TXN_READ_RETRIED = "txn_read_retried";
     }
 }
 

@@ -70,6 +70,8 @@ pub enum ConnectionClass {
     Relay,
     /// Client requests and all other calls.
     Client,
+    /// The long polls of a gateway's watches, each of which occupies a stream.
+    Watch,
 }
 
 /// A failure to parse an address, bind it or serve on it.

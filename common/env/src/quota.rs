@@ -53,6 +53,8 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of expensive requests of one class that a connection may have running or queued at the node.
 const CLIENT_TURNS_MAX: usize = 2;
+/// The maximum number of watches that one connection may have at the gateway.
+pub const CLIENT_WATCHES_MAX: usize = 1024;
 /// The size from which a read counts as large.
 const LARGE_READ_BYTES: usize = 64 * 1024;
 /// The rate of large reads that async worker threads serve, and the length of a burst above that rate.
@@ -74,7 +76,7 @@ pub enum Work {
     Flush,
     /// Queries that wait for other nodes.
     FanOut,
-    /// The gateway's gets, and its batches with gets.
+    /// The gateway's gets, and its transactions with gets.
     GatewayRead,
     /// The gateway's small writes.
     GatewayWrite,
@@ -84,6 +86,8 @@ pub enum Work {
     GatewayScan,
     /// The gateway's attempts to acquire a lock.
     GatewayLock,
+    /// The polls of watchers, which mostly wait.
+    Poll,
 }
 
 /// For each [`Work`] class in order, the number of requests that a connection may have running or queued at
@@ -100,8 +104,9 @@ const TURNS_MAX: [(usize, Option<usize>); WORK_CLASSES] = [
     (4, None),
     (CLIENT_TURNS_MAX, Some(16)),
     (4, None),
+    (4096, None),
 ];
-const WORK_CLASSES: usize = 10;
+const WORK_CLASSES: usize = 11;
 
 impl Work {
     /// Returns the number of requests of this class that one connection runs at a time.
@@ -141,6 +146,7 @@ struct Client {
     evicted: AtomicBool,
     on_evicted: AtomicWaker,
     authenticated: AtomicBool,
+    watches: AtomicUsize,
     turns: [Semaphore; WORK_CLASSES],
     large_reads: LeakyBucket,
 }
@@ -149,6 +155,15 @@ struct Client {
 pub struct Reservation {
     client: Arc<Client>,
     bytes: usize,
+}
+
+/// Counts as a watch of a connection until it is dropped.
+pub struct WatchSlot(Arc<Client>);
+
+impl Drop for WatchSlot {
+    fn drop(&mut self) {
+        self.0.watches.fetch_sub(1, Ordering::AcqRel);
+    }
 }
 
 /// The right to run one expensive request, until it is dropped.
@@ -192,6 +207,7 @@ impl NodeQuota {
             evicted: AtomicBool::new(false),
             on_evicted: AtomicWaker::new(),
             authenticated: AtomicBool::new(false),
+            watches: AtomicUsize::new(0),
             turns: TURNS_MAX.map(|(connection, _)| Semaphore::new(connection)),
             large_reads: LeakyBucket::default(),
         });
@@ -355,6 +371,12 @@ impl ClientQuota {
         let own = self.0.turns[work as usize].acquire().await.ok();
         let Some(node) = &self.0.node.turns[work as usize] else { return Turn { _permits: [own, None] } };
         Turn { _permits: [own, node.acquire().await.ok()] }
+    }
+
+    /// Counts one more watch. Returns `None` if the connection has [`CLIENT_WATCHES_MAX`] already.
+    pub fn watch_slot(&self) -> Option<WatchSlot> {
+        let (others, slot) = (self.0.watches.fetch_add(1, Ordering::AcqRel), WatchSlot(self.0.clone()));
+        (others < CLIENT_WATCHES_MAX).then_some(slot)
     }
 
     /// Returns whether this connection has recently read many large values.

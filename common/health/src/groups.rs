@@ -6,8 +6,9 @@ use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Replica};
 use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, MemberStatus, ReplicaStatus, ShardStatus};
 use serde::Serialize;
 
+use crate::transactions::oldest_intent;
 use crate::view::leader_among;
-use crate::{ClusterView, STUCK_MS_MIN, format};
+use crate::{ClusterView, OldestIntent, STUCK_MS_MIN, format};
 
 /// How long after its start a node may still be opening its replicas.
 const STARTUP_MS_MAX: u64 = 5000;
@@ -41,6 +42,12 @@ pub struct GroupHealth {
     pub hibernating: bool,
     /// Whether a replica change is in progress.
     pub changing: bool,
+    /// The number of prepared transactions that hold locks, counted once per shard. 0 without a leader.
+    pub intents: u64,
+    /// The oldest of them.
+    pub oldest_intent: Option<OldestIntent>,
+    /// The number of shards that store events for watchers.
+    pub watched_shards: usize,
     /// The replicas in the registry, followed by those that are being removed.
     pub replicas: Vec<ReplicaHealth>,
 }
@@ -81,6 +88,9 @@ pub(crate) struct GroupView<'a> {
 }
 
 pub(crate) fn index<'a>(view: &'a ClusterView, statuses: &Statuses<'a>) -> Groups<'a> {
+    // A node with a newer registry may have removed its replica of a leaving group already. The group then
+    // seems to have lost its quorum, although it has been torn down.
+    let is_registry_stale = statuses.values().any(|status| status.revision > view.registry.revision);
     let registered = view.active_groups().map(|record| {
         (record.gid, GroupView { gid: record.gid, record: Some(record), ..GroupView::default() })
     });
@@ -99,6 +109,7 @@ pub(crate) fn index<'a>(view: &'a ClusterView, statuses: &Statuses<'a>) -> Group
         }
     }
     groups.values_mut().for_each(|group| group.find_leader(statuses));
+    groups.retain(|_, group| !is_registry_stale || group.has_quorum() || !group.may_be_torn_down(statuses));
     groups
 }
 
@@ -124,6 +135,15 @@ impl<'a> GroupView<'a> {
         let missing_ms = |(_, replica): (u64, &ReplicaStatus)| replica.quorum_missing_ms;
         self.no_quorum_ms =
             witnesses.into_iter().map(missing_ms).min().or(restarted.into_iter().map(missing_ms).max());
+    }
+
+    /// Returns whether the group is leaving, holds no shard, and has lost a replica on a reachable node.
+    fn may_be_torn_down(&self, statuses: &Statuses) -> bool {
+        let is_removed =
+            |it: &Replica| statuses.contains_key(&it.node) && self.reported(it.node, it.member).is_none();
+        self.record.is_some_and(|record| record.state() == GroupState::Leaving)
+            && self.shards().is_empty()
+            && self.registered().any(is_removed)
     }
 
     pub fn has_quorum(&self) -> bool {
@@ -177,6 +197,7 @@ impl<'a> GroupView<'a> {
             ReplicaHealth { node, role: role.to_owned(), lag }
         };
         let highest_term = self.replicas.iter().map(|(_, replica)| replica.term).max();
+        let led_shards = self.shards().iter().filter(|_| self.leader.is_some());
         GroupHealth {
             gid: self.gid,
             state: format::group_state(self.record.map_or(GroupState::Live, GroupRecord::state)),
@@ -188,6 +209,9 @@ impl<'a> GroupView<'a> {
             frozen: self.is_frozen(),
             hibernating: self.leader.is_some_and(|(_, leader)| leader.hibernating),
             changing: self.record.is_some_and(|record| record.change.is_some()),
+            intents: led_shards.map(|shard| shard.intents).fold(0, u64::saturating_add),
+            oldest_intent: oldest_intent(self, statuses),
+            watched_shards: self.shards().iter().filter(|shard| shard.feed_events.is_some()).count(),
             replicas: self.registered().map(replica).collect(),
             ..GroupHealth::default()
         }

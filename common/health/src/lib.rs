@@ -25,6 +25,7 @@ mod replicas;
 mod shards;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod view;
 
 pub use backups::{ActiveFreeze, schedule_problems};
@@ -34,12 +35,13 @@ pub use groups::{GroupHealth, ReplicaHealth};
 pub use moves::ActiveMove;
 pub use problem::{Problem, ProblemKind, Severity};
 pub use shards::ShardHealth;
+pub use transactions::OldestIntent;
 pub use view::{ClusterView, ProbedNode};
 
 /// The most entries by which a replica may be behind and still count as caught up.
 pub const LAG_MAX: u64 = 1000;
-/// How long a shard move or a replica change must have been blocked to count as stuck. It exceeds an election
-/// and the restart of a node.
+/// How long a shard move, a replica change or a transaction must have been blocked to count as stuck. It
+/// exceeds an election and the restart of a node.
 const STUCK_MS_MIN: u64 = 10_000;
 
 /// The diagnosis of a [`ClusterView`].
@@ -101,6 +103,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(replicas::problems(view, &groups, &statuses));
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
+    problems.extend(transactions::problem(view, &groups, &statuses, &shards));
     problems.extend(clocks::problems(view, &groups, &clock_excursions));
     problems.extend(backups::problems(view, &freezes));
     problems.sort_by_key(|problem| (problem.severity, problem.kind));

@@ -110,8 +110,8 @@ fn unreachable(view: &ClusterView, groups: &Groups, drainable: &BTreeSet<u64>) -
         let next_step = match view.registry.node(*node) {
             None => "start the node, or correct --endpoints".to_owned(),
             Some(record) if record.drained && !hosts.contains(node) => return None,
-            Some(_) if alive.contains(node) => "the controller has just heard from it, so if this persists, \
-                check its --advertise and the network from here to that address"
+            Some(_) if alive.contains(node) => "start it if it has just stopped; if it runs, the controller \
+                can reach it, so check its --advertise and the network from here to that address"
                 .to_owned(),
             Some(_) if !can_replace => "start it or repair the network to it".to_owned(),
             Some(_) if !hosts.contains(node) => format!(

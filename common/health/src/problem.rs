@@ -89,6 +89,8 @@ kinds! {
     MoveStuck "move_stuck" Warning false;
     /// A replica change makes no progress.
     ReplicaChangeStuck "replica_change_stuck" Warning false;
+    /// A prepared transaction does not release its locks.
+    TransactionStuck "transaction_stuck" Warning false;
     /// The backup schedule fails or is overdue.
     BackupFailing "backup_failing" Warning false;
     /// A recovery from a lost quorum has not finished.

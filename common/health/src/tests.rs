@@ -1,11 +1,11 @@
 //! Each test changes the reports of a healthy cluster, and checks the complete list of problems.
 
 use flotilla_proto::ctrl_v1::{
-    GetSchedulerStatusResponse, GroupRecord, NodeRecord, Replica, ReplicaChange, ShardConfig,
+    GetSchedulerStatusResponse, GroupRecord, GroupState, NodeRecord, Replica, ReplicaChange, ShardConfig,
 };
 use flotilla_proto::kv_v1::{
-    DiskStatus, FreezeProof, GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, MoveStatus,
-    ReplicaStatus, ScrubStatus, ShardPhase, ShardStatus,
+    DiskStatus, FreezeProof, GetStatusResponse, GroupStatus, IntentStatus, MemberStatus, MoveProgress,
+    MoveStatus, ReplicaStatus, ScrubStatus, ShardPhase, ShardStatus,
 };
 use flotilla_proto::migration_v1::{BackupSchedule, Backups, GetBackupsResponse, Job};
 
@@ -493,4 +493,37 @@ fn every_kind_is_documented_under_its_severity() {
         };
         assert!(heading.starts_with(expected), "{kind:?} belongs under {expected}");
     }
+}
+
+#[test]
+fn old_transaction_lock_is_reported_with_its_primary() {
+    let mut view = cluster(2);
+    let lock = |view: &mut ClusterView, prepared_at_ms| {
+        let shard = &mut state(view, 1).shards[0];
+        (shard.intents, shard.oldest_intent) =
+            (2, Some(IntentStatus { primary: 1, prepared_at_ms, keys: 3 }));
+    };
+    for (prepared_at_ms, age_ms) in [(NOW - 40, Some(40)), (0, None)] {
+        lock(&mut view, prepared_at_ms);
+        let group = &expect(&view, &[]).groups[1];
+        let oldest = OldestIntent { shard: 0, keys: 3, primary: 1, age_ms };
+        assert_eq!((group.intents, group.oldest_intent), (2, Some(oldest)));
+    }
+    lock(&mut view, NOW - 30_000);
+    let text = "in group 1: the oldest, in shard 0, waits for the decision of its primary shard 1; check";
+    assert_eq!(expect(&view, &[(TransactionStuck, text)]).problems[0].since_ms, Some(NOW - 30_000));
+    (1..=3).for_each(|node| lose_quorum(replica(&mut view, node, 2), &[], 30_000));
+    let expected = [(NoQuorum, "group 2"), (ShardsUnserved, ""), (TransactionStuck, "service of shard 1")];
+    expect(&view, &expected);
+}
+
+#[test]
+fn group_that_has_just_been_torn_down_is_not_an_outage() {
+    let mut view = cluster(2);
+    view.config = Some(ShardConfig { num: 2, shards: vec![1] });
+    view.registry.groups[2].set_state(GroupState::Leaving);
+    (1..=3).for_each(|id| node(&mut view, id).replicas.truncate(2));
+    assert_eq!(assess(&view).problems[0].kind, NoQuorum);
+    node(&mut view, 1).revision = view.registry.revision + 1;
+    expect(&view, &[]);
 }

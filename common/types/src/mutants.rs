@@ -84,11 +84,36 @@ pub enum Mutant {
     /// Each dump file is read from the group's current state instead of the checkpoint taken during the
     /// freeze.
     DumpReadsLate,
+    /// A primary shard answers an inquiry with abort but does not raise its epoch, so the attempt can still
+    /// commit.
+    InquireKeepsEpoch,
+    /// A move does not copy the shard's intents.
+    IntentsNotMoved,
+    /// A linearizable read returns the row of a key that a transaction has locked exclusively.
+    ReadsIgnoreLocks,
+    /// An intent does not lock the keys that it only reads or compares.
+    NoSharedLocks,
+    /// A group acknowledges a freeze, and takes its checkpoint, while it still has intents.
+    FreezeIgnoresIntents,
+    /// A coordinator aborts the participants after it has proposed a commit whose outcome is unknown.
+    AbortAfterUnknownCommit,
+    /// A coordinator deletes its decision before every participant has applied it.
+    ForgetBeforeFinish,
+    /// A read-only transaction returns the values of its first round without validating them.
+    ReadTxnSkipsValidation,
+    /// A move does not copy the events of the shard's change feed.
+    EventsNotMoved,
+    /// The writes of a transaction's participants are missing from the change feed.
+    FinishWritesNoEvents,
+    /// A read of a change feed reports progress past events that it did not return.
+    ThroughSkipsEvents,
+    /// An expired key is removed from a watched shard without a version or an event.
+    ExpiryTakesNoVersion,
 }
 
 impl Mutant {
     /// All mutants, in declaration order.
-    pub const ALL: [Mutant; 30] = [
+    pub const ALL: [Mutant; 42] = [
         Mutant::AckBeforeQuorum,
         Mutant::VoteNotSynced,
         Mutant::VotesTwice,
@@ -119,6 +144,18 @@ impl Mutant {
         Mutant::FreezeAtProposeOnly,
         Mutant::LateFreezeSticks,
         Mutant::DumpReadsLate,
+        Mutant::InquireKeepsEpoch,
+        Mutant::IntentsNotMoved,
+        Mutant::ReadsIgnoreLocks,
+        Mutant::NoSharedLocks,
+        Mutant::FreezeIgnoresIntents,
+        Mutant::AbortAfterUnknownCommit,
+        Mutant::ForgetBeforeFinish,
+        Mutant::ReadTxnSkipsValidation,
+        Mutant::EventsNotMoved,
+        Mutant::FinishWritesNoEvents,
+        Mutant::ThroughSkipsEvents,
+        Mutant::ExpiryTakesNoVersion,
     ];
 
     /// Returns the mutant's name on the command line.
@@ -154,6 +191,18 @@ impl Mutant {
             Mutant::FreezeAtProposeOnly => "freeze-at-propose-only",
             Mutant::LateFreezeSticks => "late-freeze-sticks",
             Mutant::DumpReadsLate => "dump-reads-late",
+            Mutant::InquireKeepsEpoch => "inquire-keeps-epoch",
+            Mutant::IntentsNotMoved => "intents-not-moved",
+            Mutant::ReadsIgnoreLocks => "reads-ignore-locks",
+            Mutant::NoSharedLocks => "no-shared-locks",
+            Mutant::FreezeIgnoresIntents => "freeze-ignores-intents",
+            Mutant::AbortAfterUnknownCommit => "abort-after-unknown-commit",
+            Mutant::ForgetBeforeFinish => "forget-before-finish",
+            Mutant::ReadTxnSkipsValidation => "read-txn-skips-validation",
+            Mutant::EventsNotMoved => "events-not-moved",
+            Mutant::FinishWritesNoEvents => "finish-writes-no-events",
+            Mutant::ThroughSkipsEvents => "through-skips-events",
+            Mutant::ExpiryTakesNoVersion => "expiry-takes-no-version",
         }
     }
 

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::error::{Error, Reason};
 use crate::metrics::Outcome;
@@ -30,6 +30,10 @@ impl ApiError {
             StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED => Outcome::Ok,
             _ => Reason::from_str_name(self.code).map_or(Outcome::Rejected, Outcome::of_reason),
         }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        json!({ "error": self.message, "code": self.code, "retryable": self.retryable })
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {
@@ -58,6 +62,7 @@ impl From<Error> for ApiError {
             Reason::Unauthenticated => StatusCode::UNAUTHORIZED,
             Reason::PermissionDenied => StatusCode::FORBIDDEN,
             Reason::NotAnInteger | Reason::LockHeld | Reason::LockNotHeld => StatusCode::CONFLICT,
+            Reason::Compacted => StatusCode::GONE,
             Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Reason::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,
             Reason::Overloaded => StatusCode::TOO_MANY_REQUESTS,
@@ -76,8 +81,7 @@ impl From<Error> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = json!({ "error": self.message, "code": self.code, "retryable": self.retryable });
-        let mut response = (self.status, Json(body)).into_response();
+        let mut response = (self.status, Json(self.to_json())).into_response();
         let headers = response.headers_mut();
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"flotilla\""));

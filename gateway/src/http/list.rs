@@ -48,7 +48,7 @@ fn entry_json(entry: &v1::Entry, keys_only: bool) -> Value {
 
 /// Returns the field `name` if `bytes` are text, and otherwise `name_base64`. Control characters do not count
 /// as text, because each would take six bytes.
-fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
+pub(super) fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
     let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || b"\t\n\r".contains(&byte));
     match str::from_utf8(bytes).ok().filter(is_text) {
         Some(text) => (name.to_owned(), text.into()),

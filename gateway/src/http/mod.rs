@@ -9,6 +9,8 @@ mod keys;
 mod list;
 mod preconditions;
 mod request;
+mod txn;
+mod watch;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -19,6 +21,7 @@ use http::header::{ALLOW, CONTENT_TYPE};
 
 pub use self::error::ApiError;
 use self::request::ApiRequest;
+pub use self::txn::parse_txn;
 use crate::gateway::Gateway;
 use crate::metrics::{Operation, Outcome, RequestTimer};
 
@@ -29,6 +32,8 @@ pub const ROUTES: &[(&str, &[&str])] = &[
     ("/v1/append/{key}", &["POST"]),
     ("/v1/increment/{key}", &["POST"]),
     ("/v1/ttl/{key}", &["GET", "HEAD", "PUT", "DELETE"]),
+    ("/v1/txn", &["POST"]),
+    ("/v1/watch", &["GET", "HEAD"]),
     ("/v1/openapi.json", &["GET", "HEAD"]),
 ];
 
@@ -93,6 +98,8 @@ fn operation(route: &str, method: &str) -> Option<Operation> {
         ("/v1/append/{key}", _) => Operation::Append,
         ("/v1/increment/{key}", _) => Operation::Increment,
         ("/v1/ttl/{key}", _) => Operation::Expire,
+        ("/v1/txn", _) => Operation::Txn,
+        ("/v1/watch", _) => Operation::Watch,
         _ => return None,
     })
 }
@@ -115,6 +122,8 @@ async fn handle(
         ("/v1/ttl/{key}", "PUT") => Box::pin(keys::set_ttl(gateway, request, body)).await,
         ("/v1/ttl/{key}", "DELETE") => Box::pin(keys::clear_ttl(gateway, request, body)).await,
         ("/v1/ttl/{key}", _) => Box::pin(keys::get_ttl(gateway, request)).await,
+        ("/v1/txn", _) => Box::pin(txn::txn(gateway, request, body)).await,
+        ("/v1/watch", _) => Box::pin(watch::watch(gateway, request)).await,
         ("/v1/openapi.json", _) => {
             request.query([]).map(|[]| ([(CONTENT_TYPE, "application/json")], OPENAPI).into_response())
         }

@@ -24,6 +24,19 @@ use crate::error::{Error, Reason};
 /// The memory that is reserved at first for a body of unknown length.
 const UNKNOWN_BODY_BYTES: usize = 64 * 1024;
 
+/// The limit on the size of a body, and what to do about it.
+struct BodyLimit {
+    subject: &'static str,
+    bytes: usize,
+    remedy: &'static str,
+}
+
+const VALUE_LIMIT: BodyLimit =
+    BodyLimit { subject: "value", bytes: VALUE_BYTES_MAX, remedy: "split it over several keys" };
+/// It fits the largest transaction in base64.
+const JSON_LIMIT: BodyLimit =
+    BodyLimit { subject: "body", bytes: 12 * 1024 * 1024, remedy: "send a smaller transaction" };
+
 /// A request whose route is known.
 pub(super) struct ApiRequest {
     pub call: Call,
@@ -96,12 +109,25 @@ impl ApiRequest {
     /// is dropped.
     pub(super) async fn read_value(&self, body: Body) -> Result<(Bytes, Option<Reservation>), ApiError> {
         // A caller who may not write must not make the node buffer anything.
-        let check_permission =
-            || self.call.caller.check_key(Permission::Write, &self.key).map_err(Error::from);
+        self.read_body(body, &VALUE_LIMIT, || Ok(self.call.caller.check_key(Permission::Write, &self.key)?))
+            .await
+    }
+
+    /// Like [`Self::read_value`], for a JSON document that names its keys itself.
+    pub(super) async fn read_json(&self, body: Body) -> Result<(Bytes, Option<Reservation>), ApiError> {
+        self.read_body(body, &JSON_LIMIT, || Ok(())).await
+    }
+
+    async fn read_body(
+        &self,
+        body: Body,
+        limit: &BodyLimit,
+        check_permission: impl Fn() -> Result<(), Error>,
+    ) -> Result<(Bytes, Option<Reservation>), ApiError> {
         check_permission()?;
         self.check_content_headers()?;
         let declared = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        let mut capacity = check_value_bytes(declared.unwrap_or(UNKNOWN_BODY_BYTES))?;
+        let mut capacity = limit.check(declared.unwrap_or(UNKNOWN_BODY_BYTES))?;
         let mut reservation = self.call.reserve_request(capacity).await?;
         let (mut value, mut chunks) = (Vec::with_capacity(capacity), body.into_data_stream());
         while let Some(chunk) = chunks.next().await {
@@ -110,8 +136,8 @@ impl ApiRequest {
                 check_permission()?;
                 Err(Error::invalid(format!("the body is incomplete ({error}), so nothing was written")))
             })?;
-            if check_value_bytes(value.len() + chunk.len())? > capacity {
-                capacity = VALUE_BYTES_MAX;
+            if limit.check(value.len() + chunk.len())? > capacity {
+                capacity = limit.bytes;
                 reservation = self.call.reserve_request(capacity).await?;
             }
             value.extend_from_slice(&chunk);
@@ -127,8 +153,7 @@ impl ApiRequest {
         }
         let mut encodings = self.headers().get_all(CONTENT_ENCODING).iter();
         if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {
-            let message =
-                "Content-Encoding is not supported: the body is stored as it is, so omit the header";
+            let message = "Content-Encoding is not supported: the body is used as it is, so omit the header";
             let code = Reason::InvalidArgument.as_str_name();
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, code, message));
         }
@@ -144,13 +169,15 @@ pub(super) async fn refuse_body(body: Body) -> Result<(), ApiError> {
     }
 }
 
-fn check_value_bytes(bytes: usize) -> Result<usize, ApiError> {
-    if bytes > VALUE_BYTES_MAX {
-        let message =
-            format!("the value exceeds the limit of {VALUE_BYTES_MAX} bytes: split it over several keys");
-        return Err(ApiError::too_large(StatusCode::PAYLOAD_TOO_LARGE, message));
+impl BodyLimit {
+    fn check(&self, bytes: usize) -> Result<usize, ApiError> {
+        if bytes > self.bytes {
+            let message =
+                format!("the {} exceeds the limit of {} bytes: {}", self.subject, self.bytes, self.remedy);
+            return Err(ApiError::too_large(StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
+        Ok(bytes)
     }
-    Ok(bytes)
 }
 
 fn decode_key(encoded: &str) -> Result<Bytes, ApiError> {

@@ -25,10 +25,12 @@ pub struct FreezeSpec {
     pub writes_wait: bool,
 }
 
-/// Makes group `gid` read-only at `config`. Returns once the freeze is committed and applied.
+/// Makes group `gid` read-only at `config`. Returns once the freeze is applied and the group has finished
+/// the transactions that it had prepared.
 ///
 /// # Errors
-/// Fails if no leader responds, the group refuses the freeze, or it was thawed again before it replied.
+/// Fails if no leader responds, the group refuses the freeze, a transaction stays open for a second, or the
+/// group was thawed again before it replied.
 pub async fn freeze(
     peers: &GroupClient,
     gid: GroupId,

@@ -1,5 +1,7 @@
 //! The gRPC service `FreezeService`, which makes a group read-only for a cloud migration and thaws it again.
 
+use std::time::Duration;
+
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
@@ -10,6 +12,7 @@ use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::job_cache::JobCache;
@@ -19,6 +22,10 @@ use crate::replica::Replicas;
 /// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it
 /// has thawed, so the controller must always be able to skip past that one.
 const FREEZE_ID_LEAD_MAX: u64 = 1 << 32;
+/// How long a request waits for a frozen group to finish its transactions. It is below the caller's timeout.
+const INTENTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often it looks. Most intents finish within a few commits.
+const INTENTS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The server side of `FreezeService`.
 pub struct FreezeHandler {
@@ -77,8 +84,32 @@ impl FreezeHandler {
                 self.faults.hit(probe::GROUP_FROZEN);
             }
         }
+        wait_for_intents(group, freeze).await?;
         read_proof(group, freeze).await
     }
+}
+
+// Waits while the freeze is active but has no proof. A frozen group gets no new intents, so this happens only
+// before it has acknowledged the freeze.
+async fn wait_for_intents(group: &Group<ShardKv>, freeze: u64) -> Result<(), Reply> {
+    let blocker = || {
+        let machine = group.machine();
+        let lacks_proof = machine.active_freeze(freeze).is_some() && machine.freeze_proof(freeze).is_none();
+        machine.open_intents().next().filter(|_| lacks_proof && group.is_leader())
+    };
+    let deadline = Instant::now() + INTENTS_TIMEOUT;
+    while let Some(open) = blocker() {
+        if Instant::now() >= deadline {
+            let message = format!(
+                "the group is read-only, but a transaction in shard {} still waits for the decision of shard \
+                 {}: see `flotilla status`",
+                open.intent.shard, open.attempt.primary
+            );
+            return Err(Reply::refused(Code::NotReady, message));
+        }
+        sleep(INTENTS_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 // Returns the group's current freeze proof with the applied index at which it holds. The linearizable read

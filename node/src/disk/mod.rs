@@ -21,10 +21,10 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::op::Kind as OpKind;
-use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply};
+use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store, StoreError, blocking};
 use flotilla_shardkv::ShardKv;
-use flotilla_types::GroupId;
+use flotilla_types::{GroupId, ShardId};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
@@ -238,8 +238,19 @@ pub fn adds_data(op: &Op) -> bool {
         // An expire rewrites the whole row.
         Some(OpKind::Put(_) | OpKind::Append(_) | OpKind::Increment(_) | OpKind::Expire(_)) => true,
         Some(OpKind::CompareAndSet(cas)) => cas.new.is_some(),
-        Some(OpKind::Batch(batch)) => batch.ops.iter().any(adds_data),
+        Some(OpKind::Txn(txn)) => txn.ops().any(adds_data),
     }
+}
+
+/// Returns whether a write to `shard` is for this group's disks. Otherwise it must get its redirect, because
+/// the shard's owner may have space.
+pub fn serves(machine: &ShardKv, shard: ShardId) -> bool {
+    matches!(machine.phase(shard), ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
+}
+
+/// Like [`write_refusal`], for one shard's part of a transaction. It returns `None` if that adds no data.
+pub fn txn_refusal(group: &Group<ShardKv>, shard: ShardId, part: &Txn) -> Option<Reply> {
+    write_refusal(group).filter(|_| serves(&group.machine(), shard) && part.ops().any(adds_data))
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.

@@ -8,33 +8,38 @@ use flotilla_auth::Caller;
 use flotilla_env::quota::ClientQuota;
 use flotilla_env::{Environment, Spawner};
 use flotilla_gateway::metrics::{Operation, Outcome, RequestMetrics};
+use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::expiry::ExpiryPacer;
+use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, ThawWaiters};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
+use super::txn::Transactions;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::scheduler::load::LoadTracker;
-use crate::shard_move::{Cutovers, WriteThrottle};
+use crate::shard_move::{Cutovers, ShardMoves, WriteThrottle};
 
 /// The timeout of a request that does not set one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// The longest timeout that a request may set.
-const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// How many tenths of its timeout a request may spend on waiting for locks and on retries.
+pub(super) const WAIT_TENTHS: u32 = 9;
 
 /// Executes clients' commands on this node's replicas. Cheap to clone.
 #[derive(Clone)]
 pub struct CommandRouter {
-    node: NodeId,
-    replicas: Replicas,
-    topology: Topology,
+    pub(super) node: NodeId,
+    pub(super) replicas: Replicas,
+    pub(super) topology: Topology,
     parked: ParkedRequests,
     thaw_waiters: ThawWaiters,
     metrics: Arc<RequestMetrics>,
@@ -43,6 +48,7 @@ pub struct CommandRouter {
     pub(super) cutovers: Cutovers,
     pub(super) hooks: TestHooks,
     pub(super) expiry: ExpiryPacer,
+    pub(super) txns: Transactions,
     pub(super) spawner: Spawner,
     /// The quota of the connection that this clone serves; see [`CommandRouter::for_request`].
     pub(super) quota: ClientQuota,
@@ -53,6 +59,7 @@ pub struct CommandRouter {
 }
 
 /// A valid command whose group has a replica on this node.
+#[derive(Clone)]
 pub(super) struct RoutedCommand {
     /// Identifies the command on its stream.
     pub tag: u64,
@@ -81,8 +88,28 @@ impl RoutedCommand {
         self.reply.take().unwrap_or_else(|| timed_out(self.gid()))
     }
 
+    /// Returns the command for the log.
+    pub fn to_write(&self, now_ms: u64) -> Write {
+        let (op, idempotency_key) = (Some(self.op.clone()), self.idempotency_key.clone());
+        Write { shard: self.shard.get(), id: self.id, op, now_ms, idempotency_key, commit: None }
+    }
+
+    /// Returns when `tenths` of the command's timeout have passed.
+    pub fn time_at(&self, tenths: u32) -> Instant {
+        self.received_at + timeout(self.timeout_ms) * tenths / 10
+    }
+
+    /// Returns when the command stops waiting, so that its client gets a refusal instead of a timeout.
+    pub fn wait_deadline(&self) -> Instant {
+        self.time_at(WAIT_TENTHS)
+    }
+
     fn is_write(&self) -> bool {
-        !matches!(self.op.kind, Some(OpKind::Get(_)))
+        match &self.op.kind {
+            Some(OpKind::Get(_)) => false,
+            Some(OpKind::Txn(txn)) => !txn.is_read_only(),
+            _ => true,
+        }
     }
 }
 
@@ -92,8 +119,8 @@ impl CommandRouter {
         replicas: Replicas,
         topology: Topology,
         loads: LoadTracker,
-        throttle: WriteThrottle,
-        cutovers: Cutovers,
+        moves: &ShardMoves,
+        txns: Transactions,
         env: &Environment,
     ) -> Self {
         let (faults, spawner) = (env.failpoints.clone(), env.spawner.clone());
@@ -107,8 +134,9 @@ impl CommandRouter {
             thaw_waiters: ThawWaiters::default(),
             metrics: Arc::default(),
             loads,
-            throttle,
-            cutovers,
+            throttle: moves.write_throttle.clone(),
+            cutovers: moves.cutovers.clone(),
+            txns,
             hooks,
             expiry,
             spawner,
@@ -147,7 +175,13 @@ impl CommandRouter {
         };
         loop {
             let reply = self.execute(&mut routed).await;
-            let should_wait = reply.code() == Code::ReadOnly && reply.retry_after_ms > 0;
+            let is_short_freeze = reply.code() == Code::ReadOnly && reply.retry_after_ms > 0;
+            if is_short_freeze && !routed.group.machine().is_frozen() {
+                // Another group of a transaction is frozen, and nothing here signals its thaw.
+                let retry_at = Instant::now() + Duration::from_millis(reply.retry_after_ms);
+                sleep_until(retry_at.min(routed.wait_deadline())).await;
+            }
+            let should_wait = is_short_freeze && Instant::now() < routed.wait_deadline();
             let bytes = || prost::Message::encoded_len(&routed.op);
             if !should_wait || !self.thaw_waiters.wait(&routed.group, bytes(), routed.deadline).await {
                 self.record_command(&routed, &reply, Instant::now());
@@ -211,10 +245,10 @@ impl CommandRouter {
         let group = self.group(gid)?;
         let no_key = || invalid(gid, "the operation has no key");
         let op = op.ok_or_else(no_key)?;
-        let key = op.first_key().ok_or_else(no_key)?;
         if is_nested(&op) {
-            return Err(invalid(gid, "batches cannot be nested: put the operations in the outer batch"));
+            return Err(invalid(gid, "transactions cannot be nested: put the operations in the outer one"));
         }
+        let key = op.primary_key().ok_or_else(no_key)?;
         let shard = match self.topology.shard_count() {
             0 => return Err(self.not_hosted(gid)),
             shards => shard_of_key(key, shards),
@@ -242,7 +276,7 @@ impl CommandRouter {
     pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
         let reply = timeout_at(routed.deadline, self.execute_with_retry(routed)).await;
-        self.hooks.on_reply(reply.unwrap_or_else(|_| timed_out(gid)))
+        self.hooks.on_reply(reply.map_or_else(|_| timed_out(gid), hide_key_locked))
     }
 
     /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.
@@ -282,19 +316,24 @@ impl CommandRouter {
         if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }
-        let _reservation = match super::quota::reserve_for_batch(&self.quota, gid, &routed.op).await {
+        let _reservation = match super::quota::reserve_for_txn(&self.quota, gid, &routed.op).await {
             Ok(reservation) => reservation,
             Err(refusal) => return refusal,
         };
         let mut state = ParkState::default();
         loop {
             let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
-                self.get(&routed.group, shard, &get.key, routed.consistency).await
+                self.get(routed, &get.key).await
+            } else if self.needs_coordinator(routed) {
+                Box::pin(self.coordinate(routed)).await
             } else {
                 self.write(std::slice::from_mut(routed)).await;
-                routed.take_reply()
+                match routed.take_reply() {
+                    reply if reply.code() == Code::KeyLocked => self.write_when_unlocked(routed).await,
+                    reply => reply,
+                }
             };
-            if !is_transient(&reply) || Instant::now() >= routed.deadline {
+            if !is_transient(&reply) || Instant::now() >= routed.wait_deadline() {
                 return reply;
             }
             let group = &routed.group;
@@ -323,12 +362,9 @@ pub(super) fn timeout(timeout_ms: u32) -> Duration {
     if requested.is_zero() { TIMEOUT_DEFAULT } else { requested.min(TIMEOUT_MAX) }
 }
 
-fn is_batch(op: &Op) -> bool {
-    matches!(op.kind, Some(OpKind::Batch(_)))
-}
-
-// A command is nested more deeply in the log than on the wire, so a nested batch might be committed and then
-// exceed the decoder's recursion limit. It must be rejected before it is proposed.
+// A command is nested more deeply in the log than on the wire, so a nested transaction might be committed and
+// then exceed the decoder's recursion limit. It must be rejected before it is proposed.
 fn is_nested(op: &Op) -> bool {
-    matches!(&op.kind, Some(OpKind::Batch(batch)) if batch.ops.iter().any(is_batch))
+    let is_txn = |op: &Op| matches!(op.kind, Some(OpKind::Txn(_)));
+    matches!(&op.kind, Some(OpKind::Txn(txn)) if txn.ops().any(is_txn))
 }

@@ -166,7 +166,7 @@ fn commands_to_expire(op: &Op) -> f64 {
         // The size of the value is small or unknown.
         Some(Kind::Increment(increment)) if increment.ttl_ms > 0 => 0,
         Some(Kind::Expire(expire)) if expire.ttl_ms > 0 => 0,
-        Some(Kind::Batch(batch)) => return batch.ops.iter().map(commands_to_expire).sum(),
+        Some(Kind::Txn(txn)) => return txn.ops().map(commands_to_expire).sum(),
         _ => return 0.0,
     };
     let limits = KvLimits::default();

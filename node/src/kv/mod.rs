@@ -14,14 +14,21 @@
 //! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` holds a
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
+//! `txn` coordinates the transactions that span shards or only read. `lock_queue` holds any request that
+//! meets one of their locks.
+//!
+//! `watch` serves the long polls of watchers.
+//!
 //! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
 //! that the state machine would give. `reply` converts Raft errors into replies.
 //!
 //! `quota` keeps one client's reads from taking the node's memory or CPU, and `expiry` does the same for the
 //! removal of expired keys.
 
+mod admission;
 pub mod command_router;
 pub mod expiry;
+mod lock_queue;
 mod parked;
 mod quota;
 mod read;
@@ -29,4 +36,6 @@ pub mod reply;
 pub mod service;
 mod stream;
 mod test_hooks;
+pub mod txn;
+pub mod watch;
 mod write;

@@ -6,19 +6,21 @@
 
 use flotilla_env::Spawner;
 use flotilla_env::quota::{ClientQuota, Reservation, Work};
+use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_raft_store::{Group, blocking};
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_shardkv::{KvLimits, READ_ONLY_BATCH_BYTES_MAX, ShardKv};
-use flotilla_types::GroupId;
+use flotilla_shardkv::{KvLimits, ShardKv};
+use flotilla_types::limits::READ_ONLY_TXN_SHARD_BYTES_MAX;
+use flotilla_types::{GroupId, PerformanceHints};
 
 use super::reply::{read_refusal, wrong_leader};
 
 /// The retry delay suggested to a client whose replies do not fit into memory.
 const RETRY_AFTER_MS: u64 = 100;
 
-/// Runs a get or a scan against the applied state of `group`.
+/// Runs a read against the applied state of `group`.
 pub(super) async fn read_local(
     quota: &ClientQuota,
     spawner: &Spawner,
@@ -26,7 +28,8 @@ pub(super) async fn read_local(
     query: Query,
 ) -> Result<QueryResult, Reply> {
     let mut reply_bytes = 0;
-    if matches!(query, Query::Get { .. }) && quota.has_memory(0) && !quota.reads_need_turn() {
+    let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(&query);
+    if reads_by_key(&query) && !needs_scan && quota.has_memory(0) && !quota.reads_need_turn() {
         match attempt(quota, group, query.clone(), false)? {
             Attempt::Done(result, _) => return Ok(result),
             Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
@@ -37,6 +40,10 @@ pub(super) async fn read_local(
     let task = spawner.run(async move { read_in_turn(&quota, &group, query, reply_bytes).await });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
     result.map(|(result, _reservation)| result)
+}
+
+fn reads_by_key(query: &Query) -> bool {
+    matches!(query, Query::Get { .. } | Query::ReadTxn { .. } | Query::Changes(_))
 }
 
 async fn read_in_turn(
@@ -74,7 +81,7 @@ fn attempt(
     query: Query,
     has_turn: bool,
 ) -> Result<Attempt, Reply> {
-    let is_get = matches!(query, Query::Get { .. });
+    let is_get = reads_by_key(&query);
     let (mut result, read_bytes) =
         group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?;
     if is_get {
@@ -82,6 +89,9 @@ fn attempt(
     }
     let reply_bytes = match &result {
         QueryResult::Reply(reply) => reply.value.as_ref().map_or(0, |value| value.len()),
+        QueryResult::Changes(shards) => {
+            shards.iter().flat_map(|changes| &changes.events).map(Event::size).sum()
+        }
         QueryResult::Page(page) => page.rows.iter().map(|row| row.key.len() + row.value.len()).sum(),
         _ => 0,
     };
@@ -95,18 +105,18 @@ fn attempt(
     Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
 }
 
-/// Reserves memory for the reply to `op` if it is a batch with gets. Such a reply is built by apply, which
-/// cannot wait.
-pub(super) async fn reserve_for_batch(
+/// Reserves memory for the reply to `op` if it is a transaction with gets. Such a reply may be built by
+/// apply, which cannot wait. The coordinator adds what it holds from other shards.
+pub(super) async fn reserve_for_txn(
     quota: &ClientQuota,
     gid: GroupId,
     op: &Op,
 ) -> Result<Option<Reservation>, Reply> {
-    let Some(Kind::Batch(batch)) = &op.kind else { return Ok(None) };
-    let bytes = match batch.ops.iter().filter(|op| matches!(op.kind, Some(Kind::Get(_)))).count() {
-        0 => return Ok(None),
-        gets if gets == batch.ops.len() => READ_ONLY_BATCH_BYTES_MAX,
-        _ => KvLimits::default().batch_reads_bytes_max,
+    let Some(Kind::Txn(txn)) = &op.kind else { return Ok(None) };
+    let bytes = match txn.ops().any(|op| matches!(op.kind, Some(Kind::Get(_)))) {
+        false => return Ok(None),
+        true if txn.is_read_only() => READ_ONLY_TXN_SHARD_BYTES_MAX,
+        true => KvLimits::default().txn_reads_bytes_max,
     };
     if quota.wait_for_memory(bytes).await { Ok(quota.reserve(bytes)) } else { Err(out_of_memory(gid)) }
 }

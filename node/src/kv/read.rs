@@ -5,21 +5,19 @@ use flotilla_auth::Permission;
 use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Query, QueryResult, ScanQuery};
+use flotilla_shardkv::api::txn::LockConflict;
+use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
 use flotilla_types::{GroupId, ShardId};
+use tokio::time::Instant;
 
-use super::command_router::{CommandRouter, timeout};
+use super::command_router::{CommandRouter, RoutedCommand, WAIT_TENTHS, timeout};
+use super::lock_queue::hide_key_locked;
 use super::reply::{denied, propose_refusal, read_refusal};
 
 impl CommandRouter {
-    pub(super) async fn get(
-        &self,
-        group: &Group<ShardKv>,
-        shard: ShardId,
-        key: &Bytes,
-        consistency: Consistency,
-    ) -> Reply {
-        match read(self, group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
+    pub(super) async fn get(&self, routed: &RoutedCommand, key: &Bytes) -> Reply {
+        let query = |now_ms, locks| Query::Get { shard: routed.shard, key: key.clone(), now_ms, locks };
+        match self.read_unlocked(&routed.group, query, routed.consistency, || routed.wait_deadline()).await {
             Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))
                 if value.len() > self.value_bytes_max =>
             {
@@ -45,8 +43,10 @@ impl CommandRouter {
         checked.map_err(|status| denied(gid, &status))?;
         let group = self.group(gid)?;
         scan.shards.iter().for_each(|shard| self.loads.record_op(*shard, false));
-        let query = |now_ms| Query::Scan { scan: scan.clone(), now_ms };
-        match tokio::time::timeout(timeout(timeout_ms), read(self, &group, query, consistency)).await {
+        let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
+        let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
+        let read = self.read_unlocked(&group, query, consistency, || wait_deadline);
+        match tokio::time::timeout(timeout(timeout_ms), read).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
@@ -61,6 +61,36 @@ impl CommandRouter {
             }
         }
     }
+
+    /// Like [`read`], but a read that meets an exclusive lock waits for that intent, unless it is stale.
+    async fn read_unlocked(
+        &self,
+        group: &Group<ShardKv>,
+        query: impl Fn(u64, LockMode) -> Query,
+        consistency: Consistency,
+        wait_deadline: impl Fn() -> Instant,
+    ) -> Result<QueryResult, Reply> {
+        let mut locks = if consistency == Consistency::Stale { LockMode::Ignore } else { LockMode::Wait };
+        loop {
+            let conflict = match read(self, group, |now_ms| query(now_ms, locks), consistency).await? {
+                QueryResult::Locked(conflict) => conflict,
+                result => return Ok(result),
+            };
+            let waited = Box::pin(self.wait_for_lock(group, conflict, wait_deadline())).await;
+            waited.map_err(|refusal| Reply { gid: group.id().gid.get(), ..hide_key_locked(refusal) })?;
+            locks = LockMode::WaitUpTo(conflict.intent.number);
+        }
+    }
+
+    // The ticket has no keys: the read waits for one intent only, so it needs no place among the others.
+    async fn wait_for_lock(
+        &self,
+        group: &Group<ShardKv>,
+        conflict: LockConflict,
+        wait_deadline: Instant,
+    ) -> Result<(), Reply> {
+        self.txns.locks().enter([], 0, wait_deadline)?.wait_for(group, conflict).await
+    }
 }
 
 /// Returns the size of the largest value that the sender of `request` wants from a get or a scan.
@@ -74,7 +104,7 @@ pub(super) fn value_bytes_max<T>(request: &tonic::Request<T>) -> usize {
 /// A read that would be the first to see a key expire first commits a `Tick` command, which advances the
 /// shard's replicated time, so that every later read sees the expiry too. One for each shard is enough,
 /// because that time never goes back.
-async fn read(
+pub(super) async fn read(
     router: &CommandRouter,
     group: &Group<ShardKv>,
     query: impl Fn(u64) -> Query,

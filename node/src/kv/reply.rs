@@ -108,6 +108,6 @@ mod tests {
 
     #[test]
     fn a_missing_reply_is_an_unknown_outcome() {
-        assert_eq!(applied_reply(GroupId(1), Ok(Response { reply: None })).code(), Code::Timeout);
+        assert_eq!(applied_reply(GroupId(1), Ok(Response::default())).code(), Code::Timeout);
     }
 }

@@ -10,15 +10,15 @@ use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
-    Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
-    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
-    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse, Op,
-    Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
+    ChangesRequest, ChangesResponse, Code, CommandBatchRequest, CommandBatchResponse, CommandRequest,
+    CommandResponse, CommandStreamRequest, CommandStreamResponse, CompactRequest, CompactResponse,
+    Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse,
+    GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest,
+    ListLeadersResponse, Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
-use flotilla_shardkv::api::ScanQuery;
+use flotilla_shardkv::api::{LockMode, ScanQuery};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX, SHARDS_MAX};
+use flotilla_types::limits::{MESSAGE_BYTES_MAX, MESSAGE_COMMANDS_MAX, SCAN_ROWS_MAX, SHARDS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -28,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::command_router::CommandRouter;
 use super::reply::complete_for_client;
+use super::watch::Watches;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
@@ -48,6 +49,7 @@ pub struct KvHandler {
     pub status: NodeStatus,
     pub spawner: Spawner,
     pub commands: CommandRouter,
+    pub watches: Watches,
     /// Serves the requests of groups that pull a shard from this node.
     pub move_source: MoveSource,
     /// The maximum number of commands in flight on one stream.
@@ -71,7 +73,7 @@ impl ShardKvService for KvHandler {
     ) -> Result<Response<CommandBatchResponse>, Status> {
         let _in_flight = self.replicas.in_flight_calls().token();
         let (router, commands) = (self.commands.for_request(&request)?, request.into_inner().commands);
-        if commands.len() > BATCH_OPS_MAX {
+        if commands.len() > MESSAGE_COMMANDS_MAX {
             return Err(super::stream::too_many_commands(commands.len()));
         }
         let budget = ReadBudget::default();
@@ -123,6 +125,20 @@ impl ShardKvService for KvHandler {
             .refusal
             .iter_mut()
             .for_each(|reply| complete_for_client(reply, &self.status.topology, &self.replicas));
+        Ok(Response::new(response))
+    }
+
+    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
+        let _in_flight = self.replicas.in_flight_calls().token();
+        let router = self.commands.for_request(&request)?;
+        let mut response = match self.watches.poll(&router, request.into_inner()).await {
+            Ok(shards) => ChangesResponse { refusal: None, shards },
+            Err(refusal) => ChangesResponse { refusal: Some(refusal), shards: Vec::new() },
+        };
+        let of_shards = response.shards.iter_mut().filter_map(|changes| changes.refusal.as_mut());
+        for refusal in response.refusal.iter_mut().chain(of_shards) {
+            complete_for_client(refusal, &self.status.topology, &self.replicas);
+        }
         Ok(Response::new(response))
     }
 
@@ -217,10 +233,9 @@ async fn execute_batch_item(router: &CommandRouter, command: CommandRequest, bud
 }
 
 fn is_read_only(command: &CommandRequest) -> bool {
-    let is_get = |op: &Op| matches!(op.kind, Some(OpKind::Get(_)));
-    match &command.op {
-        Some(Op { kind: Some(OpKind::Batch(batch)) }) => batch.ops.iter().all(is_get),
-        op => op.as_ref().is_some_and(is_get),
+    match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
+        Some(OpKind::Txn(txn)) => txn.is_read_only(),
+        kind => matches!(kind, Some(OpKind::Get(_))),
     }
 }
 
@@ -289,6 +304,8 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
         rows_max: limit.min(SCAN_ROWS_MAX),
         keys_only: request.keys_only,
         include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
+        // `CommandRouter::scan` chooses the mode of each read.
+        locks: LockMode::default(),
     })
 }
 
@@ -324,7 +341,8 @@ mod tests {
             tokio::task::yield_now().await;
             Reply { value: Some(value.clone()), ..Reply::ok() }
         };
-        let replies = futures::future::join_all((0..BATCH_OPS_MAX).map(|_| budget.execute(1, read()))).await;
+        let replies =
+            futures::future::join_all((0..MESSAGE_COMMANDS_MAX).map(|_| budget.execute(1, read()))).await;
         assert_eq!(replies.iter().filter(|reply| reply.value.is_some()).count(), BATCH_READ_BYTES_MAX >> 20);
         assert!(CommandBatchResponse { replies }.encoded_len() < MESSAGE_BYTES_MAX);
         let started = started.into_inner();

@@ -9,7 +9,7 @@ use std::pin::pin;
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedCommand, TaggedReply};
 use flotilla_types::GroupId;
-use flotilla_types::limits::BATCH_OPS_MAX;
+use flotilla_types::limits::MESSAGE_COMMANDS_MAX;
 use futures::FutureExt;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
@@ -84,7 +84,7 @@ async fn run(
         tokio::select! {
             message = requests.message(), if open && pending.is_empty() && running < window.capacity()
             => match message {
-                Ok(Some(message)) if message.commands.len() > BATCH_OPS_MAX => {
+                Ok(Some(message)) if message.commands.len() > MESSAGE_COMMANDS_MAX => {
                     // A send error means that the client has disconnected.
                     let _ = responses.send(Err(too_many_commands(message.commands.len()))).await;
                     return;
@@ -121,7 +121,7 @@ async fn run(
 }
 
 pub(super) fn too_many_commands(commands: usize) -> Status {
-    let message = format!("{commands} commands in one message, the limit is {BATCH_OPS_MAX}");
+    let message = format!("{commands} commands in one message, the limit is {MESSAGE_COMMANDS_MAX}");
     Status::invalid_argument(format!("{message}: send several messages"))
 }
 

@@ -2,7 +2,7 @@
 
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_proto::kv_v1::{Code, Reply};
-use flotilla_shardkv::api::{Query, QueryResult};
+use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
 use super::command_router::RoutedCommand;
@@ -52,8 +52,8 @@ impl TestHooks {
 }
 
 fn current_version(write: &RoutedCommand) -> Option<u64> {
-    let key = write.op.first_key()?.clone();
-    match write.group.read_local(Query::Get { shard: write.shard, key, now_ms: 0 }) {
+    let key = write.op.primary_key()?.clone();
+    match write.group.read_local(Query::Get { shard: write.shard, key, now_ms: 0, locks: LockMode::Ignore }) {
         Ok(QueryResult::Reply(reply)) if matches!(reply.code(), Code::Ok | Code::NoKey) => {
             Some(reply.version)
         }

@@ -9,12 +9,16 @@ use std::collections::BTreeMap;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Query, QueryResult};
+use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::GroupId;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::command_router::{CommandRouter, RoutedCommand, is_transient};
-use super::reply::{applied_reply, propose_refusal};
+use super::lock_queue::hide_key_locked;
+use super::reply::{applied_reply, propose_refusal, timed_out};
 
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
 type BatchKey = (GroupId, Option<u32>);
@@ -45,11 +49,11 @@ impl CommandRouter {
         for mut routed in batch {
             let reply = routed.take_reply();
             // The batch may be too large for one log entry although each of its writes fits.
-            let retry = is_transient(&reply) || reply.code() == Code::TooLarge;
+            let retry = is_transient(&reply) || matches!(reply.code(), Code::TooLarge | Code::KeyLocked);
             if retry && now < routed.deadline {
                 outcome.retries.push(routed);
             } else {
-                let reply = self.hooks.on_reply(reply);
+                let reply = self.hooks.on_reply(hide_key_locked(reply));
                 self.record_command(&routed, &reply, now);
                 outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(reply) });
             }
@@ -64,9 +68,7 @@ impl CommandRouter {
         let mut commands = Vec::with_capacity(writes.len());
         let (machine, disk_full) = (group.machine(), crate::disk::write_refusal(&group));
         for routed in writes.iter_mut() {
-            let (shard, op) = (routed.shard.get(), Some(routed.op.clone()));
-            let idempotency_key = routed.idempotency_key.clone();
-            let write = command::Write { shard, id: routed.id, op, now_ms, idempotency_key };
+            let write = routed.to_write(now_ms);
             routed.reply = self.cutover_refusal(&machine, routed);
             routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
             if routed.reply.is_none() && disk_full.is_some() && is_new_data(&machine, routed) {
@@ -87,7 +89,7 @@ impl CommandRouter {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
                     self.hooks.on_applied(routed, &reply);
-                    if reply.code() == Code::Ok {
+                    if reply.code() == Code::Ok || !reply.results.is_empty() {
                         self.expiry.record_write(routed.shard, &routed.op);
                     }
                     routed.reply = Some(reply);
@@ -96,6 +98,37 @@ impl CommandRouter {
             Err(error) => {
                 let refusal = propose_refusal(gid, error);
                 proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
+            }
+        }
+    }
+
+    /// Holds a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
+    /// runs in a task of its own, because the caller is not polled while its client does not read.
+    pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
+        let (router, mut routed, gid) = (self.clone(), routed.clone(), routed.gid());
+        let task = self.spawner.run(async move { router.wait_and_write(&mut routed).await });
+        task.map(move |result| match result {
+            Some(Ok(reply)) => reply,
+            Some(Err(refusal)) => Reply { gid: gid.get(), ..refusal },
+            None => timed_out(gid),
+        })
+        .boxed()
+    }
+
+    async fn wait_and_write(&self, routed: &mut RoutedCommand) -> Result<Reply, Reply> {
+        let (locks, bytes, wait_deadline) =
+            (self.txns.locks(), routed.op.encoded_len(), routed.wait_deadline());
+        let mut ticket = match &routed.op.kind {
+            Some(OpKind::Txn(txn)) => locks.enter(txn.keys(), bytes, wait_deadline)?,
+            _ => locks.enter(routed.op.key(), bytes, wait_deadline)?,
+        };
+        loop {
+            let (shard, op) = (routed.shard, routed.op.kind.as_ref());
+            ticket.wait(&routed.group, |machine| machine.op_lock_conflict(shard, op?)).await?;
+            self.write(std::slice::from_mut(routed)).await;
+            let reply = routed.take_reply();
+            if reply.code() != Code::KeyLocked {
+                return Ok(reply);
             }
         }
     }
@@ -111,19 +144,17 @@ impl CommandRouter {
             return None;
         }
         let is_leader = group.is_leader() && group.leader().is_some();
-        let key = routed.op.first_key().filter(|_| is_leader)?.clone();
-        match group.read_local(Query::Get { shard, key, now_ms: 0 }) {
+        let key = routed.op.primary_key().filter(|_| is_leader)?.clone();
+        match group.read_local(Query::Get { shard, key, now_ms: 0, locks: LockMode::Ignore }) {
             Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
             _ => None,
         }
     }
 }
 
-/// Returns whether a write would add data to this group. A write to a shard that the group does not serve
-/// must get its redirect instead, because the shard's owner may have space.
+/// Returns whether a write would add data to this group.
 fn is_new_data(machine: &ShardKv, routed: &RoutedCommand) -> bool {
-    matches!(machine.phase(routed.shard), ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
-        && crate::disk::adds_data(&routed.op)
+    crate::disk::serves(machine, routed.shard) && crate::disk::adds_data(&routed.op)
 }
 
 /// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
@@ -139,11 +170,11 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
     }
 }
 
-// Gets and atomic batches, which may contain gets, run on their own: their replies can be large, so the
+// Gets and transactions, which may contain gets, run on their own: their replies can be large, so the
 // stream must be able to send them one at a time.
 fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
     match op {
-        OpKind::Get(_) | OpKind::Batch(_) => None,
+        OpKind::Get(_) | OpKind::Txn(_) => None,
         OpKind::Put(_)
         | OpKind::Append(_)
         | OpKind::Delete(_)

@@ -14,6 +14,8 @@ mod process;
 mod replicas;
 mod requests;
 mod storage;
+mod transactions;
+mod watches;
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,6 +29,8 @@ use prometheus_client::registry::Registry;
 use self::page::Page;
 use crate::cloud_migration::job_cache::JobCache;
 use crate::cloud_migration::metrics::MigrationMetrics;
+use crate::kv::txn::Transactions;
+use crate::kv::watch::Watches;
 use crate::server::status::NodeStatus;
 
 /// The media type of the page. Every scraper accepts this format, and `promtool` accepts no other.
@@ -40,6 +44,8 @@ pub struct Sources {
     pub gateway: GatewayMetrics,
     pub jobs: JobCache,
     pub migrations: MigrationMetrics,
+    pub transactions: Transactions,
+    pub watches: Watches,
 }
 
 /// The registry of one node. Cheap to clone.
@@ -97,6 +103,8 @@ impl Collector for Sources {
         let report = self.status.full_report(None);
         let page = &mut Page::new(encoder);
         requests::encode(page, &self.requests, &self.gateway)?;
+        transactions::encode(page, &self.transactions)?;
+        watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;
         storage::encode(page, &self.status, &report)?;
         migrations::encode(page, self, now_ms)?;

@@ -27,6 +27,7 @@ pub fn encode(page: &mut Page<'_>, status: &NodeStatus, report: &GetStatusRespon
     )?;
     encode_followers(page, report)?;
     encode_shards(page, report)?;
+    encode_transactions(page, report)?;
     encode_moves(page, report)?;
     encode_move_totals(page, status)
 }
@@ -179,12 +180,41 @@ fn encode_shards(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result
     page.gauges(
         "flotilla_replica_frozen_seconds",
         "Time for which the group has been frozen, or 0.",
-        by_shard_group(report, |_, group| {
-            // A leader that did not trust its clock has recorded 0.
-            let since_ms = group.freezes.iter().map(|freeze| freeze.at_ms).filter(|at_ms| *at_ms > 0).min();
-            ms_to_seconds(since_ms.map_or(0, |since_ms| report.clock_ms.saturating_sub(since_ms)))
-        }),
+        by_shard_group(report, |_, group| age_seconds(report, group.freezes.iter().map(|it| it.at_ms))),
     )
+}
+
+fn encode_transactions(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
+    page.gauges(
+        "flotilla_replica_intents",
+        "Prepared transactions that hold locks, counted once per shard.",
+        by_shard_group(report, |_, group| group.shards.iter().map(|shard| shard.intents).sum::<u64>()),
+    )?;
+    page.gauges(
+        "flotilla_replica_oldest_intent_seconds",
+        "Time for which the oldest of them has held its locks, or 0.",
+        by_shard_group(report, |_, group| {
+            let intents = group.shards.iter().filter_map(|shard| shard.oldest_intent);
+            age_seconds(report, intents.map(|intent| intent.prepared_at_ms))
+        }),
+    )?;
+    page.gauges(
+        "flotilla_replica_decisions",
+        "Committed transactions that a participant has yet to confirm.",
+        by_shard_group(report, |_, group| group.shards.iter().map(|shard| shard.decisions).sum::<u64>()),
+    )?;
+    page.gauges(
+        "flotilla_replica_shards_watched",
+        "Shards that store events for watchers.",
+        by_shard_group(report, |_, group| group.shards.iter().filter_map(|shard| shard.feed_events).count()),
+    )
+}
+
+/// Returns the age of the earliest of these Unix times, or 0 if there is none. It skips the time 0, which a
+/// leader records if it does not trust its clock.
+fn age_seconds(report: &GetStatusResponse, times_ms: impl Iterator<Item = u64>) -> f64 {
+    let earliest_ms = times_ms.filter(|at_ms| *at_ms > 0).min();
+    ms_to_seconds(earliest_ms.map_or(0, |at_ms| report.clock_ms.saturating_sub(at_ms)))
 }
 
 /// Returns the moves into the group that this replica is running as its leader.

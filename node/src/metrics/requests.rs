@@ -17,7 +17,9 @@ fn is_lock(operation: Operation) -> bool {
 }
 
 fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Result {
-    let operations = || Operation::ALL.into_iter().filter(|operation| !is_lock(*operation));
+    let operations = || {
+        Operation::ALL.into_iter().filter(|operation| !is_lock(*operation) && *operation != Operation::Watch)
+    };
     page.counters(
         "flotilla_requests_total",
         "Requests that this node's replicas have answered. Each attempt of a retried request counts.",
@@ -36,12 +38,16 @@ fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Resul
 }
 
 fn encode_gateway(page: &mut Page<'_>, gateway: &GatewayMetrics) -> fmt::Result {
-    let is_http =
-        |operation| !is_lock(operation) && ![Operation::CompareAndSet, Operation::Batch].contains(&operation);
+    let is_http = |operation| !is_lock(operation) && operation != Operation::CompareAndSet;
     let grpc = Operation::ALL.map(|operation| ("grpc", operation, &gateway.grpc));
     let http = Operation::ALL.map(|operation| ("http", operation, &gateway.http));
     let all: Vec<_> =
         grpc.into_iter().chain(http.into_iter().filter(|(_, operation, _)| is_http(*operation))).collect();
+    page.gauge(
+        "flotilla_gateway_watches",
+        "Open watches of the gateway's users.",
+        gateway.watches.count() as u64,
+    )?;
     page.counters(
         "flotilla_gateway_requests_total",
         "Requests of the gateway's users.",

@@ -41,6 +41,8 @@ use crate::error::NodeError;
 use crate::kv::command_router::CommandRouter;
 use crate::kv::expiry::ExpiryPacer;
 use crate::kv::service::KvHandler;
+use crate::kv::txn::{Transactions, TxnHandler};
+use crate::kv::watch::{Watches, end_lapsed_feeds};
 use crate::limits::{self, Budgets};
 use crate::metrics::{Metrics, Sources};
 use crate::options::{NodeIdentity, NodeOptions};
@@ -78,6 +80,8 @@ pub(super) struct Wiring {
     loads: LoadTracker,
     moves: ShardMoves,
     expiry: ExpiryPacer,
+    pub transactions: Transactions,
+    pub watches: Watches,
     jobs: JobCache,
     job_client: JobClient,
     staging: StagingArea,
@@ -144,6 +148,8 @@ impl Wiring {
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
             expiry: ExpiryPacer::default(),
+            transactions: Transactions::new(env.clone(), cluster),
+            watches: Watches::new(Budgets::new(&options.settings).poll_bytes, env.failpoints.clone()),
             jobs: JobCache::default(),
             job_client: JobClient::new(
                 env.clone(),
@@ -177,6 +183,7 @@ impl Wiring {
             status: self.status.clone(),
             spawner: self.env.spawner.clone(),
             commands: self.commands(),
+            watches: self.watches.clone(),
             move_source: MoveSource { moves: self.moves.clone(), env: self.env.clone() },
             stream_in_flight_max: self.options.settings.stream_in_flight_max,
         };
@@ -207,6 +214,7 @@ impl Wiring {
         Services {
             standard: health::services(self.status.clone(), &self.env.spawner),
             kv,
+            txn: TxnHandler(self.commands()),
             controller,
             freeze: FreezeHandler {
                 replicas: self.replicas.clone(),
@@ -264,6 +272,8 @@ impl Wiring {
         self.spawn_essential("the timer of the replicas' tasks", &fatal, recheck);
         let clock_watch = crate::clock::watch(self.replicas.clone(), self.store.clone());
         self.spawn_essential("the clock check", &fatal, clock_watch);
+        let feeds = end_lapsed_feeds(self.replicas.clone(), self.store.clone(), self.env.failpoints.clone());
+        self.spawn_essential("the check for unused change feeds", &fatal, feeds);
         let quorum_watch =
             crate::replica::watcher::watch(self.replicas.clone(), self.topology.clone(), self.store.clone());
         self.spawn_essential("the quorum watcher", &fatal, quorum_watch);
@@ -408,12 +418,20 @@ impl Wiring {
     fn executor_factory(&self) -> ExecutorFactory {
         let (env, topology, peers) = (self.env.clone(), self.topology.clone(), self.peers.clone());
         let (moves, controller, jobs) = (self.moves.clone(), self.controller.clone(), self.jobs.clone());
-        let expiry = self.expiry.clone();
+        let (expiry, commands) = (self.expiry.clone(), self.commands());
         Box::new(move |group| {
             let target =
                 MoveTarget::new(group.clone(), env.clone(), topology.clone(), peers.clone(), moves.clone());
             let (topology, controller, jobs) = (topology.clone(), controller.clone(), jobs.clone());
-            Arc::new(ShardKvExecutor::new(group, topology, controller, jobs, target, expiry.clone()))
+            Arc::new(ShardKvExecutor::new(
+                group,
+                topology,
+                controller,
+                jobs,
+                target,
+                expiry.clone(),
+                commands.clone(),
+            ))
         })
     }
 
@@ -434,8 +452,8 @@ impl Wiring {
             self.replicas.clone(),
             self.topology.clone(),
             self.loads.clone(),
-            self.moves.write_throttle.clone(),
-            self.moves.cutovers.clone(),
+            &self.moves,
+            self.transactions.clone(),
             &self.env,
         )
         .with_expiry(self.expiry.clone())
@@ -449,6 +467,8 @@ impl Wiring {
             gateway: self.gateway.metrics().clone(),
             jobs: self.jobs.clone(),
             migrations: self.migration_metrics.clone(),
+            transactions: self.transactions.clone(),
+            watches: self.watches.clone(),
         })
     }
 

@@ -25,6 +25,7 @@ use flotilla_proto::identity::{
     other_bootstrap_status,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
+use flotilla_proto::kv_v1::txn_service_server::TxnServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
 use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
@@ -42,6 +43,7 @@ use crate::controller::bootstrap::BootstrapHandler;
 use crate::controller::service::ControllerHandler;
 use crate::controller::topology::Topology;
 use crate::kv::service::KvHandler;
+use crate::kv::txn::TxnHandler;
 use crate::options::NodeIdentity;
 
 /// The node's gRPC services.
@@ -49,6 +51,7 @@ pub struct Services {
     /// The standard health and reflection services.
     pub standard: RoutesBuilder,
     pub kv: KvHandler,
+    pub txn: TxnHandler,
     pub controller: ControllerHandler,
     pub freeze: FreezeHandler,
     pub restore: RestoreHandler,
@@ -86,6 +89,7 @@ impl Services {
         let mut routes = self.standard;
         routes
             .add_service(guarded!(ShardKvServiceServer::new(self.kv)))
+            .add_service(guarded!(TxnServiceServer::new(self.txn)))
             .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
             .add_service(InterceptedService::new(FreezeServiceServer::new(self.freeze), check.clone()))
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))

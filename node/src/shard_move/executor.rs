@@ -1,5 +1,5 @@
 //! Executes the actions of a shard group's leader: fetches configs, pulls shards, tells source groups
-//! to delete them, and reports to the controller.
+//! to delete them, reports to the controller, and resolves abandoned transactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +20,7 @@ use super::MoveTarget;
 use crate::cloud_migration::job_cache::JobCache;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
+use crate::kv::command_router::CommandRouter;
 use crate::kv::expiry::ExpiryPacer;
 use crate::replica::reconciler::{ActionError, ActionExecutor};
 
@@ -38,6 +39,7 @@ struct Inner {
     jobs: JobCache,
     target: MoveTarget,
     expiry: ExpiryPacer,
+    commands: CommandRouter,
     /// Whether the group was frozen when the reconciler last polled it.
     was_frozen: AtomicBool,
 }
@@ -51,9 +53,20 @@ impl ShardKvExecutor {
         jobs: JobCache,
         target: MoveTarget,
         expiry: ExpiryPacer,
+        commands: CommandRouter,
     ) -> Self {
         let (replica, was_frozen) = (group.id(), AtomicBool::new(group.machine().is_frozen()));
-        Self(Arc::new(Inner { replica, group, topology, controller, jobs, target, expiry, was_frozen }))
+        Self(Arc::new(Inner {
+            replica,
+            group,
+            topology,
+            controller,
+            jobs,
+            target,
+            expiry,
+            commands,
+            was_frozen,
+        }))
     }
 }
 
@@ -75,6 +88,10 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                     sleep(Duration::from_millis(lease_ms)).await;
                     inner.log_freeze_expiry(freeze, renewals);
                     Ok(Outcome::LeaseExpired)
+                }
+                Action::ResolveTxns => {
+                    inner.commands.resolve_txns(&inner.group).await;
+                    Ok(Outcome::Nothing)
                 }
                 Action::AwaitRestore { restore } => inner.await_restore(restore).await,
             }
@@ -174,7 +191,7 @@ fn chunk_probe(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
 impl Inner {
     // The timer of a lease also ends if the freeze has been renewed or thawed meanwhile.
     fn log_freeze_expiry(&self, freeze: u64, renewals: u64) {
-        if let Some(proof) = self.group.machine().freeze_proof(freeze).filter(|it| it.renewals == renewals) {
+        if let Some(proof) = self.group.machine().active_freeze(freeze).filter(|it| it.renewals == renewals) {
             let (gid, migration) = (self.replica.gid.get(), proof.migration);
             warn!(
                 event = "freeze_expired",

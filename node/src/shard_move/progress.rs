@@ -333,7 +333,7 @@ mod tests {
     const KEY: MoveKey = MoveKey { gid: GroupId(2), config: ConfigNum(5), shard: ShardId(7) };
 
     fn chunk(remaining_bytes: u64, last: bool) -> Chunk {
-        let last = last.then_some(flotilla_proto::kv_v1::FinalShardState::default());
+        let last = last.then(Box::default);
         Chunk {
             remaining_bytes,
             last,

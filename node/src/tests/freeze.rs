@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::options::JobOptions;
 use flotilla_cloud_migration::{Job, limits};
-use flotilla_proto::kv_v1::{Append, Batch, Code, CompareAndSet, Delete, Op, op};
+use flotilla_proto::kv_v1::{Append, Code, CompareAndSet, Delete, Op, Txn, op};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -28,7 +28,7 @@ fn writes(key: &str) -> Vec<op::Kind> {
         op::Kind::Append(Append { key: key.clone(), suffix: to_bytes("v") }),
         op::Kind::Delete(Delete { key: key.clone() }),
         op::Kind::CompareAndSet(CompareAndSet { key, expected: None, new: Some(to_bytes("v")), ttl_ms: 0 }),
-        op::Kind::Batch(Batch { ops: vec![Op { kind: Some(single) }] }),
+        op::Kind::Txn(Txn { then_ops: vec![Op { kind: Some(single) }], ..Txn::default() }),
     ]
 }
 

@@ -12,6 +12,7 @@ use prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto, FileDescr
 use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage};
 
 mod registry_delta;
+mod txn;
 
 fn pool() -> DescriptorPool {
     DescriptorPool::decode(DESCRIPTORS).expect("valid descriptors")
@@ -86,9 +87,7 @@ fn operations_match_proto() {
     ];
     let ops: Vec<kv::Op> = kinds.into_iter().map(|kind| kv::Op { kind: Some(kind) }).collect();
     ops.iter().for_each(|op| assert_matches_proto("flotilla.kv.v1.Op", op));
-    let batch = kv::Batch { ops };
-    assert_matches_proto("flotilla.kv.v1.Batch", &batch);
-    assert_matches_proto("flotilla.kv.v1.Op", &kv::Op { kind: Some(Kind::Batch(batch)) });
+    assert_matches_proto("flotilla.kv.v1.Op", &kv::Op { kind: Some(Kind::Txn(txn::sample())) });
     assert_matches_proto(
         "flotilla.kv.v1.WriteId",
         &kv::WriteId { client: 1, lane: 2, seq: 3, issued_at_ms: 4 },
@@ -105,7 +104,7 @@ fn replies_match_proto() {
         version: 1,
         config: 2,
         gid: 3,
-        batch: vec![kv::Reply::default()],
+        results: vec![kv::Reply::default()],
         hint: Some(hint),
         message: "m".to_owned(),
         retry_after_ms: 4,
@@ -135,8 +134,22 @@ fn replies_match_proto() {
         round_until: 3,
         round_bytes: 4,
         previous_round_bytes: 5,
+        event: 6,
+        round_until_event: 7,
     };
     assert_matches_proto("flotilla.kv.v1.TransferCursor", &cursor);
+}
+
+#[test]
+fn feed_messages_match_proto() {
+    use kv::feed::{Event, EventKind, FeedPosition, ShardChanges};
+    assert_matches_proto("flotilla.kv.v1.FeedPosition", &FeedPosition { shard: 1, after: Some(0) });
+    let event = Event { kind: 1, key: bytes("k"), value: bytes("v"), version: 2, expires_at_ms: 3 };
+    assert_matches_proto("flotilla.kv.v1.Event", &event);
+    let refusal = Some(kv::Reply::ok());
+    let changes = ShardChanges { shard: 1, refusal, events: vec![event], through: 2, latest: 3 };
+    assert_matches_proto("flotilla.kv.v1.ShardChanges", &changes);
+    assert_enum_matches_proto::<EventKind>("flotilla.kv.v1.EventKind");
 }
 
 #[test]
@@ -144,6 +157,8 @@ fn status_messages_match_proto() {
     let moving =
         kv::MoveStatus { peer: 1, config: 2, bytes_done: 3, bytes_remaining: 4, step: "rows".to_owned() };
     assert_matches_proto("flotilla.kv.v1.MoveStatus", &moving);
+    let intent = kv::IntentStatus { primary: 1, prepared_at_ms: 2, keys: 3 };
+    assert_matches_proto("flotilla.kv.v1.IntentStatus", &intent);
     let shard = kv::ShardStatus {
         shard: 1,
         phase: 2,
@@ -155,6 +170,10 @@ fn status_messages_match_proto() {
         moving: Some(moving),
         time_ms: 8,
         id_time_ms: 9,
+        intents: 10,
+        oldest_intent: Some(intent),
+        decisions: 11,
+        feed_events: Some(12),
     };
     assert_matches_proto("flotilla.kv.v1.ShardStatus", &shard);
     let freeze = kv::FreezeProof {
@@ -297,6 +316,8 @@ fn registry_matches_proto() {
         snapshot_bytes_per_second: Some(8),
         balance_replicas_after_ms: Some(9),
         groups_per_node: Some(10),
+        watch_keep_seconds: Some(11),
+        watch_keep_bytes: Some(12),
     };
     assert_matches_proto("flotilla.ctrl.v1.ClusterSettings", &settings);
     let removed = ctrl::RemovedDisk { node: 1, disk: 2, replaced: true };

@@ -113,7 +113,7 @@ impl Hibernation {
 }
 
 impl PeerClients {
-    /// Wakes the group, and waits until openraft accepts proposals. It gives up after the duration of a
+    /// Wakes the group, and waits until openraft accepts proposals. It times out after the duration of a
     /// lease, and leaves the refusal to openraft.
     pub(super) async fn wake(&self, raft: &Raft) {
         self.hibernation.interrupt();

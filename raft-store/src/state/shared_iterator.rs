@@ -2,7 +2,7 @@
 //!
 //! A client's scan reads a few rows from each shard, and creating an iterator costs more than that. However,
 //! an iterator's upper bound is fixed when it is created, and without a bound a step past the end of a range
-//! skips all tombstones that follow. The shared iterator therefore gives up after a few tombstones, and an
+//! skips all tombstones that follow. The shared iterator therefore stops after a few tombstones, and an
 //! iterator with a bound reads the rest of that range.
 
 use std::cell::RefCell;

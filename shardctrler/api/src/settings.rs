@@ -43,7 +43,33 @@ pub struct ClusterSettings {
     /// The number of groups per node up to which the scheduler creates groups; 0 disables this.
     #[prost(uint64, optional, tag = "30")]
     pub groups_per_node: Option<u64>,
+    /// The time for which a watched shard retains its events, in seconds.
+    #[prost(uint64, optional, tag = "40")]
+    pub watch_keep_seconds: Option<u64>,
+    /// The size of the events that all shards together retain; see [`Self::watch_keep_bytes_per_shard`].
+    #[prost(uint64, optional, tag = "41")]
+    pub watch_keep_bytes: Option<u64>,
 }
+
+impl ClusterSettings {
+    /// Returns the time for which a watched shard retains its events, in milliseconds.
+    pub fn watch_keep_ms(&self) -> u64 {
+        self.watch_keep_seconds.unwrap_or(WATCH_KEEP_SECONDS_DEFAULT).saturating_mul(1000)
+    }
+
+    /// Returns the size of the events that each of `shards` shards retains: an equal part of
+    /// `watch_keep_bytes`, but at least 1 MiB, or all of it if the setting is less than that.
+    pub fn watch_keep_bytes_per_shard(&self, shards: u32) -> u64 {
+        let total = self.watch_keep_bytes.unwrap_or(WATCH_KEEP_BYTES_DEFAULT);
+        (total / u64::from(shards.max(1))).max(total.min(1024 * 1024))
+    }
+}
+
+/// The value of `watch_keep_seconds` while it is unset.
+pub const WATCH_KEEP_SECONDS_DEFAULT: u64 = 600;
+
+/// The value of `watch_keep_bytes` while it is unset.
+pub const WATCH_KEEP_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 
 /// The greatest `groups_per_node`.
 pub const GROUPS_PER_NODE_MAX: u32 = 64;
@@ -179,6 +205,22 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| settings.groups_per_node,
         set: |settings, value| settings.groups_per_node = value,
     },
+    Setting {
+        name: "watch-keep-seconds",
+        description: "time for which watched shards retain their events",
+        fallback: Fallback::BuiltIn(WATCH_KEEP_SECONDS_DEFAULT),
+        range: (1, 30 * 86_400),
+        get: |settings| settings.watch_keep_seconds,
+        set: |settings, value| settings.watch_keep_seconds = value,
+    },
+    Setting {
+        name: "watch-keep-bytes",
+        description: "size of the retained events, divided among all shards",
+        fallback: Fallback::BuiltIn(WATCH_KEEP_BYTES_DEFAULT),
+        range: (1, u64::MAX),
+        get: |settings| settings.watch_keep_bytes,
+        set: |settings, value| settings.watch_keep_bytes = value,
+    },
 ];
 
 impl Setting {
@@ -230,6 +272,15 @@ mod tests {
         let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
         assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
         assert!(!accepts("1") && !accepts("7999"));
+    }
+
+    #[test]
+    fn watch_keep_bytes_is_divided_among_shards_down_to_one_mib() {
+        let per_shard = |watch_keep_bytes, shards| {
+            ClusterSettings { watch_keep_bytes, ..Default::default() }.watch_keep_bytes_per_shard(shards)
+        };
+        let sizes = [per_shard(None, 64), per_shard(None, 16_384), per_shard(Some(2000), 64)];
+        assert_eq!(sizes, [32 << 20, 1 << 20, 2000]);
     }
 
     #[test]

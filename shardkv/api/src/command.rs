@@ -2,15 +2,20 @@
 
 use flotilla_types::ShardConfig;
 
+use super::feed::RenewFeeds;
 use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use super::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
+use super::txn::{Commit, Decision, Finish, Inquire, Prepare, Verdict, Vote};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 
 /// One replicated command.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
     /// The command. A missing kind is refused with `Invalid`.
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 30")]
+    #[prost(
+        oneof = "Kind",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 30"
+    )]
     pub kind: Option<Kind>,
 }
 
@@ -74,6 +79,18 @@ pub enum Kind {
     /// Discards the partial copy at the target, after the source has rolled the move back.
     #[prost(message, tag = "20")]
     AbandonMove(MoveId),
+    /// Locks a participant's keys for a transaction, and votes.
+    #[prost(message, tag = "21")]
+    Prepare(Prepare),
+    /// Commits or aborts a participant's intents, and deletes a primary's decisions.
+    #[prost(message, tag = "22")]
+    Finish(Finish),
+    /// Asks the primary for the verdict on an intent, and aborts its attempt if it has not committed.
+    #[prost(message, tag = "23")]
+    Inquire(Inquire),
+    /// Starts the change feeds of shards, or extends their lifetime.
+    #[prost(message, tag = "24")]
+    RenewFeeds(RenewFeeds),
     /// Takes a step of a recovery from a lost quorum.
     #[prost(message, tag = "30")]
     Recovery(super::recovery::RecoveryStep),
@@ -82,7 +99,7 @@ pub enum Kind {
 /// A client's write.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Write {
-    /// The shard that all keys of the operation belong to.
+    /// The shard of the operation's primary key. Without `commit`, all its keys must belong to that shard.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// The id that deduplicates retries. Required.
@@ -98,6 +115,9 @@ pub struct Write {
     /// The key that deduplicates repeats of the write under other ids.
     #[prost(message, optional, tag = "5")]
     pub idempotency_key: Option<super::IdempotencyKey>,
+    /// For a transaction across shards, the attempt that this write commits. `op` is the whole transaction.
+    #[prost(message, optional, boxed, tag = "6")]
+    pub commit: Option<Box<Commit>>,
 }
 
 /// Identifies a shard move.
@@ -154,4 +174,28 @@ pub struct Response {
     /// `NotReady` or `OutDated`.
     #[prost(message, optional, tag = "1")]
     pub reply: Option<Reply>,
+    /// The result of a step of a two-phase commit. Absent if the step was refused.
+    #[prost(oneof = "TxnResult", tags = "2, 3, 4")]
+    pub txn: Option<TxnResult>,
+}
+
+impl From<Reply> for Response {
+    fn from(reply: Reply) -> Self {
+        Self { reply: Some(reply), txn: None }
+    }
+}
+
+/// What a step of a two-phase commit returns beside its reply.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+pub enum TxnResult {
+    /// The result of `Prepare`.
+    #[prost(message, tag = "2")]
+    Vote(Box<Vote>),
+    /// The result of a write whose own attempt committed. If a write with `commit` has no such result, its
+    /// attempt did not commit, even if the reply is the stored outcome of an earlier attempt.
+    #[prost(message, tag = "3")]
+    Committed(Box<Decision>),
+    /// The result of `Inquire`.
+    #[prost(enumeration = "Verdict", tag = "4")]
+    Verdict(i32),
 }

@@ -6,6 +6,8 @@
 //! * A client sends an [`Op`] and receives a [`Reply`], whose [`Code`] says whether and where to retry.
 //!   Writes carry a [`WriteId`], which makes retries safe.
 //! * A [`Command`] goes through the Raft log, and a [`Query`] does not.
+//! * A [`Txn`] may span shards. [`txn`] holds the messages of its two-phase commit.
+//! * [`feed`] holds the messages of the change feeds, which watchers read.
 //! * A shard moves from its *source* group to its *target* group in [`Chunk`]s.
 //! * [`freeze`] and [`restore`] hold the commands for dumping a cluster and for restoring a dump.
 //!
@@ -15,6 +17,7 @@
 
 mod clock;
 pub mod command;
+pub mod feed;
 pub mod freeze;
 mod idempotency;
 pub mod op;
@@ -24,20 +27,22 @@ mod reply;
 pub mod restore;
 mod status;
 mod transfer;
+pub mod txn;
 
 pub use clock::{ResetClock, ShardClock, TimeRange};
 pub use command::{Command, Response};
 pub use freeze::FreezeProof;
 pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, IdempotencyKey};
-pub use op::{Append, Batch, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
-pub use query::{Query, QueryResult, ScanPage, ScanQuery, ScanRow};
+pub use op::{Append, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
+pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery, ScanRow};
 pub use reply::{Code, Hint, Reply};
-pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};
+pub use status::{GroupStatus, IntentStatus, MoveStatus, ShardPhase, ShardStatus};
 pub use transfer::ROUNDS_SEALED;
 pub use transfer::{
     Chunk, ExpiringKey, FinalShardState, Row, RowKind, SideloadedRows, TransferCursor, TransferPhase,
     TransferReply,
 };
+pub use txn::{Compare, Txn};
 
 /// Identifies a write, so that the cluster applies it at most once however often the client retries.
 ///

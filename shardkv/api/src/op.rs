@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-/// One operation on a key, or an atomic batch of operations.
+use crate::Txn;
+
+/// One operation on a key, or a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Op {
     /// The operation. A missing kind is refused with `Invalid`.
@@ -11,10 +13,14 @@ pub struct Op {
 }
 
 impl Op {
-    /// Returns the key that decides the operation's shard. For a batch it is the key of the first operation.
-    /// Returns `None` if that operation is missing or is another batch.
-    pub fn first_key(&self) -> Option<&Bytes> {
-        self.kind.as_ref()?.first_key()
+    /// Returns the key that decides where the operation is sent: its only key, or [`Txn::primary_key`].
+    pub fn primary_key(&self) -> Option<&Bytes> {
+        self.kind.as_ref()?.primary_key()
+    }
+
+    /// Returns the key of an operation on one key, or `None` for a transaction or a missing kind.
+    pub fn key(&self) -> Option<&Bytes> {
+        self.kind.as_ref()?.key()
     }
 }
 
@@ -36,9 +42,9 @@ pub enum Kind {
     /// Sets or deletes a key if it has the expected value or version.
     #[prost(message, tag = "5")]
     CompareAndSet(CompareAndSet),
-    /// Applies several operations on one shard atomically.
+    /// Compares keys and applies one of two lists of operations, atomically.
     #[prost(message, tag = "6")]
-    Batch(Batch),
+    Txn(Txn),
     /// Adds to the integer that a key holds.
     #[prost(message, tag = "7")]
     Increment(Increment),
@@ -48,7 +54,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the operation's key, or `None` for a batch.
+    /// Returns the operation's key, or `None` for a transaction.
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Self::Get(Get { key })
@@ -58,14 +64,14 @@ impl Kind {
             | Self::CompareAndSet(CompareAndSet { key, .. })
             | Self::Increment(Increment { key, .. })
             | Self::Expire(Expire { key, .. }) => Some(key),
-            Self::Batch(_) => None,
+            Self::Txn(_) => None,
         }
     }
 
-    /// See [`Op::first_key`].
-    pub fn first_key(&self) -> Option<&Bytes> {
+    /// See [`Op::primary_key`].
+    pub fn primary_key(&self) -> Option<&Bytes> {
         match self {
-            Self::Batch(batch) => batch.ops.first()?.kind.as_ref()?.key(),
+            Self::Txn(txn) => txn.primary_key(),
             single => single.key(),
         }
     }
@@ -170,21 +176,4 @@ pub struct Expire {
     /// The time to live in milliseconds, from now. 0 means that the key never expires.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
-}
-
-/// Applies operations on keys of one shard atomically and in order. Each sees the effects of the earlier
-/// ones.
-///
-/// On success the reply is `Ok`, and `Reply.batch` has one reply per operation; `NoKey` does not fail the
-/// batch. If an operation fails its comparison or is refused, nothing is written, the reply has that
-/// operation's code, and `Reply.batch` ends with that operation's reply.
-///
-/// Keys and values may total 8 MiB + 64 KiB. The gets may return 16 KiB of values in a batch that writes, and
-/// 256 KiB in one that does not. A batch always goes through the Raft log and needs a `WriteId`.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Batch {
-    /// 1 to 1024 operations. Batches cannot be nested. Give the keys a common `{hashtag}` to put them in one
-    /// shard.
-    #[prost(message, repeated, tag = "1")]
-    pub ops: Vec<Op>,
 }

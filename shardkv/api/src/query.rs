@@ -4,7 +4,9 @@ use bytes::Bytes;
 use flotilla_types::{ConfigNum, ShardId};
 
 use super::command::Write;
+use super::feed::{ChangesQuery, ShardChanges};
 use super::restore::RestoreState;
+use super::txn::{LockConflict, ReadVote, Txn};
 use super::{FreezeProof, GroupStatus, Reply, TransferCursor, TransferReply};
 
 /// A read of a shard group's state machine.
@@ -19,6 +21,8 @@ pub enum Query {
         /// The leader's Unix time in milliseconds, or 0 for a stale read. If the key has expired by this time
         /// but not by the shard's replicated time, the result is [`QueryResult::NeedsTick`].
         now_ms: u64,
+        /// How to treat an exclusive lock on the key.
+        locks: LockMode,
     },
     /// Reads a page of the keys of several shards, in ascending order.
     Scan {
@@ -27,6 +31,17 @@ pub enum Query {
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
     },
+    /// Evaluates one shard's part of a transaction that writes nothing, without taking locks.
+    ReadTxn {
+        /// The shard that all keys of `part` belong to.
+        shard: ShardId,
+        /// The comparisons and gets.
+        part: Txn,
+        /// The leader's Unix time in milliseconds, as in [`Query::Get`].
+        now_ms: u64,
+    },
+    /// Reads events from the change feeds of several shards.
+    Changes(ChangesQuery),
     /// Reads the next chunk at the source of a move, for `GetShardsData`.
     Transfer {
         /// The shard that moves.
@@ -42,6 +57,8 @@ pub enum Query {
     },
     /// Checks whether a freeze would refuse this write, so that the leader need not propose it.
     PrecheckWrite(Write),
+    /// Begins an attempt of a transaction across shards, at its primary. The write has no `commit` yet.
+    BeginTxn(Write),
     /// Reads the proof of the freeze with this id.
     Freeze(u64),
     /// Reads how much of one dump file a shard has imported.
@@ -59,6 +76,19 @@ pub enum Query {
     Digest,
 }
 
+/// How a read treats a key that a transaction has locked exclusively.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LockMode {
+    /// The result is [`QueryResult::Locked`], because the transaction may have been acknowledged already.
+    #[default]
+    Wait,
+    /// Like `Wait`, but only for an intent with at most this prepare number. A later intent was prepared
+    /// after the read began, so the read may precede it. A read therefore waits at most once.
+    WaitUpTo(u64),
+    /// The read returns the stored row. Only a stale read may do so.
+    Ignore,
+}
+
 /// The parameters of [`Query::Scan`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ScanQuery {
@@ -74,23 +104,33 @@ pub struct ScanQuery {
     pub keys_only: bool,
     /// Whether to read a shard even if it is sealed. Only a stale scan may.
     pub include_sealed: bool,
+    /// How to treat exclusive locks. A page ends before a locked key, so it waits only for a lock on `start`.
+    pub locks: LockMode,
 }
 
 /// The result of a [`Query`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum QueryResult {
-    /// The result of `Get`, or the refusal of `Scan` or `PrecheckWrite`.
+    /// The result of `Get`, the stored reply that `BeginTxn` found, or the refusal of any read or write.
     Reply(Reply),
     /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for each of
     /// these shards and repeat the query, so that all later reads observe the expiry too.
     NeedsTick(Vec<ShardId>),
+    /// The read must wait until this intent has finished, and then be repeated.
+    Locked(LockConflict),
+    /// The result of `BeginTxn` if an attempt is needed: the primary's transaction epoch.
+    TxnEpoch(u64),
+    /// The result of `ReadTxn`.
+    ReadTxn(ReadVote),
+    /// The result of `Changes`, with one element for each requested shard.
+    Changes(Vec<ShardChanges>),
     /// The result of `Scan`.
     Page(ScanPage),
     /// The result of `Transfer`.
     Transfer(TransferReply),
     /// The result of `PrecheckWrite` if the write should be proposed.
     NoRefusal,
-    /// The result of `Freeze`. `None` means that the freeze is not active.
+    /// The result of `Freeze`. `None` means that the freeze is not active, or that the group has intents.
     Freeze(Option<FreezeProof>),
     /// The result of `Restore`.
     Restore(RestoreState),

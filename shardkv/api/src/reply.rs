@@ -20,7 +20,7 @@ pub enum Code {
     Ok = 1,
     /// The key of a get, a delete or an expire does not exist.
     NoKey = 2,
-    /// The comparison of a compare-and-set failed, and nothing was written.
+    /// A comparison failed. A compare-and-set wrote nothing, and a transaction applied its `else_ops`.
     CompareFailed = 3,
     /// This group does not serve the shard. Retry at the group in the hint, which during a move may differ
     /// from the shard's owner in the latest config. Refresh the config if there is no hint or the reply's
@@ -40,7 +40,7 @@ pub enum Code {
     /// A cloud migration has frozen the group. Reads still work. If `retry_after_ms` is set, the freeze is
     /// meant to be short: retry after that time. Otherwise report the error.
     ReadOnly = 9,
-    /// A key, value or batch exceeds the limit that the message names. Do not retry.
+    /// A key, value or transaction exceeds the limit that the message names. Do not retry.
     TooLarge = 10,
     /// The node has too many requests queued. Retry after `retry_after_ms`.
     Overloaded = 11,
@@ -68,6 +68,11 @@ pub enum Code {
     /// The shard has no capacity for another idempotency key. Writes without one, and repeats of earlier
     /// writes, still work. Report the error, or retry after `retry_after_ms`.
     IdempotencyKeysFull = 19,
+    /// A transaction has locked a key that the request needs. Only calls between nodes get this code: a
+    /// client's request waits for the lock, and is refused with `Overloaded` at its deadline.
+    KeyLocked = 21,
+    /// The shard no longer has all events after a watcher's position. List the keys again.
+    Compacted = 22,
 }
 
 /// The group or node at which to retry a request.
@@ -94,7 +99,7 @@ pub struct Reply {
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
     /// The key's version after the operation. Each write to a shard increments the shard's write counter,
-    /// which becomes the key's version. For a missing key and for a batch, this is the counter itself.
+    /// which becomes the key's version. For a missing key and for a transaction, this is the counter itself.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     /// The latest config in which this group owned the shard. If the group does not serve the shard, the
@@ -104,9 +109,9 @@ pub struct Reply {
     /// The group that replied.
     #[prost(uint64, tag = "5")]
     pub gid: u64,
-    /// For a batch, the replies to its operations, in order.
+    /// For a transaction, the replies to the operations of the branch that ran, in order.
     #[prost(message, repeated, tag = "6")]
-    pub batch: Vec<Reply>,
+    pub results: Vec<Reply>,
     /// Where to retry. May be set with `WrongGroup`, `WrongLeader` and `NotReady`.
     #[prost(message, optional, tag = "7")]
     pub hint: Option<Hint>,

@@ -56,6 +56,32 @@ pub struct ShardStatus {
     /// the shard refuses current timestamps.
     #[prost(uint64, tag = "16")]
     pub id_time_ms: u64,
+    /// The number of prepared transactions that hold locks in the shard.
+    #[prost(uint64, tag = "17")]
+    pub intents: u64,
+    /// The oldest of them.
+    #[prost(message, optional, tag = "18")]
+    pub oldest_intent: Option<IntentStatus>,
+    /// The number of committed transactions with this primary shard that a participant has yet to confirm.
+    #[prost(uint64, tag = "19")]
+    pub decisions: u64,
+    /// The number of versions whose events the change feed retains. Absent if the shard has no feed.
+    #[prost(uint64, optional, tag = "20")]
+    pub feed_events: Option<u64>,
+}
+
+/// A prepared transaction that holds locks in a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct IntentStatus {
+    /// The shard that decides whether the transaction commits.
+    #[prost(uint32, tag = "1")]
+    pub primary: u32,
+    /// The leader's Unix time in milliseconds when the locks were taken, or 0 if it did not trust its clock.
+    #[prost(uint64, tag = "2")]
+    pub prepared_at_ms: u64,
+    /// The number of keys that it has locked in this shard.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
 }
 
 /// The progress of a move, according to one group's replicated state.

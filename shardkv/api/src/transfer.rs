@@ -35,6 +35,13 @@ pub struct TransferCursor {
     /// In the delta phase, the bytes copied in the previous round.
     #[prost(uint64, tag = "7")]
     pub previous_round_bytes: u64,
+    /// In the delta phase, the version up to which the events of the change feed are copied or not needed.
+    #[prost(uint64, tag = "8")]
+    pub event: u64,
+    /// In the delta phase, the shard's write counter when the current round began. The round includes the
+    /// events up to it.
+    #[prost(uint64, tag = "9")]
+    pub round_until_event: u64,
 }
 
 /// The phases of a move's copy, in order. The first two form the base phase.
@@ -121,9 +128,27 @@ pub struct FinalShardState {
     /// How the time and the floor relate to Unix time.
     #[prost(message, optional, tag = "4")]
     pub clock: Option<super::ShardClock>,
+    /// The last prepare number that the shard has used.
+    #[prost(uint64, tag = "10")]
+    pub prepares: u64,
+    /// The shard's transaction epoch.
+    #[prost(uint64, tag = "11")]
+    pub txn_epoch: u64,
+    /// The highest version of any row that was deleted or removed after its expiry.
+    #[prost(uint64, tag = "12")]
+    pub removed: u64,
+    /// The shard's intents.
+    #[prost(message, repeated, tag = "13")]
+    pub intents: Vec<crate::txn::Intent>,
+    /// The shard's decisions.
+    #[prost(message, repeated, tag = "14")]
+    pub decisions: Vec<crate::txn::Decision>,
+    /// The shard's change feed, if it has one.
+    #[prost(message, optional, tag = "20")]
+    pub feed: Option<crate::feed::FeedState>,
 }
 
-/// One chunk of a moving shard. It has at least one row, unless the copy has caught up with the source.
+/// One chunk of a moving shard. It has a row or an event, unless the copy has caught up with the source.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Chunk {
     /// The shard that moves.
@@ -142,8 +167,8 @@ pub struct Chunk {
     #[prost(message, repeated, tag = "5")]
     pub rows: Vec<Row>,
     /// Set only in the final chunk of the move.
-    #[prost(message, optional, tag = "6")]
-    pub last: Option<FinalShardState>,
+    #[prost(message, optional, boxed, tag = "6")]
+    pub last: Option<Box<FinalShardState>>,
     /// The source's estimate of the bytes that remain after this chunk. The target uses it to report progress
     /// and to decide when to request the seal.
     #[prost(uint64, tag = "7")]
@@ -151,6 +176,9 @@ pub struct Chunk {
     /// Set in the Raft log if the rows were sideloaded as an SST. `rows` is then empty.
     #[prost(message, optional, tag = "8")]
     pub sideloaded: Option<SideloadedRows>,
+    /// In the delta phase, consecutive events of the shard's change feed.
+    #[prost(message, repeated, tag = "20")]
+    pub events: Vec<crate::feed::Event>,
 }
 
 impl Chunk {

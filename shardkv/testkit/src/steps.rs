@@ -1,10 +1,12 @@
 //! The steps of a schedule.
 
 use bytes::Bytes;
-use flotilla_shardkv::api::op::Kind as OpKind;
+use flotilla_shardkv::api::Txn;
+use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
+use flotilla_shardkv::api::txn::Condition;
 use flotilla_types::{ShardId, shard_of_key};
 
-use crate::cluster;
+use crate::cluster::{self, txn};
 
 pub const SHARDS: u32 = 2;
 pub const GROUPS: u64 = 3;
@@ -114,16 +116,60 @@ pub enum Step {
     Progress {
         index: usize,
     },
+    /// Begins an attempt of `txn`. If that is `None` or within one shard, retries the client's last one
+    /// instead.
+    Begin {
+        client: u64,
+        txn: Option<Txn>,
+    },
+    /// Lets the coordinator of an attempt send a message. `age` 0 is the latest attempt.
+    Coordinate {
+        age: usize,
+        step: TxnStep,
+    },
+    /// Lets the participant ask for the verdicts on all its intents, and apply them.
+    Inquire,
 }
 
-/// Returns a batch of those `ops` that are on the same shard as the first.
-pub fn same_shard_batch(ops: Vec<OpKind>) -> OpKind {
+/// A message of a coordinator.
+#[derive(Clone, Copy, Debug)]
+pub enum TxnStep {
+    /// The next one of `Prepare`, the commit, `Finish` and the deletion of the decision.
+    Next,
+    /// `Prepare`, possibly late or again.
+    Prepare,
+    /// `Finish`, possibly again, if the commit has been applied.
+    Finish,
+}
+
+/// Returns a transaction that applies `ops`. A compare-and-set among them becomes a comparison, and a write
+/// in the else branch.
+pub fn txn_of(ops: Vec<OpKind>) -> Txn {
+    let (mut compares, mut then_ops, mut else_ops) = (Vec::new(), Vec::new(), Vec::new());
+    for op in ops {
+        let OpKind::CompareAndSet(cas) = op else {
+            then_ops.push(op);
+            continue;
+        };
+        let condition = match cas.expected.unwrap_or(Expected::Exists(false)) {
+            Expected::Value(value) => Condition::Value(value),
+            Expected::Version(version) => Condition::Version(version),
+            Expected::Exists(exists) => Condition::Exists(exists),
+        };
+        compares.push(txn::compare(&cas.key, condition));
+        else_ops.extend(cas.new.map(|new| cluster::append(&cas.key, &new)));
+    }
+    txn::txn(compares, then_ops, else_ops)
+}
+
+/// Returns the transaction of those `ops` that are on the same shard as the first.
+pub fn same_shard_txn(ops: Vec<OpKind>) -> OpKind {
     let shard = shard_of(&ops[0]);
-    cluster::batch(ops.into_iter().filter(|op| shard_of(op) == shard).collect())
+    OpKind::Txn(txn_of(ops.into_iter().filter(|op| shard_of(op) == shard).collect()))
 }
 
 pub fn key_of(op: &OpKind) -> Bytes {
-    op.first_key().cloned().unwrap_or_default()
+    op.primary_key().cloned().unwrap_or_default()
 }
 
 pub fn shard_of(op: &OpKind) -> ShardId {

@@ -5,11 +5,17 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, Write};
+use flotilla_shardkv::api::feed::{ChangesQuery, Event, FeedPosition, FeedState, RenewFeeds};
 use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
+use flotilla_shardkv::api::txn::{
+    AttemptId, Commit, Condition, Decision, Evaluation, Finish, Inquire, Intent, IntentId, Prepare,
+    Resolution, Vote,
+};
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, FinalShardState, Query, Row, ScanQuery, TransferCursor, WriteId,
+    Chunk, Code, Command, Compare, FinalShardState, LockMode, Query, Reply, Row, ScanQuery, TransferCursor,
+    Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -58,13 +64,70 @@ fn single_op() -> BoxedStrategy<op::Kind> {
     .boxed()
 }
 
+fn any_txn() -> BoxedStrategy<Txn> {
+    let ops = || {
+        prop::collection::vec(prop::option::weighted(0.97, single_op()).prop_map(|kind| Op { kind }), 0..3)
+    };
+    let condition = prop_oneof![
+        bytes().prop_map(Condition::Value),
+        number().prop_map(Condition::Version),
+        any::<bool>().prop_map(Condition::Exists),
+        number().prop_map(Condition::AbsentSince),
+    ];
+    let compare = (bytes(), prop::option::weighted(0.95, condition))
+        .prop_map(|(key, condition)| Compare { key, condition });
+    (prop::collection::vec(compare, 0..2), ops(), ops())
+        .prop_map(|(compares, then_ops, else_ops)| Txn { then_ops, compares, else_ops })
+        .boxed()
+}
+
+fn attempt() -> impl Strategy<Value = AttemptId> {
+    (prop_oneof![3 => Just(2), 1 => small_number()], prop_oneof![3 => Just(0), 1 => number()], 0u64..2)
+        .prop_map(|(primary, epoch, nonce)| AttemptId { primary, epoch, nonce })
+}
+
+// Most of these commands are nearly valid: their shards are those of the transaction's keys.
+fn txn_kind() -> BoxedStrategy<Kind> {
+    let reply = |code: i32, results| Reply { code, results, ..Reply::default() };
+    let code = || prop_oneof![6 => Just(1), 1 => 0i32..24];
+    let results = prop::collection::vec(code().prop_map(move |code| reply(code, Vec::new())), 0..3);
+    let branch = (code(), results).prop_map(move |(code, results)| reply(code, results)).boxed();
+    let evaluation =
+        (any::<bool>(), branch.clone(), branch).prop_map(|(compares_hold, then_reply, else_reply)| {
+            Evaluation { compares_hold, then_reply, else_reply }
+        });
+    let resolution = (number(), attempt(), 0i32..5).prop_map(|(number, attempt, verdict)| Resolution {
+        number,
+        attempt,
+        verdict,
+    });
+    prop_oneof![
+        4 => (any_txn(), attempt(), number()).prop_map(|(txn, attempt, now_ms)| {
+            let (shard, part) = txn.split(3).pop_first().unwrap_or((ShardId(0), txn));
+            Kind::Prepare(Prepare { shard: shard.get(), attempt, part, now_ms })
+        }),
+        3 => (any_txn(), attempt(), id(), evaluation, number()).prop_map(|(txn, attempt, id, evaluation, now_ms)| {
+            let mut shards: Vec<u32> = txn.split(3).keys().map(|shard| shard.get()).collect();
+            let shard = shards.pop().unwrap_or(0);
+            let vote = |shard| Vote { intent: IntentId { shard, number: 1 }, evaluation: evaluation.clone() };
+            let commit = Some(Box::new(Commit { attempt, votes: shards.into_iter().map(vote).collect() }));
+            let op = Some(Op { kind: Some(op::Kind::Txn(txn)) });
+            Kind::Write(Write { shard, id, op, now_ms, idempotency_key: None, commit })
+        }),
+        3 => (small_number(), prop::collection::vec(resolution, 0..4), prop::collection::vec(attempt(), 0..2))
+            .prop_map(|(shard, resolutions, forget)| Kind::Finish(Finish { resolutions, forget, shard })),
+        1 => (attempt(), small_number(), number()).prop_map(|(attempt, shard, number)| {
+            Kind::Inquire(Inquire { attempt, intent: IntentId { shard, number } })
+        }),
+    ]
+    .boxed()
+}
+
 fn any_op() -> BoxedStrategy<Option<Op>> {
     let kinds = prop_oneof![
         4 => single_op(),
-        1 => prop::collection::vec(prop::option::weighted(0.9, single_op()), 0..4).prop_map(|kinds| {
-            op::Kind::Batch(op::Batch { ops: kinds.into_iter().map(|kind| Op { kind }).collect() })
-        }),
-        1 => single_op().prop_map(|inner| cluster::batch(vec![cluster::batch(vec![inner])])),
+        1 => any_txn().prop_map(op::Kind::Txn),
+        1 => single_op().prop_map(|inner| cluster::atomic(vec![cluster::atomic(vec![inner])])),
     ];
     prop::option::weighted(0.95, prop::option::weighted(0.95, kinds).prop_map(|kind| Op { kind })).boxed()
 }
@@ -80,7 +143,17 @@ fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
     let parts = (0i32..4, bytes(), number(), round);
     let cursor = parts.prop_map(|(phase, key, counter, round)| {
         let (rounds, round_until, round_bytes, previous_round_bytes) = round;
-        TransferCursor { phase, key, counter, rounds, round_until, round_bytes, previous_round_bytes }
+        TransferCursor {
+            phase,
+            key,
+            counter,
+            rounds,
+            round_until,
+            round_bytes,
+            previous_round_bytes,
+            event: round_bytes,
+            round_until_event: counter,
+        }
     });
     prop::option::weighted(0.7, cursor)
 }
@@ -110,15 +183,31 @@ fn row() -> BoxedStrategy<Row> {
 }
 
 fn chunk() -> BoxedStrategy<Chunk> {
-    let last = prop::option::weighted(
-        0.3,
-        (number(), number(), number()).prop_map(|(counter, time_ms, floor_ms)| FinalShardState {
+    let intent = (number(), attempt(), any_txn()).prop_map(|(number, attempt, part)| Intent {
+        number,
+        attempt,
+        part,
+        ..Intent::default()
+    });
+    let decision =
+        (attempt(), 0i32..5).prop_map(|(attempt, verdict)| Decision { attempt, verdict, intents: vec![] });
+    let txns = (prop::option::weighted(0.2, intent), prop::option::weighted(0.2, decision));
+    let last =
+        (number(), number(), number(), txns).prop_map(|(counter, time_ms, floor_ms, txns)| FinalShardState {
             counter,
             time_ms,
             floor_ms,
-            clock: None,
-        }),
-    );
+            prepares: counter,
+            feed: (time_ms % 2 == 1).then(|| FeedState {
+                compacted: floor_ms,
+                mark: time_ms,
+                ..FeedState::default()
+            }),
+            intents: Vec::from_iter(txns.0),
+            decisions: Vec::from_iter(txns.1),
+            ..FinalShardState::default()
+        });
+    let last = prop::option::weighted(0.3, last.prop_map(Box::new).boxed());
     let parts =
         (small_number(), number(), cursor(), cursor(), prop::collection::vec(row(), 0..5), last, number());
     parts
@@ -131,6 +220,7 @@ fn chunk() -> BoxedStrategy<Chunk> {
             last,
             remaining_bytes,
             sideloaded: None,
+            events: (1..=remaining_bytes % 3).map(|version| Event { version, ..Event::default() }).collect(),
         })
         .boxed()
 }
@@ -143,11 +233,17 @@ fn kind() -> BoxedStrategy<Kind> {
             |(shard, id, op, now_ms, key)| {
                 let idempotency_key =
                     key.map(|key| flotilla_shardkv::api::IdempotencyKey { key, user: String::new() });
-                Kind::Write(Write { shard, id, op, now_ms, idempotency_key })
+                Kind::Write(Write { shard, id, op, now_ms, idempotency_key, commit: None })
             }
         ),
         3 => (number(), prop::collection::vec(0u64..3, 0..4))
             .prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
+        10 => txn_kind(),
+        3 => (prop::collection::vec(small_number(), 0..4), number(), number(), number()).prop_map(
+            |(shards, now_ms, keep_ms, keep_bytes)| {
+                Kind::RenewFeeds(RenewFeeds { shards, now_ms, keep_ms, keep_bytes })
+            }
+        ),
         5 => chunk().prop_map(Kind::InsertShards),
         2 => (small_number(), number(), cursor(), number())
             .prop_map(|(shard, config, cursor, now_ms)| Kind::Seal(Seal { shard, config, cursor, now_ms })),
@@ -244,6 +340,10 @@ proptest! {
             Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5, writes_wait: true };
         group.commit(Kind::Freeze(freeze));
         prop_assert!(group.leader.kv.is_frozen());
+        for intent in group.leader.kv.open_intents().collect::<Vec<_>>() {
+            prop_assert_eq!(group.leader.kv.freeze_proof(freeze.freeze), None);
+            group.commit(cluster::txn::finish_command(intent, flotilla_shardkv::api::txn::Verdict::Then));
+        }
         let first = group.leader.kv.freeze_proof(freeze.freeze).expect("the freeze is active");
         for kind in frozen {
             group.commit(kind);
@@ -287,7 +387,7 @@ proptest! {
         kinds in prop::collection::vec(kind(), 1..20),
         (shard, config, cursor, seal, bytes_max) in
             (small_number(), number(), cursor(), any::<bool>(), any::<usize>()),
-        (start, end, now_ms) in (bytes(), bytes(), number()),
+        (start, end, now_ms, part) in (bytes(), bytes(), number(), any_txn()),
     ) {
         let mut group = group();
         for kind in without_duplicate_restore_keys(kinds) {
@@ -295,26 +395,33 @@ proptest! {
         }
         let (shard, config) = (ShardId(shard), ConfigNum(config));
         group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
+        let locks = if now_ms % 2 == 0 { LockMode::Wait } else { LockMode::WaitUpTo(0) };
         for shards in [vec![], vec![shard], vec![ShardId(0), shard]] {
             let (start, end, rows_max) = (start.clone(), end.clone(), bytes_max);
-            let scan = ScanQuery { shards, start, end, rows_max, keys_only: seal, include_sealed: seal };
+            let (keys_only, include_sealed) = (seal, seal);
+            let scan = ScanQuery { shards, start, end, rows_max, keys_only, include_sealed, locks };
             group.leader.query(Query::Scan { scan, now_ms });
         }
-        group.leader.query(Query::Get { shard, key: start, now_ms });
+        let position = |after| FeedPosition { shard: shard.get(), after };
+        let positions = [None, Some(0), Some(now_ms)].map(position).to_vec();
+        let changes = ChangesQuery { positions, start: start.clone(), end, keys_only: seal, bytes_max };
+        group.leader.query(Query::Changes(changes));
+        group.leader.query(Query::Get { shard, key: start, now_ms, locks });
+        group.leader.query(Query::ReadTxn { shard, part, now_ms });
     }
 }
 
 #[test]
-fn only_batches_need_decode_check() {
+fn only_nested_txns_need_decode_check() {
     let command = |kind| {
         let op = Some(Op { kind: Some(kind) });
-        Command {
-            kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0, idempotency_key: None })),
-        }
+        Command { kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0, ..Write::default() })) }
     };
     let put = cluster::put(b"a", b"1", 0);
     assert!(ShardKv::skip_decode_check(&command(put.clone())));
-    assert!(!ShardKv::skip_decode_check(&command(cluster::batch(vec![put]))));
+    let flat = cluster::atomic(vec![put]);
+    assert!(ShardKv::skip_decode_check(&command(flat.clone())));
+    assert!(!ShardKv::skip_decode_check(&command(cluster::atomic(vec![flat]))));
 }
 
 #[test]
@@ -326,7 +433,7 @@ fn session_expired_reply_carries_time_above_floor() {
     let mut write = |client, issued_at_ms| {
         let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms });
         let op = Some(Op { kind: Some(cluster::put(b"a", b"1", 0)) });
-        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, idempotency_key: None }))
+        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, ..Write::default() }))
     };
     for client in 1..=6 {
         assert_eq!(write(client, 1_059_000 + client).code(), Code::Ok, "client {client}");

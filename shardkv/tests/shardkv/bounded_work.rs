@@ -3,10 +3,13 @@
 
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::{Kind as OpKind, Op};
-use flotilla_shardkv::api::{Code, Command, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId};
+use flotilla_shardkv::api::{
+    Code, Command, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
+};
 use flotilla_shardkv::{Action, Options, ShardKv};
-use flotilla_shardkv_testkit::cluster::{append, batch, cas, delete, get, put};
-use flotilla_types::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, put};
+use flotilla_shardkv_testkit::steps::txn_of;
+use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{
     Bytes, ConfigNum, Engine, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, Txn, shard_of_key,
 };
@@ -69,7 +72,8 @@ impl Group {
     }
 
     fn value(&self, key: &'static [u8]) -> Bytes {
-        let result = self.query(Query::Get { shard: ShardId(0), key: key.into(), now_ms: 0 });
+        let result =
+            self.query(Query::Get { shard: ShardId(0), key: key.into(), now_ms: 0, locks: LockMode::Wait });
         let QueryResult::Reply(reply) = result else { panic!("not a reply") };
         reply.value.expect("the key exists")
     }
@@ -81,41 +85,37 @@ fn write(client: u64, op: OpKind) -> Kind {
 
 fn write_at(shard: u32, client: u64, now_ms: u64, op: OpKind) -> Kind {
     let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms });
-    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms, idempotency_key: None })
+    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms, ..Write::default() })
 }
 
 #[test]
-fn appends_of_a_batch_extend_one_copy_and_leave_earlier_reads_intact() {
+fn appends_of_a_txn_extend_one_copy_and_leave_earlier_reads_intact() {
     let mut group = Group::new(1);
-    let len = VALUE_BYTES_MAX - BATCH_OPS_MAX;
+    let len = VALUE_BYTES_MAX - TXN_OPS_MAX;
     group.apply(write(1, put(b"large", &vec![7; len], 0)));
     let before = group.value(b"large");
-    let suffix: Vec<u8> = (0..BATCH_OPS_MAX).map(|index| index as u8).collect();
+    let suffix: Vec<u8> = (0..TXN_OPS_MAX).map(|index| index as u8).collect();
     let appends = suffix.iter().map(|byte| append(b"large", &[*byte])).collect();
-    assert_eq!(group.apply(write(2, batch(appends))).code(), Code::Ok);
+    assert_eq!(group.apply(write(2, atomic(appends))).code(), Code::Ok);
     assert!(before.len() == len && group.value(b"large") == [&before[..], &suffix].concat());
 
     let ops = vec![append(b"k", b"a"), get(b"k"), append(b"k", b"b"), append(b"k", b"c"), get(b"k")];
-    let replies = group.apply(write(3, batch(ops))).batch;
+    let replies = group.apply(write(3, atomic(ops))).results;
     assert_eq!(replies.into_iter().filter_map(|reply| reply.value).collect::<Vec<_>>(), ["a", "abc"]);
 }
 
 #[test]
-fn batch_that_touches_too_much_stored_data_is_refused_and_changes_nothing() {
+fn txn_that_touches_too_much_stored_data_is_refused_and_changes_nothing() {
     let mut group = Group::with_large_values(33, 0);
     let digest = group.query(Query::Digest);
-    let expects_version = |key: &[u8]| {
-        let version = flotilla_shardkv::api::op::Expected::Version(u64::from(key[0]) + 1);
-        cas(key, Some(version), Some(b"x"))
-    };
     let ops: [fn(&[u8]) -> OpKind; 4] =
-        [|key| append(key, b"x"), |key| put(key, b"x", 0), delete, expects_version];
+        [|key| append(key, b"x"), |key| put(key, b"x", 0), delete, |key| cas(key, None, None)];
     for op in ops {
-        let reply = group.apply(write(100, batch((0..33).map(|key| op(&[key])).collect())));
+        let reply = group.apply(write(100, OpKind::Txn(txn_of((0..33).map(|key| op(&[key])).collect()))));
         assert!(reply.code() == Code::TooLarge && reply.message.contains("33554432 bytes"), "{reply:?}");
         assert_eq!(group.query(Query::Digest), digest);
     }
-    let at_limit = group.apply(write(100, batch((0..32).map(|key| delete(&[key])).collect())));
+    let at_limit = group.apply(write(100, atomic((0..32).map(|key| delete(&[key])).collect())));
     assert_eq!((at_limit.code(), group.status().keys), (Code::Ok, 1));
 }
 

@@ -56,7 +56,7 @@ fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind
         let key = format!("key-{:05}", number * 7919 % keys);
         let op = Some(Op { kind: Some(cluster::put(key.as_bytes(), &[b'v'; 100], 0)) });
         let id = Some(WriteId { client: 7, lane: 0, seq: number + 1, issued_at_ms: NOW_MS });
-        Kind::Write(Write { shard: 0, id, op, now_ms: NOW_MS, idempotency_key: None })
+        Kind::Write(Write { shard: 0, id, op, now_ms: NOW_MS, ..Write::default() })
     })
 }
 

@@ -4,7 +4,7 @@
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::{Code, Reply};
-use flotilla_shardkv_testkit::cluster::{batch, expire, get, increment, put, to_bytes};
+use flotilla_shardkv_testkit::cluster::{atomic, expire, get, increment, put, to_bytes};
 
 use crate::clock_reset::Shard;
 
@@ -86,15 +86,15 @@ fn leader_that_distrusts_its_clock_starts_no_ttl() {
 }
 
 #[test]
-fn refused_increment_undoes_its_batch() {
+fn refused_increment_undoes_its_txn() {
     let mut shard = Shard::new(KvLimits::default());
-    let reply = write(&mut shard, batch(vec![increment(b"k", i64::MAX, 0), increment(b"k", 1, 0)]));
+    let reply = write(&mut shard, atomic(vec![increment(b"k", i64::MAX, 0), increment(b"k", 1, 0)]));
     assert_eq!((reply.code(), shard.get("k")), (Code::Overflow, None));
 }
 
 #[test]
 fn retry_gets_the_first_value_and_ttl_after_a_move_and_a_restore() {
-    for op in [increment(b"k", 7, 900), batch(vec![increment(b"k", 7, 0), expire(b"k", 900), get(b"k")])] {
+    for op in [increment(b"k", 7, 900), atomic(vec![increment(b"k", 7, 0), expire(b"k", 900), get(b"k")])] {
         let mut shard = Shard::new(KvLimits::default());
         let id = shard.cluster.fresh_id();
         let first = shard.write(id, op.clone());

@@ -68,7 +68,7 @@ fn writes(batch: u64) -> impl Iterator<Item = Kind> {
         let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms });
         let key = format!("key-{}", client % 5_000);
         let op = Some(Op { kind: Some(cluster::put(key.as_bytes(), b"value", 0)) });
-        Kind::Write(Write { shard: 0, id, op, now_ms, idempotency_key: None })
+        Kind::Write(Write { shard: 0, id, op, now_ms, ..Write::default() })
     })
 }
 
@@ -101,7 +101,7 @@ fn expiry_scan_resumes_after_removed_keys() {
     let expiring = (1..=6u8).map(|key| {
         let id = Some(WriteId { client: key.into(), lane: 0, seq: 1, issued_at_ms: 1_000_000 });
         let op = Some(Op { kind: Some(cluster::put(&[key], b"value", 100 + u64::from(key))) });
-        Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, idempotency_key: None })
+        Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, ..Write::default() })
     });
     apply_batch(&mut kv, &engine, expiring);
     let expire = || std::iter::once(Kind::Expire(Tick { shard: 0, now_ms: 1_001_000 }));

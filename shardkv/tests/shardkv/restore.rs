@@ -9,7 +9,7 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::restore::{
     AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState,
 };
-use flotilla_shardkv::api::{Code, Query, QueryResult, Row, RowKind, ScanQuery, WriteId};
+use flotilla_shardkv::api::{Code, LockMode, Query, QueryResult, Row, RowKind, ScanQuery, WriteId};
 use flotilla_shardkv::export::{ExportRow, overlapping_shards};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::{self, Group, TestCluster, append, delete, put};
@@ -218,7 +218,8 @@ fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
     crashed.engine.write(early).expect("MemEngine is infallible");
     crashed.restart();
     assert_eq!((crashed.digest(), crashed.collect_garbage()), (digest, 0));
-    let get = Query::Get { shard: ShardId(0), key: Bytes::from_static(b"a"), now_ms: 5 };
+    let get =
+        Query::Get { shard: ShardId(0), key: Bytes::from_static(b"a"), now_ms: 5, locks: LockMode::Wait };
     assert!(matches!(crashed.query(get), QueryResult::Reply(reply) if reply.code() == Code::NoKey));
     let scan = ScanQuery { shards: vec![ShardId(0)], include_sealed: true, ..ScanQuery::default() };
     let all = Query::Scan { scan, now_ms: 5 };

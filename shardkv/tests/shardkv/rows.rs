@@ -44,6 +44,13 @@ fn key() -> impl Strategy<Value = RowKey> {
         (prefix(), any::<u64>(), any::<[u8; 18]>())
             .prop_map(|(prefix, at_ms, id)| RowKey::IdempotencyExpiry { prefix, at_ms, id }),
         (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Change { prefix, number }),
+        (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Intent { prefix, number }),
+        (prefix(), any::<(u64, u64)>()).prop_map(|(prefix, (epoch, nonce))| RowKey::Decision {
+            prefix,
+            epoch,
+            nonce
+        }),
+        (prefix(), any::<u64>()).prop_map(|(prefix, version)| RowKey::Event { prefix, version }),
         (prefix(), kind(), bytes()).prop_map(|(prefix, kind, key)| RowKey::ChangeIndex { prefix, kind, key }),
         (prefix(), any::<u64>(), bytes()).prop_map(|(prefix, at_ms, key)| RowKey::Expiry {
             prefix,
@@ -85,13 +92,13 @@ proptest! {
         issued_at_ms: u64,
         fingerprint: Option<u32>,
         last in op_result(),
-        batch in prop::collection::vec(op_result(), 0..5),
+        results in prop::collection::vec(op_result(), 0..5),
     ) {
-        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, batch };
+        let mut row = SessionRow { seq, issued_at_ms, fingerprint, result: last, results };
         if fingerprint.is_none() {
-            // The oldest format has no TTLs, and values only inside a batch.
+            // The oldest format has no TTLs, and values only inside a transaction.
             (row.result.value, row.result.ttl_ms) = (None, 0);
-            row.batch.iter_mut().for_each(|result| result.ttl_ms = 0);
+            row.results.iter_mut().for_each(|result| result.ttl_ms = 0);
         }
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }

@@ -73,7 +73,7 @@ impl Group {
         let id = Some(WriteId { client: 1, lane: 0, seq: self.writes, issued_at_ms: NOW_MS });
         let (shard, op) =
             (shard_of_key(key, self.shards).get(), Some(Op { kind: Some(put(key, value, ttl_ms)) }));
-        self.apply(Kind::Write(Write { shard, id, op, now_ms: NOW_MS, idempotency_key: None })) == Code::Ok
+        self.apply(Kind::Write(Write { shard, id, op, now_ms: NOW_MS, ..Write::default() })) == Code::Ok
     }
 
     fn all_shards(&self) -> ScanQuery {

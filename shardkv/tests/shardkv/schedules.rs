@@ -12,7 +12,9 @@ use std::cell::Cell;
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv_testkit::cluster;
 use flotilla_shardkv_testkit::run::ScheduleRunner;
-use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, key_of, same_shard_batch, shard_of};
+use flotilla_shardkv_testkit::steps::{
+    GROUPS, KEYS, SHARDS, Step, TxnStep, key_of, same_shard_txn, shard_of, txn_of,
+};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 
@@ -46,7 +48,7 @@ fn single_op() -> impl Strategy<Value = OpKind> {
 fn op() -> impl Strategy<Value = OpKind> {
     prop_oneof![
         5 => single_op(),
-        1 => prop::collection::vec(single_op(), 1..4).prop_map(same_shard_batch),
+        1 => prop::collection::vec(single_op(), 1..4).prop_map(same_shard_txn),
     ]
 }
 
@@ -90,6 +92,20 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+fn txn_step() -> impl Strategy<Value = Step> {
+    let txn = prop::option::weighted(0.85, prop::collection::vec(single_op(), 2..6).prop_map(txn_of));
+    let age = prop_oneof![3 => Just(0), 2 => 0usize..4];
+    let message =
+        prop_oneof![8 => Just(TxnStep::Next), 1 => Just(TxnStep::Prepare), 1 => Just(TxnStep::Finish)];
+    prop_oneof![
+        4 => (0u64..3, txn).prop_map(|(client, txn)| Step::Begin { client, txn }),
+        16 => (age, message).prop_map(|(age, step)| Step::Coordinate { age, step }),
+        1 => Just(Step::Inquire),
+        1 => (0u64..40).prop_map(|ms| Step::AdvanceTime { ms }),
+        1 => (1..=GROUPS).prop_map(|gid| Step::Expire { gid, shard: 0 }),
+    ]
+}
+
 fn config(cases: u32) -> ProptestConfig {
     ProptestConfig { cases, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default() }
 }
@@ -129,6 +145,33 @@ fn moving_shards_match_reference_model() {
     assert!(sideloaded.get() >= 16, "only {} chunks were sideloaded", sideloaded.get());
     assert!(repeats.get() >= 32, "only {} writes repeated an idempotency key", repeats.get());
     assert!(frozen.get() >= 32, "only {} freezes started", frozen.get());
+}
+
+#[test]
+fn transactions_across_moving_shards_match_reference_model() {
+    let steps = prop::collection::vec(prop_oneof![step().boxed(), txn_step().boxed()], 100..400);
+    let totals = Cell::new([0; 3]);
+    let result = TestRunner::new(config(48)).run(&(steps, 1usize..400), |(steps, chunk_bytes)| {
+        let mut run = ScheduleRunner::new(chunk_bytes, 100);
+        run.step(Step::Reconfigure { gid: 0 });
+        steps.into_iter().for_each(|step| run.step(step));
+        let [committed, conflicts, moved] = totals.get();
+        totals.set([
+            committed + run.committed_txns(),
+            conflicts + run.conflict_count(),
+            moved + run.moved_txns,
+        ]);
+        run.heal();
+        Ok(())
+    });
+    if let Err(failure) = result {
+        panic!("{failure}");
+    }
+    let totals = totals.get();
+    assert!(
+        totals.iter().all(|total| *total >= 12),
+        "too few commits, conflicts or moves of either: {totals:?}"
+    );
 }
 
 proptest! {

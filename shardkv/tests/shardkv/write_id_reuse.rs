@@ -10,7 +10,7 @@ use flotilla_shardkv::api::restore::{OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Code, Reply, Row, RowKind, WriteId};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::SessionRow;
-use flotilla_shardkv_testkit::cluster::{append, batch, cas, delete, get, invariants, put, to_bytes};
+use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, invariants, put, to_bytes};
 
 use crate::clock_reset::Shard;
 
@@ -30,9 +30,9 @@ fn operations() -> Vec<OpKind> {
         OpKind::CompareAndSet(with_ttl),
         cas(b"a", Some(Expected::Value(to_bytes(b""))), None),
         cas(b"a", Some(Expected::Version(0)), None),
-        batch(vec![delete(b"a")]),
-        batch(vec![delete(b"a"), get(b"a")]),
-        batch(vec![get(b"a"), delete(b"a")]),
+        atomic(vec![delete(b"a")]),
+        atomic(vec![delete(b"a"), get(b"a")]),
+        atomic(vec![get(b"a"), delete(b"a")]),
     ]
 }
 

@@ -17,6 +17,7 @@ use crate::run::{ProgressCallback, run};
 use crate::store::AnyStore;
 use crate::target::Target;
 use crate::target_state::TargetState;
+use crate::watchers::Watchers;
 
 /// The default timeout for connecting and for each operation.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,6 +68,14 @@ impl BenchTarget {
     /// Returns the kind of system under test.
     pub fn target(&self) -> Target {
         self.target_state.target
+    }
+
+    /// Starts to watch the first `count` keys of `plan`. The target must be Flotilla.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable or refuses a watch.
+    pub async fn start_watchers(&self, plan: &BenchPlan, count: u32) -> Result<Watchers, BenchError> {
+        Box::pin(Watchers::start(&self.endpoints, &self.credentials, plan, count)).await
     }
 
     /// Opens new connections and runs `plan` once.

@@ -40,6 +40,9 @@ pub enum BenchError {
     /// A shard move could not be started, or it stalled.
     #[error("{0}")]
     Move(String),
+    /// A watch has failed, or a put that measures it.
+    #[error("cannot measure watchers: {0}")]
+    Watch(String),
     /// A prefilled key is missing, has the wrong value or cannot be read.
     #[error(
         "cannot verify prefilled key {key}: {reason}; --prefilled requires an earlier run with the same size"

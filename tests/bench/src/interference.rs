@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Batch, Client, ClientError, ClientOptions};
+use flotilla_client::{Client, ClientError, ClientOptions, Ops};
 use flotilla_env::Credentials;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Op, Put};
-use flotilla_types::limits::BATCH_OPS_MAX;
+use flotilla_types::limits::TXN_OPS_MAX;
 use flotilla_types::shard_of_key;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -22,7 +22,7 @@ use crate::error::BenchError;
 
 const VALUE_BYTES: usize = 7_000_000;
 const CONCURRENT_GETS: usize = 1000;
-/// The number of expiring keys that one batch writes, and the number of such batches in flight.
+/// The number of expiring keys that one transaction writes, and the number of such transactions in flight.
 const KEYS_PER_BATCH: u32 = 1000;
 const CONCURRENT_BATCHES: usize = 4;
 /// The least time between the last write of an expiring key and the expiry.
@@ -32,7 +32,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The work that runs beside the measured writer.
 #[derive(Clone, Copy, Debug)]
 pub enum Disturbance {
-    /// One batch after another of 1024 one-byte appends to a value of 7 MB.
+    /// One transaction after another of 1024 one-byte appends to a value of 7 MB.
     Appends,
     /// A thousand concurrent readers of a value of 7 MB.
     Gets,
@@ -65,7 +65,7 @@ pub struct InterferenceReport {
     pub disturbed: PutLatency,
     /// By how much the terms of all groups grew during the disturbance. Leader transfers count too.
     pub elections: u64,
-    /// The batches or gets that completed, or the keys that were removed, during the disturbance.
+    /// The transactions or gets that completed, or the keys that were removed, during the disturbance.
     pub work_done: u64,
 }
 
@@ -81,7 +81,7 @@ pub async fn measure_interference(
     duration: Duration,
 ) -> Result<InterferenceReport, BenchError> {
     let (writer, other) = (connect(endpoints, credentials).await?, connect(endpoints, credentials).await?);
-    // The key is short, so that a batch is small on the wire.
+    // The key is short, so that a transaction is small on the wire.
     let (config, large) = (writer.config(), "bench-big");
     let owner = |key: &str| config.owner(shard_of_key(key.as_bytes(), writer.registry().shards));
     let mut keys = (0..100_000).map(|number| format!("bench-interference-{number}"));
@@ -98,9 +98,9 @@ pub async fn measure_interference(
         while Instant::now() < end {
             let succeeded = match disturbance {
                 Disturbance::Appends => {
-                    let appends = (0..BATCH_OPS_MAX).fold(Batch::new(), |batch, _| batch.append(large, "x"));
+                    let appends = (0..TXN_OPS_MAX).fold(Ops::new(), |ops, _| ops.append(large, "x"));
                     // The value eventually reaches the size limit, and must then start again.
-                    let is_appended = other.batch(appends).await.is_ok();
+                    let is_appended = other.txn(appends).await.is_ok();
                     is_appended || other.put(large, vec![7; VALUE_BYTES]).await.is_ok()
                 }
                 Disturbance::Gets => other.get(large).await.is_ok(),
@@ -120,7 +120,7 @@ pub async fn measure_interference(
     Ok(InterferenceReport { alone, disturbed, elections: terms.saturating_sub(terms_before), work_done })
 }
 
-async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
+pub(crate) async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
     let options = ClientOptions::new(endpoints.iter().cloned());
     let client = Box::pin(Client::connect_with(options, &credentials.environment())).await;
     let client = client.map_err(|error| BenchError::Connect {
@@ -160,7 +160,11 @@ async fn write_expiring(client: &Client, keys: u32, after: Duration) -> Result<I
             let key = Bytes::from(format!("{{bench-expiry-{batch}}}{number}"));
             Op { kind: Some(Kind::Put(Put { key, value: "value".into(), ttl_ms: ttl.as_millis() as u64 })) }
         };
-        client.batch((0..KEYS_PER_BATCH).map(put).collect::<Vec<_>>()).await.map(drop).map_err(failed)
+        client
+            .txn(Ops::from((0..KEYS_PER_BATCH).map(put).collect::<Vec<_>>()))
+            .await
+            .map(drop)
+            .map_err(failed)
     };
     let writes = stream::iter(0..keys.div_ceil(KEYS_PER_BATCH)).map(&write);
     writes.buffer_unordered(CONCURRENT_BATCHES).try_collect::<()>().await?;

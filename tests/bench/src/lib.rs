@@ -17,9 +17,11 @@
 //! * [`compare_targets`] and [`Matrix`], which alternate between targets and compute their ratios.
 //! * [`measure_group_curve`], which compares clusters with different numbers of groups.
 //! * [`measure_long_run`], which follows compaction and memory with more data than the cache holds.
-//! * [`Results`], which saves the results of these three and renders them as Markdown and SVG.
+//! * [`measure_transactions`], which compares transactions, and puts with and without watchers.
+//! * [`Results`], which saves the results of these four and renders them as Markdown and SVG.
 //! * [`measure_moves`] and [`measure_idle_moves`], which measure shard moves.
 //! * [`measure_interference`], which measures how expensive requests and expiry affect another client.
+//! * [`Watchers`], which watch the keys of a workload and measure how soon events arrive.
 //! * [`GapMonitor`], which measures write unavailability during leader changes and freezes.
 //! * [`ResourceSampler`], which tracks the servers' CPU time and peak memory.
 //!
@@ -36,7 +38,7 @@
 //!
 //! # Limits
 //!
-//! This crate does not start servers; `scripts/bench.sh` does. It measures no throughput of batches or
+//! This crate does not start servers; `scripts/bench.sh` does. It measures no throughput of
 //! deletes. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
 
 mod compare;
@@ -64,8 +66,10 @@ mod stats;
 mod store;
 mod target;
 mod target_state;
+mod transactions;
 mod value;
 mod verify;
+mod watchers;
 mod worker;
 mod write_gaps;
 mod ycsb;
@@ -92,5 +96,7 @@ pub use shard_move::{IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, m
 pub use store::{AnyStore, Store, StoreError};
 pub use target::Target;
 pub use target_state::TargetState;
+pub use transactions::{TxnResults, WatchRound, measure_transactions};
+pub use watchers::{WatchReport, Watchers};
 pub use write_gaps::{GapMonitor, WriteGapStats};
 pub use ycsb::Ycsb;

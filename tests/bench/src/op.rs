@@ -21,18 +21,21 @@ pub enum Op {
     Mixed,
     /// Reads `scan_rows` consecutive keys.
     Scan,
+    /// Sets two keys in one transaction. With the Flotilla client, they are in different groups.
+    Txn,
     /// Draws each operation from a mix of YCSB. Keys are always zipfian.
     Ycsb(Ycsb),
 }
 
 impl Op {
     /// All workloads.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Put,
         Self::Get,
         Self::Append,
         Self::Mixed,
         Self::Scan,
+        Self::Txn,
         Self::Ycsb(Ycsb::A),
         Self::Ycsb(Ycsb::B),
         Self::Ycsb(Ycsb::C),
@@ -49,6 +52,7 @@ impl Op {
             Self::Append => "append",
             Self::Mixed => "mixed",
             Self::Scan => "scan",
+            Self::Txn => "txn",
             Self::Ycsb(Ycsb::A) => "ycsb-a",
             Self::Ycsb(Ycsb::B) => "ycsb-b",
             Self::Ycsb(Ycsb::C) => "ycsb-c",
@@ -60,7 +64,7 @@ impl Op {
 
     /// Returns whether the keys must be prefilled before the run.
     pub fn needs_existing_keys(self) -> bool {
-        !matches!(self, Self::Put | Self::Append)
+        !matches!(self, Self::Put | Self::Append | Self::Txn)
     }
 }
 
@@ -75,7 +79,8 @@ impl FromStr for Op {
 
     fn from_str(text: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|op| op.name() == text).ok_or_else(|| {
-            format!("unknown operation {text:?}: choose put, get, append, mixed, scan or ycsb-a to ycsb-f")
+            let names = "put, get, append, mixed, scan, txn or ycsb-a to ycsb-f";
+            format!("unknown operation {text:?}: choose {names}")
         })
     }
 }

@@ -20,6 +20,8 @@ use crate::ycsb::{self, Inserts, Request};
 
 /// The delay after a failed operation, which prevents a busy loop against a server that is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
+/// How often the second key of a transaction is drawn at most, in search of one in another group.
+const TXN_KEY_DRAWS_MAX: usize = 32;
 
 /// The state that all clients of a run share.
 #[derive(Debug)]
@@ -122,6 +124,10 @@ impl<S: Store> Worker<S> {
                 self.get(key).await
             }
             Op::Mixed => self.put(key).await,
+            Op::Txn => {
+                let keys = std::iter::once(key).chain(self.key_in_other_group(key));
+                self.write_rows(keys, true).await
+            }
             Op::Ycsb(workload) => self.run_request(workload.draw(&self.rng), key).await,
         }
     }
@@ -153,14 +159,33 @@ impl<S: Store> Worker<S> {
 
     /// Writes new values to `keys` in bulk, and records the writes for verification.
     pub async fn put_many(&mut self, keys: Range<u32>) -> Result<(), StoreError> {
+        self.write_rows(keys, false).await
+    }
+
+    /// Draws a key that is not in the group of `key`, or else any other key.
+    fn key_in_other_group(&self, key: u32) -> Option<u32> {
+        let group_of = |key: u32| self.store.group_of(&self.shared.keys.name(key));
+        let (group, mut last) = (group_of(key), None);
+        let draws = (0..TXN_KEY_DRAWS_MAX).map(|_| self.shared.keys.sample(&self.rng));
+        let mut others = draws.filter(|other| *other != key).inspect(|other| last = Some(*other));
+        others.find(|other| group.is_none() || group_of(*other) != group).or(last)
+    }
+
+    async fn write_rows(
+        &mut self,
+        keys: impl Iterator<Item = u32>,
+        is_atomic: bool,
+    ) -> Result<(), StoreError> {
         let (mut rows, mut pending_writes, start) = (Vec::new(), Vec::new(), self.shared.now());
         for key in keys {
             let tag = self.next_tag(key);
             rows.push((self.shared.keys.name(key), self.shared.values.encode(tag)));
             pending_writes.extend(self.shared.register_verifier.begin_write(tag, start));
         }
-        let result = self.store.put_many(rows).await;
-        let outcome = if result.is_ok() { WriteOutcome::Acked } else { WriteOutcome::Unknown };
+        let result = if is_atomic { self.store.txn(rows).await } else { self.store.put_many(rows).await };
+        // A bulk write that fails may have set some of its keys.
+        let outcome =
+            if is_atomic || result.is_ok() { write_outcome(&result) } else { WriteOutcome::Unknown };
         for pending_write in pending_writes {
             self.shared.register_verifier.end_write(pending_write, outcome, self.shared.now());
         }

@@ -108,6 +108,10 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        self.put_many(rows).await
+    }
+
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
         let inject = self.should_inject().await;
         let rows = self.rows.lock();

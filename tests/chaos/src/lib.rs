@@ -18,8 +18,8 @@
 //! 2. Inject episodes of one to three concurrent faults ([`FaultClass`]) until the time is up. After each
 //!    episode the cluster must serve requests again.
 //! 3. Wait for all replicas to recover and converge, then read back every key.
-//! 4. Check the history for linearizability, the nodes' status reports against the invariants, and the node
-//!    logs for panics.
+//! 4. Check the history for linearizability, strict serializability and gaps in watches, the nodes' status
+//!    reports against the invariants, and the node logs for panics.
 //!
 //! [`ObservedCluster`] injects the same faults one at a time, for tests of what an operator sees.
 //!
@@ -121,6 +121,8 @@ pub struct ChaosReport {
     pub violations: Vec<Violation>,
     /// One summary line per checker.
     pub verdicts: Vec<String>,
+    /// What the transactions across shards and the watchers covered, such as `txns_committed`.
+    pub txn_counts: BTreeMap<String, u64>,
     /// Throughput and outage statistics.
     pub availability: AvailabilityStats,
     /// Counts of the client operations by outcome.

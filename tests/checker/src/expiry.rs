@@ -3,7 +3,8 @@
 //! A TTL is measured in the shard's replicated time, which clients cannot observe. A history can therefore
 //! only state that a given value may disappear at any time after some instant. That is equivalent to an
 //! unknown compare-and-delete, which the checkers already support. The one difference is that expiry is not a
-//! write, so it does not increment the shard's write counter.
+//! write: it increments the shard's write counter only while the shard is watched, and a read may find the
+//! key absent before that.
 
 use crate::history::{Action, ByteString, Expected, OpOutcome, Operation};
 

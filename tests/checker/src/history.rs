@@ -5,6 +5,8 @@
 //! ```text
 //!   {"line":"run", ...}        first line: what was run, and the command that reproduces it
 //!   {"line":"op", ...}         a client operation, written when it completes or times out
+//!   {"line":"txn", ...}        a transaction on the keys that the transaction checkers cover
+//!   {"line":"watch", ...}      an event or another step of a watcher of those keys
 //!   {"line":"fault", ...}      an injected fault, with its duration and target nodes
 //!   {"line":"view", ...}       one node's status report on its replicas (GetStatus)
 //!   {"line":"event", ...}      a notable event: an election, a step of a move, a snapshot
@@ -20,6 +22,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use crate::byte_string::ByteString;
+use crate::txn::{Transaction, WatchRecord};
 
 /// One line of a history.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -29,6 +32,10 @@ pub enum HistoryLine {
     Run(RunInfo),
     /// A client operation.
     Op(Operation),
+    /// A transaction on keys with [`crate::txn::KEY_PREFIX`].
+    Txn(Transaction),
+    /// A step of a watcher of those keys.
+    Watch(WatchRecord),
     /// An injected fault.
     Fault(Fault),
     /// A node's status report.
@@ -62,8 +69,8 @@ pub struct RunInfo {
 /// One operation of one client on one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Operation {
-    /// The client's id. A client runs one operation at a time, or one batch whose operations share their
-    /// timestamps. It issues no further operation after one with an unknown outcome.
+    /// The client's id. A client runs one operation at a time, or one transaction within a shard whose
+    /// operations share their timestamps. It issues no further operation after one with an unknown outcome.
     pub client: u64,
     /// The key that is read or written.
     pub key: ByteString,
@@ -300,6 +307,12 @@ pub struct ShardView {
     pub keys: u64,
     /// The total size of the keys and values.
     pub bytes: u64,
+    /// The number of prepared transactions that hold locks in the shard.
+    #[serde(default)]
+    pub intents: u64,
+    /// The number of committed transactions with this primary shard that a participant has yet to confirm.
+    #[serde(default)]
+    pub decisions: u64,
 }
 
 /// A notable event, drawn as an annotation in the report.

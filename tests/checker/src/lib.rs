@@ -30,6 +30,7 @@
 //!
 //! # Other modules
 //!
+//! - [`txn`] checks transactions across shards and watchers, which have their own keys and history lines.
 //! - [`invariants`] checks node views and dumps: one leader per term, one owner per shard, and so on.
 //! - [`sometimes`] lists the situations that a soak test must hit at least once.
 //! - [`read`] and [`offline`] parse and check a history file after the run.
@@ -53,6 +54,7 @@ mod porcupine;
 pub mod read;
 pub mod report;
 pub mod sometimes;
+pub mod txn;
 mod verdict;
 mod version;
 mod wgl;

@@ -9,6 +9,7 @@ use crate::check::{Verdicts, check_history_with_limits};
 use crate::history::{Event, Fault, HistoryLine, NodeView, Operation, RunInfo, Violation};
 use crate::invariants::{Invariants, non_vacuity};
 use crate::read::ReadError;
+use crate::txn::{self, TxnVerdicts};
 use crate::verdict::CheckLimits;
 
 /// The result of checking a recorded history.
@@ -20,6 +21,8 @@ pub struct CheckedRun {
     pub history: Vec<Operation>,
     /// The verdicts of the history checkers.
     pub verdicts: Verdicts,
+    /// The verdicts on transactions across shards and on watchers. Dumps are not part of a history file.
+    pub txns: TxnVerdicts,
     /// The number of views checked.
     pub views: usize,
     /// The invariant violations found in the views, and the faults without evidence.
@@ -31,7 +34,10 @@ pub struct CheckedRun {
 impl CheckedRun {
     /// Returns whether there is no violation of any kind.
     pub fn passed(&self) -> bool {
-        self.verdicts.all_passed() && self.invariants.is_empty() && self.recorded.is_empty()
+        self.verdicts.all_passed()
+            && self.txns.violations().next().is_none()
+            && self.invariants.is_empty()
+            && self.recorded.is_empty()
     }
 }
 
@@ -42,13 +48,14 @@ impl CheckedRun {
 pub fn check_lines(
     lines: impl Iterator<Item = Result<HistoryLine, ReadError>>,
 ) -> Result<CheckedRun, ReadError> {
-    let mut nodes = NodeChecker::default();
+    let (mut nodes, mut txn_lines) = (NodeChecker::default(), Vec::new());
     let (mut run, mut history, mut faults, mut recorded) =
         (None, Vec::new(), Vec::<Fault>::new(), Vec::new());
     for line in lines {
         match line? {
             HistoryLine::Run(info) => run = Some(info),
             HistoryLine::Op(operation) => history.push(operation),
+            line @ (HistoryLine::Txn(_) | HistoryLine::Watch(_)) => txn_lines.push(line),
             HistoryLine::Fault(fault) => faults.push(fault),
             HistoryLine::View(view) => nodes.on_view(&view),
             HistoryLine::Event(event) => nodes.on_event(&event),
@@ -66,7 +73,7 @@ pub fn check_lines(
         &history,
         &CheckLimits { shards: run.as_ref().and_then(shard_count), ..CheckLimits::default() },
     );
-    Ok(CheckedRun { run, history, verdicts, views, invariants, recorded })
+    Ok(CheckedRun { run, history, verdicts, txns: txn::check(&txn_lines, &[]), views, invariants, recorded })
 }
 
 /// Replays a history's views and node events into the invariants.

@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 53] = [
+pub const ALL: [SometimesAssertion; 70] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -36,6 +36,23 @@ pub const ALL: [SometimesAssertion; 53] = [
     sometimes("increments", "a counter was incremented"),
     sometimes("repeats", "a write was repeated with its idempotency key and got the first result"),
     sometimes("late_writes", "a completed write was replayed later by another sender"),
+    sometimes("txns_committed", "a transaction of the list-append or bank workload committed"),
+    sometimes("txns_else", "a transaction took its else branch"),
+    sometimes("txns_unknown_committed", "a transaction with an unknown outcome turned out to be committed"),
+    sometimes("txns_closure", "a closure committed"),
+    sometimes("txn_conflict", "a coordinator released its locks and began another attempt"),
+    sometimes("txn_lock_wait", "a request waited for the lock of a transaction"),
+    sometimes("txn_inquiry_aborted", "a participant's inquiry aborted an attempt"),
+    sometimes("txn_recovered", "a transaction was resolved without its coordinator"),
+    sometimes("txn_read_retried", "a key changed between the two rounds of a read"),
+    sometimes("bank_reads", "the bank's total was checked"),
+    sometimes("watch_events", "a watcher received an event"),
+    sometimes("watch_expired", "a watcher saw a key expire"),
+    sometimes("watch_resumes", "a watcher resumed from its cursor"),
+    sometimes("watch_compacted", "a watcher fell behind the retention"),
+    sometimes("watch_resets", "a cache listed a shard again"),
+    sometimes("watch_final_states", "a watcher's state was compared with the cluster's"),
+    sometimes("feed_ended", "a change feed ended because no client watched it"),
     sometimes("wrong_group", "a group refused a key of a shard that it does not own"),
     sometimes("stale_config", "a request with a stale config was refused"),
     sometimes("unknown_outcomes", "a write ended with an unknown outcome"),

@@ -8,7 +8,7 @@ use crate::history::{Operation, Violation};
 /// The verdict of one checker.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Verdict {
-    /// The checker's name, one of [`crate::CHECKER_NAMES`].
+    /// The checker's name: one of [`crate::CHECKER_NAMES`], or that of a checker in [`crate::txn`].
     pub checker: &'static str,
     /// The number of keys checked.
     pub keys: usize,

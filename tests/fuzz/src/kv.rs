@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::{Command, Query, ScanQuery, TransferCursor};
+use flotilla_shardkv::api::feed::{ChangesQuery, FeedPosition};
+use flotilla_shardkv::api::{Command, LockMode, Query, ScanQuery, TransferCursor};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Wire};
 
 use super::choices::Choices;
@@ -67,11 +68,22 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
     };
     group.leader.query(Query::Transfer { shard, config: ConfigNum(2), cursor, seal, bytes_max });
     let end = Bytes::copy_from_slice(choices.slice(8));
+    let locks = LockMode::WaitUpTo(choices.below(3));
     for shards in [vec![shard], vec![ShardId(0), shard]] {
         let (start, end) = (key.clone(), end.clone());
-        let scan =
-            ScanQuery { shards, start, end, rows_max: bytes_max, keys_only: seal, include_sealed: true };
+        let scan = ScanQuery {
+            shards,
+            start,
+            end,
+            rows_max: bytes_max,
+            keys_only: seal,
+            include_sealed: true,
+            locks,
+        };
         group.leader.query(Query::Scan { scan, now_ms });
     }
-    group.leader.query(Query::Get { shard, key, now_ms });
+    let positions = vec![FeedPosition { shard: shard.get(), after: Some(choices.below(4)) }];
+    let changes = ChangesQuery { positions, start: key.clone(), end, keys_only: seal, bytes_max };
+    group.leader.query(Query::Changes(changes));
+    group.leader.query(Query::Get { shard, key, now_ms, locks });
 }

@@ -8,9 +8,9 @@
 //! |---|---|
 //! | [`wire`] | every RPC request and response, and the chunk of a shard move |
 //! | [`rows`] | the keys and values that a shard group stores |
-//! | [`cursor`] | a scan cursor |
+//! | [`cursor`] | the cursor of a scan or of a watch |
 //! | [`settings`] | the node settings file |
-//! | [`text`] | command-line values: endpoints, durations, group specs, escaped bytes, ids |
+//! | [`text`] | command-line values, such as endpoints, durations and escaped bytes; JSON transactions |
 //! | [`history`] | a history file |
 //! | [`kv`] | commands for a shard group, whose invariants are checked after each |
 //! | [`schedule`] | writes, retries and moves across three groups, compared with a reference map |

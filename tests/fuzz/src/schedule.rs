@@ -1,5 +1,5 @@
-//! Drives three shard groups through writes, retries, delayed and duplicated messages, moves, freezes and
-//! restarts.
+//! Drives three shard groups through writes, transactions, retries, delayed and duplicated messages, moves,
+//! freezes and restarts.
 //!
 //! Every reply must match a reference map. At the end all moves must finish, and the stored rows must equal
 //! the map.
@@ -9,7 +9,7 @@ use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use super::choices::Choices;
 use flotilla_shardkv_testkit::cluster;
 use flotilla_shardkv_testkit::run::ScheduleRunner;
-use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard_batch};
+use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, TxnStep, same_shard_txn, txn_of};
 
 /// Bounds the time per input. Longer schedules would add no coverage.
 const STEPS_MAX: usize = 400;
@@ -60,9 +60,23 @@ fn choose_step(kind: u8, choices: &mut Choices<'_>) -> Step {
         16 => Step::Lag { gid: choose_gid(choices) },
         17 => Step::CollectGarbage { gid: choose_gid(choices) },
         18 => Step::Expire { gid: choose_gid(choices), shard: choose_shard(choices) },
+        19 if kind >= 128 => choose_txn_step(choices),
         20 => Step::Freeze { gid: choose_gid(choices), age: choices.below(3) },
         21 => Step::Thaw { gid: choose_gid(choices), age: choices.below(3) },
         _ => Step::Progress { index: choices.byte().into() },
+    }
+}
+
+fn choose_txn_step(choices: &mut Choices<'_>) -> Step {
+    match choices.byte() % 8 {
+        0 | 1 => {
+            let ops = (0..choices.index(5)).map(|_| choose_single_op(choices)).collect();
+            Step::Begin { client: choices.below(3), txn: Some(txn_of(ops)) }
+        }
+        2 => Step::Inquire,
+        3 => Step::Coordinate { age: choices.index(3), step: TxnStep::Prepare },
+        4 => Step::Coordinate { age: choices.index(3), step: TxnStep::Finish },
+        _ => Step::Coordinate { age: choices.index(3), step: TxnStep::Next },
     }
 }
 
@@ -83,7 +97,7 @@ fn choose_op(choices: &mut Choices<'_>) -> OpKind {
     match choices.byte() % 8 {
         7 => {
             let count = 1 + choices.index(3);
-            same_shard_batch((0..count).map(|_| choose_single_op(choices)).collect())
+            same_shard_txn((0..count).map(|_| choose_single_op(choices)).collect())
         }
         _ => choose_single_op(choices),
     }

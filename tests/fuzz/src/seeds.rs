@@ -120,8 +120,8 @@ fn data_row() -> DataRow {
 }
 
 fn session_row() -> SessionRow {
-    let batch = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..kv_v1::Reply::ok() }];
-    SessionRow::from_reply(1, 3, &kv_v1::Reply { version: 5, batch, ..kv_v1::Reply::ok() })
+    let results = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..kv_v1::Reply::ok() }];
+    SessionRow::from_reply(1, 3, &kv_v1::Reply { version: 5, results, ..kv_v1::Reply::ok() })
 }
 
 // Returns the first chunk of shard 1, which moves to group 1 at config 2 in the `kv` target.
@@ -152,7 +152,7 @@ fn kv_commands() -> Vec<Kind> {
                     id: Some(WriteId { seq, ..write_id() }),
                     op,
                     now_ms: seq,
-                    idempotency_key: None,
+                    ..Write::default()
                 })
             })
         })
@@ -161,10 +161,17 @@ fn kv_commands() -> Vec<Kind> {
         let (shard, id) = (flotilla_types::shard_of_key(b"n", 3).get(), Some(WriteId { seq, ..write_id() }));
         let key = kv_v1::IdempotencyKey { key: seq.to_string().into(), user: "ada".to_owned() };
         let op = Some(kv_v1::Op { kind: Some(op) });
-        examples.push(Kind::Write(Write { shard, id, op, now_ms: seq, idempotency_key: Some(key) }));
+        examples.push(Kind::Write(Write {
+            shard,
+            id,
+            op,
+            now_ms: seq,
+            idempotency_key: Some(key),
+            commit: None,
+        }));
     }
     examples.push(Kind::InsertShards(chunk()));
-    let last = Some(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1, clock: None });
+    let last = Some(Box::new(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1, ..Default::default() }));
     let cursor = chunk().next;
     examples.push(Kind::InsertShards(Chunk { cursor: cursor.clone(), last, rows: Vec::new(), ..chunk() }));
     examples.push(Kind::Seal(Seal { shard: 2, config: 2, cursor, now_ms: 20 }));
@@ -405,7 +412,7 @@ fn freeze_commands() -> Vec<Kind> {
             id: Some(WriteId { seq, ..write_id() }),
             op,
             now_ms: seq,
-            idempotency_key: None,
+            ..Write::default()
         })
     };
     let freeze = |freeze| freeze::Freeze {

@@ -1,11 +1,16 @@
-//! Fuzzes the parsers for command-line values: endpoints, durations, group specs, escaped bytes and ids.
+//! Fuzzes the parsers for command-line values: endpoints, durations, group specs, escaped bytes and ids. It
+//! also fuzzes the parser for the JSON of `POST /v1/txn`.
 
 use flotilla_cli::{duration, endpoints, escape, parse_group_spec};
 use flotilla_types::{ClusterId, NodeId};
 
-/// Runs one input: a byte that selects the parser, followed by the text.
+/// Runs one input: a byte that selects the parser, followed by the text. An input that starts with `{`
+/// is JSON.
 pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
+    if *kind == b'{' {
+        return check_txn(data);
+    }
     if kind % 6 == 0 {
         return check_escaping(body);
     }
@@ -25,6 +30,13 @@ fn check_escaping(body: &[u8]) {
     assert!(!text.iter().any(|byte| b"\t\n\r".contains(byte)), "escaped text contains a separator");
     if let Ok(bytes) = escape::unescape(body) {
         assert_eq!(escape::unescape(&escape::escape(&bytes)).as_deref(), Ok(&bytes[..]));
+    }
+}
+
+fn check_txn(json: &[u8]) {
+    match flotilla_gateway::http::parse_txn(json) {
+        Ok(txn) => assert!(txn.compares.iter().all(|compare| compare.expected.is_some()), "{txn:?}"),
+        Err(error) => assert!(error.message.chars().count() < 500, "the error repeats the input"),
     }
 }
 

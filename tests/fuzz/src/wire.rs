@@ -149,6 +149,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<monitor_v1::LogFilter>(),
     message_kind::<kv_v1::CompactRequest>(),
     message_kind::<kv_v1::CompactResponse>(),
+    message_kind::<kv_v1::TxnStepsRequest>(),
+    message_kind::<kv_v1::TxnStepsResponse>(),
     message_kind::<v1::GetRequest>(),
     message_kind::<v1::GetResponse>(),
     message_kind::<v1::PutRequest>(),
@@ -163,8 +165,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::IncrementResponse>(),
     message_kind::<v1::ExpireRequest>(),
     message_kind::<v1::ExpireResponse>(),
-    message_kind::<v1::BatchRequest>(),
-    message_kind::<v1::BatchResponse>(),
+    message_kind::<v1::TxnRequest>(),
+    message_kind::<v1::TxnResponse>(),
     message_kind::<v1::ScanRequest>(),
     message_kind::<v1::ScanResponse>(),
     message_kind::<v1::LockRequest>(),
@@ -173,6 +175,10 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::UnlockResponse>(),
     message_kind::<raft_v1::LeaderChecks>(),
     message_kind::<raft_v1::LeaderCheckReplies>(),
+    message_kind::<v1::WatchRequest>(),
+    message_kind::<v1::WatchResponse>(),
+    message_kind::<kv_v1::ChangesRequest>(),
+    message_kind::<kv_v1::ChangesResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

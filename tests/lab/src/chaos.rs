@@ -273,6 +273,13 @@ fn print_totals(outcome: &ChaosReport) -> Result<()> {
     output::line(format_args!(
         "{} refused, {} with unknown outcome; {} admin operations committed",
         done.failed, done.unknown, outcome.admin_changes
+    ))?;
+    let count = |name: &str| outcome.txn_counts.get(name).copied().unwrap_or(0);
+    output::line(format_args!(
+        "{} transactions on several keys committed; watchers received {} events and resumed {} times",
+        count("txns_committed"),
+        count("watch_events"),
+        count("watch_resumes")
     ))
 }
 
@@ -299,6 +306,7 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
         "refused": load_stats.failed,
         "unknown": load_stats.unknown,
         "admin_changes": admin_changes,
+        "transactions": outcome.txn_counts,
         "per_second": availability.per_second,
         "baseline_per_second": availability.baseline_per_second,
         "one_node_down_per_second": availability.one_node_down_per_second,

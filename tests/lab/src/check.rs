@@ -16,7 +16,8 @@ const VIOLATIONS_SHOWN_MAX: usize = 5;
 
 const AFTER_HELP: &str = "\
 Four checkers examine the operations: version (by the versions in the replies), wgl and porcupine (by \
-searching for a linearization), and append (by the order of appended tokens). The invariants are checked \
+searching for a linearization), and append (by the order of appended tokens). Three more examine \
+transactions across shards and watchers: list-append, bank and watch. The invariants are checked \
 against the status reports of the nodes.
 
 The file holds one JSON object per line. A line may be a bare operation:
@@ -56,6 +57,12 @@ pub fn run(global: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     if result.passed() { Ok(()) } else { Err(exit::failure("the history did not pass all checks")) }
 }
 
+/// Returns the verdicts, without those on transactions and watchers if the history has none.
+fn verdicts(result: &CheckedRun) -> impl Iterator<Item = &Verdict> {
+    let txns = result.txns.per_checker.iter().filter(|verdict| verdict.keys > 0 || !verdict.passed());
+    result.verdicts.per_checker.iter().chain(txns)
+}
+
 fn format_text(result: &CheckedRun) -> String {
     let mut text = String::new();
     let mut push_line = |line: &str| {
@@ -66,7 +73,7 @@ fn format_text(result: &CheckedRun) -> String {
         push_line(&format!("{} run of {}; reproduce with: {}", run.kind, run.version, run.command));
     }
     push_line(&format!("{} operations, {} node status reports", result.history.len(), result.views));
-    for verdict in &result.verdicts.per_checker {
+    for verdict in verdicts(result) {
         push_line(&verdict.to_string());
         format_violations(&verdict.violations, &mut push_line);
         for (key, reason) in verdict.undecided.iter().take(VIOLATIONS_SHOWN_MAX) {
@@ -109,7 +116,7 @@ fn to_json(result: &CheckedRun) -> Value {
         "passed": result.passed(),
         "operations": result.history.len(),
         "views": result.views,
-        "verdicts": result.verdicts.per_checker.iter().map(verdict).collect::<Vec<_>>(),
+        "verdicts": verdicts(result).map(verdict).collect::<Vec<_>>(),
         "disagreements": result.verdicts.disagreements,
         "invariants": result.invariants,
         "recorded": result.recorded,

@@ -1,9 +1,10 @@
-//! Exhaustive model checking of the shard move protocol and of the cloud migration job, using
+//! Exhaustive model checking of shard moves, the cloud migration job, transactions and watch, using
 //! [stateright](https://docs.rs/stateright). `wiki/Model-checking.md` lists the properties, bounds and
 //! mutations.
 //!
-//! The job model is in [`migration`]. The rest of this crate models shard moves. It is a separate, much
-//! smaller implementation of the protocol in `shardkv`, and must be kept in sync with it by hand.
+//! The job model is in [`migration`], the transaction model in [`txn`] and the watch model in [`watch`]. The
+//! rest of this crate models shard moves. It is a separate, much smaller implementation of the protocol in
+//! `shardkv`, and must be kept in sync with it by hand.
 //!
 //! A shard moves between groups while clients write to it. Each group is a deterministic state machine, and
 //! one step is one committed command. The network never forgets a message, so any message may be delayed,
@@ -50,6 +51,8 @@ pub mod schedule;
 pub mod shard;
 pub mod state;
 pub mod steps;
+pub mod txn;
+pub mod watch;
 mod writes;
 
 pub use moves::MoveModel;

@@ -1,9 +1,9 @@
 //! The checks at the end of a run: the history checkers, dump consistency and non-vacuity.
 
-use flotilla_checker::history::{Fault, OpOutcome, Operation, Violation};
+use flotilla_checker::history::{Fault, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
-use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, report};
+use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, report, txn};
 
 use crate::migration_workload;
 use crate::nemesis::NO_EFFECT_PREFIX;
@@ -69,9 +69,11 @@ fn acks_min(plan: &SimPlan) -> usize {
 }
 
 /// Checks the history and the dumps, and returns the violations. An unreadable or missing dump is recorded in
-/// `world` instead. `healed_ns` is the time of healing, or `None` if the run was aborted.
+/// `world` instead. `healed_ns` is the time of healing, or `None` if the run was aborted. `history` and
+/// `faults` are the operations and faults among `lines`.
 pub fn check(
     world: &World,
+    lines: &[HistoryLine],
     history: &[Operation],
     faults: &[Fault],
     healed_ns: Option<u64>,
@@ -80,7 +82,9 @@ pub fn check(
     let limits = CheckLimits { shards: Some(world.plan.shards), ..CheckLimits::default() };
     let dumps = read_dumps(world);
     let mut history = history.to_vec();
-    let mut violations: Vec<Violation> = Vec::new();
+    let txn_verdicts = txn::check(lines, &dumps);
+    txn_verdicts.counts.iter().for_each(|(name, count)| world.count(name, *count));
+    let mut violations: Vec<Violation> = txn_verdicts.violations().cloned().collect();
     for dump in &dumps {
         violations.extend(dump_consistency::check(dump, &history));
     }

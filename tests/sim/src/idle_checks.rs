@@ -2,12 +2,14 @@
 //! shard's availability.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use flotilla_checker::history::{Fault, HistoryLine};
 use flotilla_checker::invariants::availability;
 use flotilla_checker::invariants::leaks::{self, LeakBounds, ResourceCounts};
-use flotilla_node::NodeSettings;
+use flotilla_node::{Node, NodeSettings};
 use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
 
 use crate::disk::FileKind;
 use crate::host::Host;
@@ -23,6 +25,9 @@ const DEAD_CONNECTION_TIMEOUT_NS: u64 = 8_000_000_000;
 
 /// An upper bound on the client's backoff (`BACKOFF` in `client/src/lib.rs`).
 const CLIENT_BACKOFF_MS_MAX: u64 = 500;
+
+/// Twice the time for which a client's poll of change feeds waits.
+const POLL_END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The tasks and files that an idle cluster may have. The bounds are about twice the measured values.
 ///
@@ -87,6 +92,18 @@ fn most_snapshots(files: &[String]) -> Option<(&str, usize)> {
     counts.max_by_key(|(_, count)| *count)
 }
 
+/// Checks that no node holds a poll of a watcher for long after all watchers have stopped.
+pub async fn wait_for_polls_to_end(world: &World) {
+    let polls = || world.hosts().filter_map(|(_, host)| host.with_node(Node::waiting_polls)).sum::<usize>();
+    let deadline = Instant::now() + POLL_END_TIMEOUT;
+    while polls() > 0 {
+        if Instant::now() > deadline {
+            return world.record_violation("process-health", format!("{} polls have no watcher", polls()));
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
 /// Checks a converged cluster for leaked tasks and files, and for excessive disk usage.
 pub fn check_leaks(world: &World) {
     let views = observe::poll_nodes(world, false);
@@ -101,7 +118,7 @@ pub fn check_leaks(world: &World) {
         at_ns: world.stopwatch.now_ns(),
         nodes: plan.nodes,
         replicas,
-        clients: (plan.clients + plan.admins) as u64 + 10,
+        clients: (plan.all_clients() + plan.admins) as u64 + 10,
         tasks,
         files,
     };

@@ -12,8 +12,9 @@
 //!        --> World: hosts with clocks and disks, network, object store         (world, disk, net, objstore)
 //!
 //!   1. bootstrap    start the nodes and join the first groups                  (run)
-//!   2. safety       run clients, admins and, in half of the seeds, cloud       (migration_workload)
-//!                   migrations, while the nemesis injects faults               (nemesis, partition)
+//!   2. safety       run clients, admins and, each in half of the seeds,        (run)
+//!                   transactions, watchers and cloud migrations,               (migration_workload)
+//!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
 //!   5. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
@@ -75,7 +76,8 @@ pub mod partition;
 #[cfg(test)]
 mod pause_test;
 pub mod plan;
-mod recovery_workload;
+mod recovery_txns;
+pub mod recovery_workload;
 mod restore_workload;
 pub mod run;
 pub mod run_status;

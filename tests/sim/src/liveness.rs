@@ -1,10 +1,13 @@
-//! The conditions that a healed cluster must reach: converged groups and finished migrations.
+//! The conditions that a healed cluster must reach: converged groups, and finished migrations and
+//! transactions.
 
 use std::collections::BTreeSet;
 
 use flotilla_checker::history::{NodeView, ReplicaView};
 use flotilla_checker::invariants::convergence::{ExpectedState, unmet_conditions as unconverged};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry, ShardConfig};
+
+use crate::world::World;
 
 /// Describes why the cluster has not converged, or returns `None` if it has.
 pub fn convergence_problems(views: &[NodeView], config: &ShardConfig, registry: &Registry) -> Option<String> {
@@ -38,6 +41,14 @@ pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
     job.or_else(frozen)
 }
 
+/// Describes a node that still coordinates a transaction, or holds a request that waits for a lock.
+pub fn unfinished_transaction(world: &World) -> Option<String> {
+    world.hosts().find_map(|(id, host)| {
+        let pending = host.with_node(|node| node.pending_transactions()).filter(|pending| *pending > 0)?;
+        Some(format!("node {id} has {pending} coordinators and lock waiters"))
+    })
+}
+
 /// Describes a replica of the group whose voters differ from the registry, whose digest is missing, or that
 /// reports no quorum.
 fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<String> {
@@ -62,9 +73,9 @@ fn replicas(view: &NodeView, gid: u64) -> impl Iterator<Item = &ReplicaView> {
     view.replicas.iter().flatten().filter(move |replica| replica.gid == gid)
 }
 
-/// Returns a key that hashes to `shard`.
-pub fn key_in_shard(shard: u32, shards: u32) -> String {
-    let mut keys = (0..).map(|number| format!("last-{number}"));
+/// Returns a key that starts with `prefix` and hashes to `shard`.
+pub fn key_in_shard(prefix: &str, shard: u32, shards: u32) -> String {
+    let mut keys = (0..).map(|number| format!("{prefix}{number}"));
     let is_in_shard =
         |key: &String| flotilla_types::slot::shard_of_key(key.as_bytes(), shards).get() == shard;
     keys.find(is_in_shard).expect("the iterator is infinite")

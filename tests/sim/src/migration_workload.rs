@@ -33,6 +33,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How many times to poll for a job, which a lagging controller replica may not have yet.
 const POLLS_MAX: usize = 50;
+/// How long [`MigrationWorkload::take_backup`] may take.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The client number of this workload.
 const CLIENT_NUMBER: u64 = 950;
 
@@ -255,7 +257,7 @@ impl MigrationWorkload {
     /// # Errors
     /// Fails if a migration does not end within `time_limit`, or if the final one does not succeed.
     pub(crate) async fn run_final_migration(
-        mut self,
+        &mut self,
         time_limit: Duration,
         schedule: Option<ScheduleWorkload>,
         at_start: impl FnOnce(),
@@ -275,7 +277,7 @@ impl MigrationWorkload {
             self.wait_until_terminal(id, deadline).await?;
         }
         if let Some(schedule) = schedule {
-            Box::pin(schedule.finish(&self)).await?;
+            Box::pin(schedule.finish(self)).await?;
         }
         at_start();
         let mut blocked = 0;
@@ -308,6 +310,15 @@ impl MigrationWorkload {
             }
         }
         Err("the final migration could not start because other migrations block it".to_owned())
+    }
+
+    /// Runs one migration to completion and returns its dump.
+    ///
+    /// # Errors
+    /// Fails if the migration does not succeed within three minutes, or if its dump is unreadable.
+    pub async fn take_backup(&mut self) -> Result<DumpContents, String> {
+        self.run_final_migration(BACKUP_TIMEOUT, None, || ()).await?;
+        Ok(crate::restore_workload::last_dump(&self.world).ok_or("the dump is unreadable")?.1)
     }
 
     async fn is_rate_limited(&self, id: u64) -> bool {

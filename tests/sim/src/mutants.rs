@@ -91,6 +91,13 @@ pub fn run(arguments: &MutantArguments) -> anyhow::Result<bool> {
     Ok(all_found)
 }
 
+/// Adds the flags for many transactions across shards to a string literal.
+macro_rules! txn_flags {
+    ($flags:literal) => {
+        concat!("--txn-clients 6 --shards 6 --clients 1 ", $flags)
+    };
+}
+
 /// Returns extra flags that steer the seeds towards the conditions that a mutant needs. Without them, rare
 /// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
@@ -116,6 +123,27 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::KeepsLostShard => "--migrates false --admins 2",
         // Any fault would excuse the unavailability, and a move must last long enough to exceed the bound.
         Mutant::WaitsForMoves => "--no-faults --migrates false --admins 1 --failpoints slow_proposal",
+        // Need a commit or a verdict that arrives late, or never.
+        Mutant::InquireKeepsEpoch => txn_flags!("--migrates false --failpoints slow_txn_step,early_inquiry"),
+        Mutant::AbortAfterUnknownCommit => txn_flags!("--migrates false --failpoints lost_proposal_answer"),
+        Mutant::ForgetBeforeFinish => {
+            txn_flags!("--migrates false --with crash,partition --failpoints slow_txn_step,abandoned_txn")
+        }
+        // Need locks that are held for long.
+        Mutant::IntentsNotMoved => txn_flags!("--migrates false --admins 2 --failpoints slow_txn_step"),
+        Mutant::FreezeIgnoresIntents => {
+            txn_flags!("--migrates true --failpoints slow_txn_step,abandoned_txn")
+        }
+        Mutant::ReadsIgnoreLocks | Mutant::NoSharedLocks | Mutant::ReadTxnSkipsValidation => {
+            txn_flags!("--migrates false --with network --failpoints slow_txn_step")
+        }
+        Mutant::EventsNotMoved => txn_flags!("--migrates false --admins 2 --watchers 4"),
+        Mutant::FinishWritesNoEvents | Mutant::ExpiryTakesNoVersion => {
+            txn_flags!("--migrates false --watchers 4")
+        }
+        Mutant::ThroughSkipsEvents => {
+            txn_flags!("--migrates false --watchers 4 --failpoints tiny_changes_page")
+        }
         _ => "",
     }
 }

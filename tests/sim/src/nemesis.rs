@@ -215,8 +215,7 @@ impl FaultInjector {
 
     async fn partition(&self) {
         let views = observe::poll_nodes(&self.world, false);
-        let clients =
-            (0..self.world.plan.clients as u64).map(|client| FIRST_CLIENT_HOST + client).collect::<Vec<_>>();
+        let clients: Vec<_> = (FIRST_CLIENT_HOST..).take(self.world.plan.all_clients()).collect();
         let partition = partition::random(&self.rng, &views, &self.world.plan, &clients);
         let held = || self.world.net.held_count(|from, to| partition.links.contains(&(from, to)));
         let (before, since) = (held(), self.world.stopwatch.now_ns());

@@ -61,6 +61,9 @@ pub const FAULT_CLASSES: [FaultClass; 10] = [
 /// forked RNG, so that recorded seeds keep their plans.
 const BASE_CLASS_COUNT: usize = 9;
 
+/// The default of the cluster setting `watch-keep-seconds`.
+const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct SimPlan {
@@ -99,6 +102,12 @@ pub struct SimPlan {
     pub admins: usize,
     /// The workload options. Their client count is replaced by `clients`.
     pub workload: workload::WorkloadOptions,
+    /// The number of clients of the list-append and bank workloads.
+    pub txn_clients: usize,
+    /// The number of watchers.
+    pub watchers: usize,
+    /// Whether change feeds retain so little that watchers fall behind it.
+    pub short_retention: bool,
     /// The minimum and maximum latency of a Raft log write on a healthy disk (see `DiskFaults::sync_ms`).
     pub sync_ms: (u64, u64),
     /// Whether fsync reports success without doing anything.
@@ -154,7 +163,8 @@ pub struct Overrides {
         long,
         conflicts_with_all = [
             "classes", "without", "no_faults", "with", "failpoints", "late_replies", "clients", "admins",
-            "migrates", "schedules", "restores", "fake_fsync", "case",
+            "migrates", "schedules", "restores", "fake_fsync", "case", "txn_clients", "watchers",
+            "short_retention", "shards",
         ]
     )]
     pub tcp: bool,
@@ -174,6 +184,18 @@ pub struct Overrides {
     /// The number of workload clients.
     #[arg(long)]
     pub clients: Option<usize>,
+    /// The number of clients that run transactions across shards. Half of the seeds have some.
+    #[arg(long)]
+    pub txn_clients: Option<usize>,
+    /// The number of watchers. Half of the seeds have some.
+    #[arg(long)]
+    pub watchers: Option<usize>,
+    /// Whether change feeds retain only a few seconds of events.
+    #[arg(long)]
+    pub short_retention: Option<bool>,
+    /// The number of shards.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), conflicts_with = "case")]
+    pub shards: Option<u32>,
     /// The number of admin clients, which join, leave and move shards and replicas.
     #[arg(long)]
     pub admins: Option<usize>,
@@ -202,7 +224,7 @@ pub struct Overrides {
         value_parser = clap::value_parser!(u64).range(10..=500),
         conflicts_with_all = [
             "tcp", "case", "slips", "users", "loses_quorum", "excursions", "admins", "migrates", "schedules",
-            "restores",
+            "restores", "shards",
         ]
     )]
     pub scale: Option<u64>,
@@ -258,6 +280,9 @@ impl Overrides {
             ("scale", self.scale),
             ("faults-ms", self.faults_ms),
             ("clients", self.clients.map(|count| count as u64)),
+            ("txn-clients", self.txn_clients.map(|count| count as u64)),
+            ("watchers", self.watchers.map(|count| count as u64)),
+            ("shards", self.shards.map(u64::from)),
             ("admins", self.admins.map(|count| count as u64)),
         ];
         for (name, number) in numbers {
@@ -265,14 +290,16 @@ impl Overrides {
                 args += &format!(" --{name} {number}");
             }
         }
-        if let Some(migrates) = self.migrates {
-            args += &format!(" --migrates {migrates}");
-        }
-        if let Some(schedules) = self.schedules {
-            args += &format!(" --schedules {schedules}");
-        }
-        if let Some(restores) = self.restores {
-            args += &format!(" --restores {restores}");
+        let choices = [
+            ("migrates", self.migrates),
+            ("schedules", self.schedules),
+            ("restores", self.restores),
+            ("short-retention", self.short_retention),
+        ];
+        for (name, choice) in choices {
+            if let Some(choice) = choice {
+                args += &format!(" --{name} {choice}");
+            }
         }
         args
     }
@@ -339,13 +366,18 @@ impl SimPlan {
         let fault_interval_ms_max = rng.one_of(&[500, 1_500, 4_000]);
         let clients = usize::try_from(rng.range(2, 10)).unwrap_or(4);
         let admins = usize::try_from(rng.one_of(&[0, 1, 1, 2, 3])).unwrap_or(1);
+        // The fault matrix and large clusters have fixed loads.
+        let extra_clients = |label, count_max| match overrides.case.is_none() && overrides.scale.is_none() {
+            true => random_count(&rng.fork(label, 0), count_max),
+            false => 0,
+        };
         Self {
             seed,
             nodes,
             controllers: 3,
             groups,
             initial_groups,
-            shards,
+            shards: overrides.shards.unwrap_or(shards),
             settings,
             excursions: classes.contains(&FaultClass::Clock)
                 && (overrides.excursions || rng.fork("excursions", 0).permille(333)),
@@ -358,6 +390,9 @@ impl SimPlan {
             clients: overrides.clients.unwrap_or(clients),
             admins: overrides.admins.unwrap_or(admins),
             workload: random_workload(&rng, seed),
+            txn_clients: overrides.txn_clients.unwrap_or(extra_clients("transactions", 6)),
+            watchers: overrides.watchers.unwrap_or(extra_clients("watchers", 4)),
+            short_retention: overrides.short_retention.unwrap_or(rng.fork("retention", 0).permille(333)),
             sync_ms: random_sync_latency_ms(&rng),
             fake_fsync: overrides.fake_fsync,
             rocksdb: overrides.rocksdb,
@@ -378,6 +413,33 @@ impl SimPlan {
         }
     }
 
+    /// Returns the number of workload clients, transaction clients and watchers. Their client numbers start
+    /// at 0, in this order.
+    pub fn all_clients(&self) -> usize {
+        self.clients + self.txn_clients + self.watchers
+    }
+
+    /// Returns the options of the transaction clients and watchers.
+    pub fn txn_options(&self) -> workload::TxnOptions {
+        let rng = Rng::new(self.seed).fork("transaction options", 0);
+        let bank_clients = self.txn_clients * 2 / 5;
+        // A clock that jumps ahead shortens the retention.
+        let may_compact = self.short_retention || self.classes.contains(&FaultClass::Clock);
+        workload::TxnOptions {
+            first_client: self.clients as u64,
+            list_clients: self.txn_clients - bank_clients,
+            bank_clients,
+            watchers: self.watchers,
+            think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[50, 150, 400])),
+            watcher_pause: Duration::ZERO..Duration::from_millis(rng.one_of(&[200, 2_000, 8_000])),
+            retention: if may_compact { Duration::ZERO } else { DEFAULT_RETENTION },
+            uses_gateway: self.workload.uses_gateway,
+            // Idempotency keys expire by the shard's time, which an excursion moves hours ahead.
+            uses_idempotency_keys: !self.excursions,
+            ..workload::TxnOptions::new(rng.next_u64())
+        }
+    }
+
     /// Returns the main parameters as text, for the header of the history.
     pub fn describe(&self) -> BTreeMap<String, String> {
         let entry = |name: &str, value: String| (name.to_owned(), value);
@@ -392,6 +454,8 @@ impl SimPlan {
             entry("backup schedule", self.schedules.to_string()),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
+            entry("transaction clients", self.txn_clients.to_string()),
+            entry("watchers", format!("{}, short retention: {}", self.watchers, self.short_retention)),
         ])
     }
 }
@@ -399,6 +463,11 @@ impl SimPlan {
 /// Draws the weights of the admin operations. Replica and leader changes are enabled in a third of the seeds.
 pub(crate) fn random_admin_weights(rng: &Rng) -> [u32; 4] {
     [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
+}
+
+/// Draws 0 in half of the seeds, and otherwise 2 to `count_max`.
+fn random_count(rng: &Rng, count_max: u64) -> usize {
+    if rng.permille(500) { usize::try_from(rng.range(2, count_max)).unwrap_or(2) } else { 0 }
 }
 
 /// Draws three nodes for a group, the smallest size that tolerates a crash.
@@ -493,7 +562,7 @@ fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
         ops_per_key: rng.one_of(&[40, 100, 200]),
         value_bytes: 8..rng.one_of(&[20, 100, 1_000]),
         think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[40, 100, 200])),
-        batch_per_mille: 80,
+        txn_per_mille: 80,
         scan_per_mille: 15,
         expire_per_mille: 40,
         uses_gateway: rng.fork("gateway", 0).permille(500),

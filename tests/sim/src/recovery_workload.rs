@@ -11,6 +11,7 @@
 //! A recovery may lose writes, so these operations are not part of the linearizable history. Instead, the
 //! recovery must have told the truth: a write is missing only from a shard that the record lists, and only if
 //! it was issued before the disaster. No write is applied twice, and no version or fencing token is reused.
+//! Transactions and a watcher run alongside; `recovery_txns.rs` has their checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::net::{HostId, address};
+use crate::recovery_txns::RecoveryTxns;
 use crate::restore_workload::last_dump;
 use crate::run::{RunError, admin_options, heal, wait_for_convergence};
 use crate::run_status;
@@ -58,7 +60,7 @@ fn violation(message: impl std::fmt::Display) -> RunError {
 }
 
 /// Runs the phase on a converged cluster.
-pub async fn lose_quorum_and_recover(
+pub(crate) async fn lose_quorum_and_recover(
     world: &Arc<World>,
     context: &WorkloadContext,
     client: &Client,
@@ -70,6 +72,7 @@ pub async fn lose_quorum_and_recover(
     }
     wait_for_convergence(world, client).await?;
     let (acked, stop) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+    let txns = Box::pin(RecoveryTxns::start(world, context, &stop)).await?;
     let mut writers = Vec::new();
     for number in FIRST_WRITER_CLIENT..FIRST_WRITER_CLIENT + WRITERS {
         let writer = Box::pin(context.connect(number)).await.map_err(violation)?;
@@ -114,7 +117,7 @@ pub async fn lose_quorum_and_recover(
     }
     stop.cancel();
     futures::future::join_all(writers).await;
-    wait_for_convergence(world, client).await?;
+    Box::pin(txns.check(client, &recovery, disaster)).await?;
 
     let acked = std::mem::take(&mut *acked.lock());
     check_writes(world, client, &recovery, &acked, disaster).await?;
@@ -187,7 +190,10 @@ async fn strike(world: &Arc<World>, client: &Client, rng: &Rng) -> (BTreeSet<Hos
 
 /// Plans and begins the recovery, planning again whenever that is refused. Returns false if there is nothing
 /// to recover, or nothing to recover from.
-async fn begin(
+///
+/// # Errors
+/// Fails if the recovery is still refused after two minutes.
+pub async fn begin(
     world: &Arc<World>,
     operator: &Operator,
     lost: &BTreeSet<HostId>,

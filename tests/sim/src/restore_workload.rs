@@ -7,6 +7,7 @@
 //!      --> with faults: request the restore from a node, kill that node, try another
 //!      --> heal; the restore must complete
 //!      --> compare every leader's rows with the dump --> write to every shard
+//!      --> watches from before the restore must end with `Compacted`
 //! ```
 //!
 //! Operations on the new cluster are not added to the history, which describes only the first cluster.
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::{ByteString, NodeView};
 use flotilla_checker::invariants::dump_consistency::DumpContents;
+use flotilla_client::{Client, ClientError, ErrorKind, ScanRange, WatchCursor, WatchItem, WatchOptions};
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
@@ -50,14 +52,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 type Rows = BTreeMap<ByteString, (u64, ByteString)>;
 
 /// Wipes all hosts and restores the last dump. Does nothing if there is no dump.
-pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> Result<(), RunError> {
+pub async fn wipe_and_restore(
+    world: &Arc<World>,
+    context: &WorkloadContext,
+    old: &Client,
+) -> Result<(), RunError> {
     let Some((url, dump)) = last_dump(world) else { return Ok(()) };
     run_status::enter_phase("restore");
     let rng = world.rng.fork("restore", 0);
+    let old_cursor = Box::pin(current_cursor(old)).await?;
     world.reset_cluster(u32::try_from(rng.one_of(&[1, 2, 3, 5, 8])).unwrap_or(1));
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let groups = usize::try_from(rng.range(1, world.plan.groups.len() as u64)).unwrap_or(1);
     let client = bootstrap(world, context, groups).await?;
+    // This watch starts the feeds of the empty cluster. The restored rows have no events in them.
+    let empty_cursor = Box::pin(current_cursor(&client)).await?;
     let mut workload =
         RestoreWorkload { world: world.clone(), env: world.client_env(CLIENT_NUMBER), rng, url };
     if !world.plan.classes.is_empty() {
@@ -76,7 +85,40 @@ pub async fn wipe_and_restore(world: &Arc<World>, context: &WorkloadContext) -> 
     world.count("dumps_restored", 1);
     world.count("rows_restored", dump.rows.len() as u64);
     write_to_every_shard(world, &client).await?;
+    Box::pin(expect_compacted(&client, old_cursor, "of the old cluster")).await?;
+    if !dump.rows.is_empty() {
+        Box::pin(expect_compacted(&client, empty_cursor, "from before the restore")).await?;
+    }
     wait_for_convergence(world, &client).await
+}
+
+/// Returns the cursor of a new watch of all keys.
+async fn current_cursor(client: &Client) -> Result<Option<WatchCursor>, RunError> {
+    match client.with_timeout(RESTORE_TIMEOUT).watch(ScanRange::All, WatchOptions::default()).await {
+        Ok(watch) => Ok(watch.cursor()),
+        Err(error) => Err(RunError::new("liveness", format!("a watch did not start: {error}"))),
+    }
+}
+
+/// Checks that a watch from `cursor` ends with `Compacted`. `origin` describes the cursor.
+async fn expect_compacted(
+    client: &Client,
+    cursor: Option<WatchCursor>,
+    origin: &str,
+) -> Result<(), RunError> {
+    let end = async {
+        let options = WatchOptions { from: cursor, ..WatchOptions::default() };
+        let mut watch = client.watch(ScanRange::All, options).await?;
+        watch.sync().await?;
+        while !matches!(watch.next().await?, WatchItem::Synced) {}
+        Ok::<_, ClientError>(())
+    };
+    match timeout(RESTORE_TIMEOUT, end).await {
+        Ok(Err(error)) if error.kind() == ErrorKind::Compacted => Ok(()),
+        other => {
+            Err(RunError::new("watch", format!("a cursor {origin} gave {other:?} instead of Compacted")))
+        }
+    }
 }
 
 /// Returns the URL and contents of the last successful migration's dump.

@@ -10,7 +10,7 @@ use flotilla_checker::history::{Fault, HistoryLine, Operation, RunEnd, RunInfo, 
 use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{
-    AdminOptions, AdminWorkload, HistorySink as _, Workload, WorkloadContext, final_reads,
+    AdminOptions, AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, final_reads,
 };
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -67,11 +67,13 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
 const TASK_EXIT_DELAY: Duration = Duration::from_secs(10);
 /// The number of acknowledgements that show that the healed cluster serves requests.
 const RECOVERED_ACKS: u64 = 20;
+const RECOVERED_TXN_ACKS: u64 = 5;
 /// How long the healed cluster runs under full load. The load then drops to `THROTTLED_RATE` operations per
 /// second while earlier migrations finish: a rate-limited one may take a minute, and full load without faults
 /// is expensive and finds few bugs. The final migration runs under full load again.
 const FULL_LOAD_DURATION: Duration = Duration::from_secs(3);
 const THROTTLED_RATE: u32 = 20;
+const THROTTLED_TXN_RATE: u32 = 5;
 /// The client numbers of the run's own client and of the first client that does the final reads.
 const HARNESS_CLIENT: u64 = 900;
 const FIRST_READER_CLIENT: u64 = 910;
@@ -146,13 +148,15 @@ async fn simulate(world: Arc<World>, case: Option<MatrixCase>) -> RunOutcome {
 }
 
 /// A violation that aborts the run.
-pub(crate) struct RunError {
+pub struct RunError {
+    /// The name of the check that failed.
     pub checker: &'static str,
+    /// What was violated.
     pub message: String,
 }
 
 impl RunError {
-    pub fn new(checker: &'static str, message: impl std::fmt::Display) -> Self {
+    pub(crate) fn new(checker: &'static str, message: impl std::fmt::Display) -> Self {
         Self { checker, message: message.to_string() }
     }
 }
@@ -168,6 +172,9 @@ async fn run_phases(
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = bootstrap(world, context, plan.initial_groups).await?;
     Box::pin(crate::growth::start(world, &client)).await;
+    if plan.short_retention && plan.watchers > 0 {
+        Box::pin(shorten_retention(world, &client)).await;
+    }
     if plan.scale {
         Box::pin(crate::scale::measure(world, &client)).await?;
     }
@@ -179,6 +186,7 @@ async fn run_phases(
         workload.repeat_per_mille = 0;
     }
     let workload = Workload::start(workload, context);
+    let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let admins = AdminWorkload::start(admin_options(plan), context);
     let users = UserWorkload::start(world, &client);
     let (stop, migrations) = (CancellationToken::new(), MigrationWorkload::new(world.clone()));
@@ -191,26 +199,13 @@ async fn run_phases(
         true => Some(tokio::spawn(migrations.run(stop.clone()))),
         false => None,
     };
-    let deadline = Instant::now() + plan.fault_duration;
-    match case {
-        None if plan.slips => Box::pin(crate::slips::run(world, &client)).await?,
-        None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, &client)).await?,
-        None if plan.excursions => {
-            let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
-            tokio::join!(nemesis::run(world.clone(), deadline), excursions);
-        }
-        None => nemesis::run(world.clone(), deadline).await,
-        Some(case) => {
-            wait_for_convergence(world, &client).await?;
-            let result = Box::pin(fault_matrix::run_case(world, &client, case)).await;
-            result.map_err(|reason| RunError::new("matrix", reason))?;
-        }
-    }
+    Box::pin(inject_faults(world, &client, case)).await?;
 
     run_status::enter_phase("healing");
     crate::growth::count_created(world);
     heal(world);
     workload.throttle_after(FULL_LOAD_DURATION, THROTTLED_RATE);
+    txns.throttle_after(FULL_LOAD_DURATION, THROTTLED_TXN_RATE);
     let healed_ns = world.stopwatch.now_ns();
     let admin_op_counts = timeout(RECOVERY_TIMEOUT, admins.stop()).await;
     let admin_op_counts =
@@ -225,18 +220,24 @@ async fn run_phases(
     }
     if let Some(migrations) = migrations {
         let migrations = timeout(RECOVERY_TIMEOUT, migrations).await.ok().and_then(Result::ok);
-        let migrations =
+        let mut migrations =
             migrations.ok_or_else(|| RunError::new("liveness", "a migration call hung after healing"))?;
+        let unthrottle = || {
+            workload.unthrottle();
+            txns.unthrottle();
+        };
         migrations
-            .run_final_migration(MIGRATION_TIMEOUT, schedule, || workload.unthrottle())
+            .run_final_migration(MIGRATION_TIMEOUT, schedule, unthrottle)
             .await
             .map_err(|reason| RunError::new("liveness", reason))?;
     }
-    workload
-        .wait_for_acks(RECOVERED_ACKS, RECOVERY_TIMEOUT)
-        .await
-        .map_err(|stalled| RunError::new("liveness", stalled))?;
-    let stats = timeout(RECOVERY_TIMEOUT, workload.stop()).await;
+    let acks = tokio::try_join!(
+        workload.wait_for_acks(RECOVERED_ACKS, RECOVERY_TIMEOUT),
+        txns.wait_for_acks(RECOVERED_TXN_ACKS, RECOVERY_TIMEOUT)
+    );
+    acks.map_err(|stalled| RunError::new("liveness", stalled))?;
+    let stats =
+        timeout(RECOVERY_TIMEOUT, async { tokio::join!(workload.stop(), txns.stop_writers()).0 }).await;
     let stats = stats.map_err(|_| RunError::new("liveness", "a client call hung after healing"))?;
     world.count("acked", stats.ok);
     world.count("failed", stats.failed);
@@ -252,13 +253,39 @@ async fn run_phases(
     run_status::enter_phase("final reads");
     let read = final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
+    Box::pin(txns.finish(RECOVERY_TIMEOUT)).await.map_err(|reason| RunError::new("liveness", reason))?;
     run_status::enter_phase("final convergence");
     wait_for_convergence(world, &client).await?;
+    idle_checks::wait_for_polls_to_end(world).await;
     idle_checks::check_leaks(world);
     if case.is_none() {
         Box::pin(run_last_phase(world, context, &client, &users)).await?;
     }
     Ok(healed_ns)
+}
+
+/// Runs the fault phase: the nemesis, or what the plan or the matrix case has in its place.
+async fn inject_faults(
+    world: &Arc<World>,
+    client: &Client,
+    case: Option<MatrixCase>,
+) -> Result<(), RunError> {
+    let (plan, deadline) = (&world.plan, Instant::now() + world.plan.fault_duration);
+    match case {
+        None if plan.slips => Box::pin(crate::slips::run(world, client)).await?,
+        None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, client)).await?,
+        None if plan.excursions => {
+            let excursions = Box::pin(crate::excursion::run(world.clone(), client.clone(), deadline));
+            tokio::join!(nemesis::run(world.clone(), deadline), excursions);
+        }
+        None => nemesis::run(world.clone(), deadline).await,
+        Some(case) => {
+            wait_for_convergence(world, client).await?;
+            let result = Box::pin(fault_matrix::run_case(world, client, case)).await;
+            result.map_err(|reason| RunError::new("matrix", reason))?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs the second bootstrap, the disaster or the restore, if the plan has one.
@@ -275,7 +302,9 @@ async fn run_last_phase(
         users.around_recovery(client, disaster).await?;
     } else if world.plan.restores {
         count_jobs(world);
-        users.around_restore(context, Box::pin(restore_workload::wipe_and_restore(world, context))).await?;
+        users
+            .around_restore(context, Box::pin(restore_workload::wipe_and_restore(world, context, client)))
+            .await?;
     }
     Ok(())
 }
@@ -290,6 +319,17 @@ pub(crate) async fn bootstrap(
     result.map_err(|_| {
         RunError::new("bootstrap", format!("the cluster did not form within {BOOTSTRAP_TIMEOUT:?}"))
     })
+}
+
+/// Makes change feeds retain only a few seconds or a few dozen events of each shard.
+pub async fn shorten_retention(world: &World, client: &Client) {
+    let bytes = if world.rng.fork("retention", 0).permille(500) { "2000" } else { "1000000" };
+    for (name, value) in [("watch-keep-seconds", "2"), ("watch-keep-bytes", bytes)] {
+        while let Err(error) = client.admin().configure(name, value).await {
+            world.record_event("configure_failed", None, &error.to_string());
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
 }
 
 pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
@@ -331,7 +371,7 @@ pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, 
 }
 
 /// Removes all faults and starts every node that is down.
-pub(crate) fn heal(world: &Arc<World>) {
+pub fn heal(world: &Arc<World>) {
     world.net.set_link_faults(LinkFaults::none());
     world.net.heal_all();
     world.object_store.set_faults(ObjectStoreFaults::default());
@@ -346,8 +386,11 @@ pub(crate) fn heal(world: &Arc<World>) {
     world.record_event("healed", None, "");
 }
 
-/// Waits until the cluster has converged, for at most `RECOVERY_TIMEOUT`.
-pub(crate) async fn wait_for_convergence(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
+/// Waits until the cluster has converged and no transaction is open.
+///
+/// # Errors
+/// Fails if that takes more than a minute.
+pub async fn wait_for_convergence(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let reason = match convergence_problem(world, client).await {
@@ -378,12 +421,13 @@ async fn convergence_problem(world: &Arc<World>, client: &Client) -> Option<Stri
     let views = observe::poll_nodes(world, true);
     liveness::convergence_problems(&views, &config, &registry)
         .or_else(|| liveness::unfinished_migration(&views))
+        .or_else(|| liveness::unfinished_transaction(world))
 }
 
 /// Checks that every shard accepts a write.
 pub(crate) async fn write_to_every_shard(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     for shard in 0..world.shards() {
-        let key = liveness::key_in_shard(shard, world.shards());
+        let key = liveness::key_in_shard("last-", shard, world.shards());
         let client = client.with_timeout(Duration::from_secs(20));
         let written = client.put(key, "last").await;
         written.map_err(|error| {
@@ -401,7 +445,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
     if !world.was_reset() {
         count_jobs(world);
     }
-    for violation in final_checks::check(world, &history, &faults, healed_ns) {
+    for violation in final_checks::check(world, &lines, &history, &faults, healed_ns) {
         world.report_violation(violation);
     }
     if healed_ns.is_some() {
@@ -423,6 +467,13 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
     let violations = lines.iter().filter_map(as_violation).collect();
     for operation in &history {
         world.trace.record(operation);
+    }
+    for line in &lines {
+        match line {
+            HistoryLine::Txn(txn) => world.trace.record(txn),
+            HistoryLine::Watch(record) => world.trace.record(record),
+            _ => {}
+        }
     }
     let acked = counts.get("acked").copied().unwrap_or(0);
     RunOutcome { lines, violations, hash: world.trace.hash(), simulated, acked, counts }

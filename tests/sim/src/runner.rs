@@ -63,8 +63,8 @@ const COVERAGE_SEEDS_MIN: u64 = 100;
 /// The first five were counted 24 to 41 times in 134 seeds, sometimes repeatedly in one seed, and are assumed
 /// to occur in one seed of 30. The same is assumed for the four faults, which usually have no effect. Freeze
 /// timeouts were counted 8 times in 2,043 seeds. A hibernating leader lost its quorum in 5 of 30 seeds with
-/// early hibernation, which half of all seeds have.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 11] = [
+/// early hibernation, which half of all seeds have. Short retention and watchers meet in one seed of 6.
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 15] = [
     ("migrations_cancelled", 300),
     ("takeovers", 300),
     ("restored", 300),
@@ -75,6 +75,10 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 11] = [
     ("fault_failing_syncs", 300),
     ("fault_swapped_names", 300),
     ("hibernation_lost_quorum", 300),
+    ("txns_unknown_committed", 300),
+    ("watch_compacted", 300),
+    ("watch_resets", 300),
+    ("feed_ended", 300),
     ("freeze_timeouts", 3_000),
 ];
 

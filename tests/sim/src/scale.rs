@@ -76,7 +76,7 @@ pub(crate) async fn measure(world: &Arc<World>, client: &Client) -> Result<(), R
     world.failpoints.set_quiet(true);
     wait_until_settled(client).await?;
     // The backup comes first, so that the idle cluster has a finished job, as most real ones do.
-    let backup = MigrationWorkload::new(world.clone()).run_final_migration(STEP_TIMEOUT, None, || ());
+    let backup = async { MigrationWorkload::new(world.clone()).take_backup().await };
     count_traffic(world, "backup", Box::pin(backup)).await.map_err(|why| RunError::new("liveness", why))?;
     wait_until_leaders_rest(world).await?;
     count_traffic(world, "idle", sleep(IDLE_DURATION)).await;

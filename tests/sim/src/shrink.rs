@@ -1,7 +1,8 @@
 //! Minimizes a failing run, like shrinking in QuickCheck.
 //!
-//! The shrinker greedily removes migrations, the restore, fault classes, admins and clients, and shortens the
-//! fault phase, as long as the same checker still fails. For `--tcp` it can only shorten the fault phase.
+//! The shrinker greedily removes migrations, the restore, fault classes, admins, clients and watchers, and
+//! shortens the fault phase, as long as the same checker still fails. For `--tcp` it can only shorten the
+//! fault phase.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -109,11 +110,22 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     if plan.admins > 0 {
         candidates.push(Overrides { admins: Some(plan.admins - 1), ..current.clone() });
     }
+    for watchers in fewer(plan.watchers) {
+        candidates.push(Overrides { watchers: Some(watchers), ..current.clone() });
+    }
+    for txn_clients in fewer(plan.txn_clients) {
+        candidates.push(Overrides { txn_clients: Some(txn_clients), ..current.clone() });
+    }
     if plan.clients > 1 {
         candidates.push(Overrides { clients: Some(plan.clients / 2), ..current.clone() });
         candidates.push(Overrides { clients: Some(plan.clients - 1), ..current.clone() });
     }
     candidates
+}
+
+/// Returns 0 and `count - 1`, as far as they are less than `count`.
+fn fewer(count: usize) -> impl Iterator<Item = usize> {
+    (0..count).filter(move |fewer| *fewer == 0 || *fewer == count - 1)
 }
 
 /// Returns candidates with half and three quarters of the fault phase, but at least one second.
@@ -136,7 +148,7 @@ mod tests {
                 + plan.fault_duration.as_millis() as usize
                 + plan.classes.len()
                 + plan.admins
-                + plan.clients
+                + plan.all_clients()
         };
         for seed in 0..50 {
             let plan = SimPlan::from_seed(seed, &overrides);

@@ -2,14 +2,19 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use flotilla_checker::history::{Event, HistoryLine};
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
+use tokio_util::sync::CancellationToken;
 
 use crate::gateway::GatewayClient;
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
+
+/// The delay between connection attempts.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates the environment for a client number (see the crate documentation).
 type EnvFactory = Arc<dyn Fn(u64) -> Environment + Send + Sync>;
@@ -59,6 +64,21 @@ impl WorkloadContext {
     /// Returns the error of [`Client::connect_with`], for example if no node is reachable.
     pub async fn connect(&self, number: u64) -> Result<Client, ClientError> {
         Client::connect_with(self.options.clone(), &(self.env_factory)(number)).await
+    }
+
+    /// Connects client `number`, retrying on errors. Returns `None` if `stop` is cancelled first.
+    pub(crate) async fn connect_until(&self, number: u64, stop: &CancellationToken) -> Option<Client> {
+        loop {
+            let connecting = Box::pin(self.connect(number));
+            let connected = tokio::select! {
+                () = stop.cancelled() => return None,
+                connected = connecting => connected,
+            };
+            if let Ok(client) = connected {
+                return Some(client);
+            }
+            tokio::time::sleep(CONNECT_INTERVAL).await;
+        }
     }
 
     /// Returns connections to the gateways of the endpoints, using the environment for client `number`.

@@ -79,7 +79,7 @@ pub(crate) fn to_client_expected(expected: &Expected) -> ClientExpected {
     }
 }
 
-/// Converts a row returned by a batch or a scan into the reply of a read.
+/// Converts a row returned by a transaction or a scan into the reply of a read.
 pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
     let VersionedValue { value, version, config, gid } = row;
     read(ReadResult { value: Some(value), version, ttl: None, config, gid })

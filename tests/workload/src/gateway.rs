@@ -15,12 +15,14 @@ use flotilla_env::{Environment, Rng};
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::operation_result::Response;
-use flotilla_proto::v1::{self, compare_and_set_request as cas, expire_request};
+use flotilla_proto::v1::{self, compare, compare_and_set_request as cas, expire_request};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::execute::history_operation;
+use crate::shard_txn::{to_operations, to_request};
 use crate::stopwatch::Stopwatch;
+use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 
 /// The maximum number of calls for a write with an idempotency key.
 const CALLS_MAX: u32 = 3;
@@ -34,6 +36,14 @@ pub(crate) struct GatewayClient {
     current: AtomicUsize,
     uses_idempotency_keys: bool,
     rng: Rng,
+}
+
+/// A request to the gateway.
+#[derive(Clone, Copy)]
+pub(crate) enum GatewayRequest<'a> {
+    /// An operation on one key. Its reply looks like that of a transaction without comparisons.
+    Single(&'a KeyAction),
+    Txn(&'a TxnRequest),
 }
 
 /// The result of a request.
@@ -58,52 +68,63 @@ impl GatewayClient {
         self.nodes[(self.current.fetch_add(skip, Ordering::Relaxed) + skip) % self.nodes.len()].clone()
     }
 
-    /// Executes one action, or several as a batch. `token` must be unique in the run.
+    /// Executes one action, or several as a transaction. `token` must be unique in the run.
     pub async fn execute(
         &self,
         stopwatch: &Stopwatch,
         client_id: u64,
-        actions: Vec<(String, Action)>,
+        actions: Vec<KeyAction>,
         token: &str,
         time_limit: Duration,
     ) -> Executed {
-        let is_read = matches!(actions[..], [(_, Action::Get)]);
+        let called_ns = stopwatch.now_ns();
+        if let [single @ (key, action)] = &actions[..] {
+            let (result, was_repeated) = self.call(GatewayRequest::Single(single), token, time_limit).await;
+            let outcome =
+                result.map_or_else(|outcome| outcome, |mut reply| OpOutcome::Ok(reply.replies.remove(0)));
+            let timestamps = (called_ns, stopwatch.now_ns());
+            let operations = vec![history_operation(client_id, key, action.clone(), timestamps, outcome)];
+            return Executed { operations, was_repeated };
+        }
+        let (result, was_repeated) =
+            self.call(GatewayRequest::Txn(&to_request(&actions)), token, time_limit).await;
+        let timestamps = (called_ns, stopwatch.now_ns());
+        Executed { operations: to_operations(client_id, actions, timestamps, result), was_repeated }
+    }
+
+    /// Sends a request, and repeats it if it has `token` as its idempotency key. Returns the reply or the
+    /// outcome of the failure, and whether it succeeded after an earlier call had an unknown outcome.
+    pub async fn call(
+        &self,
+        request: GatewayRequest<'_>,
+        token: &str,
+        time_limit: Duration,
+    ) -> (Result<TxnReply, OpOutcome>, bool) {
+        let is_read = matches!(request, GatewayRequest::Single((_, Action::Get)));
         let has_key = self.uses_idempotency_keys && !is_read && self.rng.permille(500);
         let idempotency_key = if has_key { token } else { "" };
         let calls = if idempotency_key.is_empty() { 1 } else { CALLS_MAX };
-        let (called_ns, deadline) = (stopwatch.now_ns(), Instant::now() + time_limit);
-        let (mut outcomes, mut may_be_applied) = (Vec::new(), false);
+        let deadline = Instant::now() + time_limit;
+        let (mut reason, mut may_be_applied) = (String::new(), false);
         for call in 1..=calls {
             let mut limit = deadline.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT);
             if call < calls && self.rng.permille(200) {
                 // Time out while the write is still in flight.
                 limit = limit.min(self.rng.duration(Duration::from_millis(1)..Duration::from_millis(20)));
             }
-            let result = timeout(limit, Box::pin(send(self.node(), &actions, idempotency_key, limit))).await;
+            let result = timeout(limit, Box::pin(send(self.node(), request, idempotency_key, limit))).await;
             let status = match result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
-                Ok(answered) => {
-                    outcomes = answered;
-                    break;
-                }
+                Ok(reply) => return (Ok(reply), may_be_applied),
                 Err(status) => status,
             };
             self.current.fetch_add(1, Ordering::Relaxed);
             may_be_applied |= !is_read && !is_not_applied(&status);
-            let reason = format!("gateway: {:?}: {}", status.code(), status.message());
-            let outcome =
-                if may_be_applied { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } };
-            outcomes = vec![outcome; actions.len()];
+            reason = format!("gateway: {:?}: {}", status.code(), status.message());
             if Instant::now() >= deadline {
                 break;
             }
         }
-        let was_repeated =
-            may_be_applied && outcomes.iter().any(|outcome| matches!(outcome, OpOutcome::Ok(_)));
-        let timestamps = (called_ns, stopwatch.now_ns());
-        let operations = actions.into_iter().zip(outcomes);
-        let operations = operations
-            .map(|((key, action), outcome)| history_operation(client_id, &key, action, timestamps, outcome));
-        Executed { operations: operations.collect(), was_repeated }
+        (Err(if may_be_applied { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } }), false)
     }
 
     /// Reads the keys with `prefix`, resuming the scan after every `page_size` keys.
@@ -130,13 +151,13 @@ fn is_not_applied(status: &Status) -> bool {
         || (failure.kind == EndpointErrorKind::Unreachable && !failure.sent)
 }
 
-/// Makes one call, and returns the outcome of each action.
+/// Makes one call.
 async fn send(
     mut node: KvClient<GrpcService>,
-    actions: &[(String, Action)],
+    request: GatewayRequest<'_>,
     idempotency_key: &str,
     limit: Duration,
-) -> Result<Vec<OpOutcome>, Status> {
+) -> Result<TxnReply, Status> {
     macro_rules! call {
         ($method:ident, $message:expr) => {{
             let mut request = tonic::Request::new($message);
@@ -144,39 +165,68 @@ async fn send(
             node.$method(request).await?.into_inner()
         }};
     }
-    if let [(key, action)] = actions {
-        let response = match request(key, action, idempotency_key) {
-            Request::Get(get) => Response::Get(call!(get, get)),
-            Request::Put(put) => Response::Put(call!(put, put)),
-            Request::Append(append) => Response::Append(call!(append, append)),
-            Request::Delete(delete) => Response::Delete(call!(delete, delete)),
-            Request::CompareAndSet(cas) => Response::CompareAndSet(call!(compare_and_set, cas)),
-            Request::Increment(increment) => Response::Increment(call!(increment, increment)),
-            Request::Expire(expire) => Response::Expire(call!(expire, expire)),
-        };
-        return Ok(vec![outcome(response)]);
-    }
-    let operations =
-        actions.iter().map(|(key, action)| v1::Operation { request: Some(request(key, action, "")) });
-    let batch =
-        v1::BatchRequest { operations: operations.collect(), idempotency_key: idempotency_key.to_owned() };
-    let response = call!(batch, batch);
-    let Some(failed) = response.failed_index else {
-        assert_eq!(response.results.len(), actions.len(), "a batch has one result for each operation");
-        return Ok(response
-            .results
-            .into_iter()
-            .map(|result| outcome(result.response.expect("a result")))
-            .collect());
+    let txn = match request {
+        GatewayRequest::Single((key, Action::Swap { expected, new })) => {
+            let response = call!(compare_and_set, swap_request(key, expected, new.as_ref(), idempotency_key));
+            let replies = vec![reply(response.succeeded, response.version, None)];
+            return Ok(TxnReply { succeeded: true, replies, counter: None });
+        }
+        GatewayRequest::Single((key, action)) => {
+            let response = match op_request(key, action, idempotency_key) {
+                Request::Get(get) => Response::Get(call!(get, get)),
+                Request::Put(put) => Response::Put(call!(put, put)),
+                Request::Append(append) => Response::Append(call!(append, append)),
+                Request::Delete(delete) => Response::Delete(call!(delete, delete)),
+                Request::Increment(increment) => Response::Increment(call!(increment, increment)),
+                Request::Expire(expire) => Response::Expire(call!(expire, expire)),
+            };
+            return Ok(TxnReply { succeeded: true, replies: vec![op_reply(response)], counter: None });
+        }
+        GatewayRequest::Txn(txn) => txn_request(txn, idempotency_key),
     };
-    let undone = |index| match index == failed {
-        true => OpOutcome::Ok(OpReply::default()),
-        false => OpOutcome::Fail { reason: "a compare in the same batch failed".to_owned() },
-    };
-    Ok((0..).take(actions.len()).map(undone).collect())
+    let v1::TxnResponse { succeeded, results } = call!(txn, txn);
+    let replies = results.into_iter().map(|result| op_reply(result.response.expect("a result"))).collect();
+    Ok(TxnReply { succeeded, replies, counter: None })
 }
 
-fn request(key: &str, action: &Action, idempotency_key: &str) -> Request {
+fn txn_request(txn: &TxnRequest, idempotency_key: &str) -> v1::TxnRequest {
+    let operation = |(key, action): &KeyAction| v1::Operation { request: Some(op_request(key, action, "")) };
+    let compare = |(key, expected): &(String, Expected)| v1::Compare {
+        key: key.clone().into(),
+        expected: Some(match expected {
+            Expected::Absent => compare::Expected::ExpectedAbsent(true),
+            Expected::Value(value) => compare::Expected::ExpectedValue(value.0.clone()),
+            Expected::Version(version) => compare::Expected::ExpectedVersion(*version),
+        }),
+    };
+    v1::TxnRequest {
+        compares: txn.compares.iter().map(compare).collect(),
+        then_ops: txn.then.iter().map(operation).collect(),
+        else_ops: txn.otherwise.iter().map(operation).collect(),
+        idempotency_key: idempotency_key.to_owned(),
+    }
+}
+
+fn swap_request(
+    key: &str,
+    expected: &Expected,
+    new: Option<&ByteString>,
+    idempotency_key: &str,
+) -> v1::CompareAndSetRequest {
+    v1::CompareAndSetRequest {
+        key: key.to_owned().into(),
+        expected: Some(match expected {
+            Expected::Absent => cas::Expected::ExpectedAbsent(true),
+            Expected::Value(value) => cas::Expected::ExpectedValue(value.0.clone()),
+            Expected::Version(version) => cas::Expected::ExpectedVersion(*version),
+        }),
+        write: Some(new.map_or(cas::Write::Delete(true), |new| cas::Write::Value(new.0.clone()))),
+        ttl_ms: 0,
+        idempotency_key: idempotency_key.to_owned(),
+    }
+}
+
+fn op_request(key: &str, action: &Action, idempotency_key: &str) -> Request {
     let (key, idempotency_key) = (Bytes::from(key.to_owned()), idempotency_key.to_owned());
     match action.clone() {
         Action::Get => Request::Get(v1::GetRequest { key, stale: false }),
@@ -197,34 +247,19 @@ fn request(key: &str, action: &Action, idempotency_key: &str) -> Request {
             };
             Request::Expire(v1::ExpireRequest { key, change: Some(change), idempotency_key })
         }
-        Action::Swap { expected, new } => {
-            let expected = Some(match expected {
-                Expected::Absent => cas::Expected::ExpectedAbsent(true),
-                Expected::Value(value) => cas::Expected::ExpectedValue(value.0),
-                Expected::Version(version) => cas::Expected::ExpectedVersion(version),
-            });
-            let write = Some(new.map_or(cas::Write::Delete(true), |new| cas::Write::Value(new.0)));
-            Request::CompareAndSet(v1::CompareAndSetRequest {
-                key,
-                expected,
-                write,
-                ttl_ms: 0,
-                idempotency_key,
-            })
-        }
+        Action::Swap { .. } => unreachable!("a swap has its own request"),
     }
 }
 
-fn outcome(response: Response) -> OpOutcome {
-    OpOutcome::Ok(match response {
+fn op_reply(response: Response) -> OpReply {
+    match response {
         Response::Get(get) => reply(true, get.version, get.found.then_some(get.value)),
         Response::Put(put) => reply(true, put.version, None),
         Response::Append(append) => reply(true, append.version, None),
         Response::Delete(delete) => reply(delete.found, delete.version, None),
-        Response::CompareAndSet(cas) => reply(cas.succeeded, cas.version, None),
         Response::Increment(sum) => reply(true, sum.version, Some(sum.value.to_string().into())),
         Response::Expire(expire) => reply(expire.found, expire.version, None),
-    })
+    }
 }
 
 /// The gateway names no group or config, and no version for an absent key or a failed comparison.

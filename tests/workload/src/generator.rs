@@ -8,6 +8,7 @@ use flotilla_checker::history::{Action, Expected, OpOutcome, OpReply, Operation}
 use crate::keys::Key;
 use crate::options::{OpMix, WorkloadOptions};
 use crate::ttl::{LONG_TTL, has_short_ttl};
+use crate::txn_request::KeyAction;
 use flotilla_env::Rng;
 
 /// The maximum number of keys in [`LastValues`].
@@ -95,22 +96,22 @@ pub(crate) fn random_counter_action(rng: &Rng) -> Action {
     }
 }
 
-/// Draws an action for each key of a batch. 40% of batches only read, which tests whether other batches are
+/// Draws an action for each key of a transaction. 40% of them only read, which tests whether the others are
 /// observed atomically.
-pub(crate) fn random_batch(
+pub(crate) fn random_txn(
     options: &WorkloadOptions,
     keys: Vec<Key>,
     token: &str,
     last_values: &LastValues,
     rng: &Rng,
-) -> Vec<(Key, Action)> {
+) -> Vec<KeyAction> {
     let only_reads = rng.permille(400);
     let choose = |(index, key): (usize, Key)| {
         let action = match only_reads {
             true => Action::Get,
             false => random_action(options, &key, &format!("{token}-{index}"), last_values, rng),
         };
-        (key, action)
+        (key.name, action)
     };
     keys.into_iter().enumerate().map(choose).collect()
 }

@@ -7,8 +7,8 @@ use flotilla_types::shard_of_key;
 use crate::options::{OPS_PER_KEY_MAX, WorkloadOptions};
 use flotilla_env::Rng;
 
-/// The maximum number of keys in a batch besides the first.
-const EXTRA_BATCH_KEYS_MAX: usize = 2;
+/// The maximum number of keys in a transaction besides the first.
+const EXTRA_TXN_KEYS_MAX: usize = 2;
 /// Kept low because each expiring value doubles the work of the linearizability search.
 const OPS_PER_EXPIRING_KEY: u64 = 20;
 /// Kept low because each increment with an unknown outcome does the same.
@@ -87,7 +87,7 @@ impl KeyPool {
         self.take(&mut self.entries(), self.regular_keys + 1, OPS_PER_COUNTER)
     }
 
-    /// Draws up to [`EXTRA_BATCH_KEYS_MAX`] other keys in the same shard as `key`, and counts one operation
+    /// Draws up to [`EXTRA_TXN_KEYS_MAX`] other keys in the same shard as `key`, and counts one operation
     /// against each.
     pub fn same_shard_keys(&self, key: &Key, shards: u32, rng: &Rng) -> Vec<Key> {
         let shard = |name: &str| shard_of_key(name.as_bytes(), shards);
@@ -99,7 +99,7 @@ impl KeyPool {
         };
         let mut same_shard_keys: Vec<usize> = (0..self.regular_keys).filter(is_same_shard).collect();
         rng.shuffle(&mut same_shard_keys);
-        same_shard_keys.truncate(EXTRA_BATCH_KEYS_MAX);
+        same_shard_keys.truncate(EXTRA_TXN_KEYS_MAX);
         same_shard_keys.into_iter().map(|index| self.take(&mut entries, index, self.ops_max)).collect()
     }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_keys_count_toward_op_limit() {
+    fn txn_keys_count_toward_op_limit() {
         let options =
             WorkloadOptions { append_keys: 4, shared_keys: 4, ops_per_key: 5, ..WorkloadOptions::default() };
         let keys = KeyPool::new(&options, 0);
@@ -186,7 +186,7 @@ mod tests {
         for _ in 0..200 {
             let key = keys.random_key(&rng);
             let same_shard_keys = keys.same_shard_keys(&key, 2, &rng);
-            assert!(same_shard_keys.len() <= EXTRA_BATCH_KEYS_MAX && !same_shard_keys.contains(&key));
+            assert!(same_shard_keys.len() <= EXTRA_TXN_KEYS_MAX && !same_shard_keys.contains(&key));
             found += same_shard_keys.len();
             for key in same_shard_keys.into_iter().chain([key]) {
                 *op_counts.entry(key.name).or_default() += 1;

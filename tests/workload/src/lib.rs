@@ -3,12 +3,14 @@
 //! ```text
 //! Workload::start       workers, each with its own client and one request in flight
 //!                         |  draw keys from a shared pool, and an action     (keys, generator)
-//!                         |  run an operation, batch, scan or put with TTL   (execute, batch, scan, ttl)
+//!                         |  run an operation, a scan or a put with TTL      (execute, scan, ttl)
+//!                         |  or a transaction within one shard               (shard_txn, txn_request)
 //!                         |  repeat some writes with an idempotency key      (repeat)
 //!                         |  or send the request to any node's gateway       (gateway)
 //!                         |  timestamp the call and the return               (stopwatch)
 //!                         v
 //!                       HistorySink                                          (sink)
+//! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
 //! AdminWorkload::start  changes groups, shards, replicas and leaders         (admins, admin_ops)
 //! final_reads           reads every key once more at the end of the run      (final_reads)
 //! ```
@@ -22,9 +24,9 @@
 //! - An operation is recorded as failed only if the client guarantees that it was not applied.
 //! - To keep the linearizability search tractable, a key is used by at most [`WORKERS_PER_KEY_MAX`] workers
 //!   and retired after at most [`OPS_PER_KEY_MAX`] operations. Scans do not count toward that limit.
-//! - A history holds only single-key operations. A batch is recorded as operations that share a client id
-//!   and timestamps, a scan as a read of each key in its range, and a TTL expiry as a delete that may happen
-//!   at any time.
+//! - [`Workload`] records only single-key operations. A transaction is recorded as operations that share a
+//!   client id and timestamps, a scan as a read of each key in its range, and a TTL expiry as a delete that
+//!   may happen at any time.
 //!
 //! Clients are identified in two ways. The *client number* is fixed for a worker and selects its environment,
 //! which in the simulator means its host. The *logical client id* appears in the history, like a Jepsen
@@ -32,11 +34,10 @@
 //!
 //! [`status_views`] converts node status reports for the history.
 //!
-//! Not generated: batches that repeat a key, keys-only scans and compare-and-sets with a TTL.
+//! Not generated: transactions with increments, keys-only scans and watches, and compare-and-sets with a TTL.
 
 mod admin_ops;
 mod admins;
-mod batch;
 mod context;
 mod execute;
 mod final_reads;
@@ -47,10 +48,13 @@ mod options;
 mod rate_limit;
 mod repeat;
 mod scan;
+mod shard_txn;
 mod sink;
 pub mod status_views;
 mod stopwatch;
 mod ttl;
+mod txn;
+mod txn_request;
 mod worker;
 mod worker_pool;
 
@@ -61,4 +65,5 @@ pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
 pub use sink::{HistorySink, MemorySink};
 pub use stopwatch::Stopwatch;
 pub use ttl::has_short_ttl;
+pub use txn::{TxnOptions, TxnWorkload};
 pub use worker_pool::{StalledError, Workload, WorkloadStats};

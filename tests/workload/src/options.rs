@@ -36,8 +36,8 @@ pub struct WorkloadOptions {
     pub think_time: Range<Duration>,
     /// The limit on operations per second for all workers together, or `None` for no limit.
     pub rate: Option<u32>,
-    /// The share of operations, per mille, that are sent as a batch with other keys of the same shard.
-    pub batch_per_mille: u32,
+    /// The share of operations, per mille, that are sent as a transaction with other keys of the same shard.
+    pub txn_per_mille: u32,
     /// The share of operations, per mille, that are scans.
     pub scan_per_mille: u32,
     /// The share of operations, per mille, that use the key for values with a TTL.
@@ -94,7 +94,7 @@ impl Default for WorkloadOptions {
             value_bytes: 8..100,
             think_time: Duration::ZERO..Duration::from_millis(10),
             rate: None,
-            batch_per_mille: 40,
+            txn_per_mille: 40,
             scan_per_mille: 5,
             expire_per_mille: 20,
             counter_per_mille: 30,

@@ -64,7 +64,8 @@ pub(crate) async fn scan(
     replies.map(operation).collect()
 }
 
-async fn scan_all_pages(
+/// Returns the keys with `prefix` and the reply to a read of each.
+pub(crate) async fn scan_all_pages(
     client: &Client,
     prefix: &str,
     page_size: usize,

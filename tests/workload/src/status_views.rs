@@ -61,6 +61,8 @@ fn shard_view(status: &ShardStatus) -> ShardView {
         version: status.version,
         keys: status.keys,
         bytes: status.bytes,
+        intents: status.intents,
+        decisions: status.decisions,
     }
 }
 

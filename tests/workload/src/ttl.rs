@@ -25,7 +25,7 @@ const SHORT_TTL: Range<Duration> = Duration::from_millis(100)..Duration::from_se
 /// A TTL that outlasts any run.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The suffix that marks exactly the values with a short TTL.
-const SHORT_TTL_SUFFIX: &str = "!";
+pub(crate) const SHORT_TTL_SUFFIX: &str = "!";
 
 /// Returns whether the workload wrote `value` with a short TTL.
 pub fn has_short_ttl(value: &ByteString) -> bool {

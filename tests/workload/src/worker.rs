@@ -4,26 +4,20 @@ use std::sync::Arc;
 
 use flotilla_checker::history::{Action, HistoryLine, OpOutcome, Operation};
 use flotilla_client::Client;
-use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
 
-use crate::batch::execute_batch;
 use crate::context::WorkloadContext;
 use crate::execute::execute;
 use crate::gateway::GatewayClient;
-use crate::generator::{LastValues, random_action, random_batch, random_counter_action};
+use crate::generator::{LastValues, random_action, random_counter_action, random_txn};
 use crate::keys::KeyPool;
 use crate::options::WorkloadOptions;
-use crate::rate_limit::RateLimiter;
 use crate::repeat::execute_repeatedly;
 use crate::scan::scan;
+use crate::shard_txn::execute_shard_txn;
 use crate::ttl::{execute_ttl_op, expiry_operation};
-use crate::worker_pool::WorkloadStats;
+use crate::worker_pool::{WorkerControl, WorkloadStats};
 use flotilla_env::Rng;
-
-/// The delay between connection attempts.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The parameters and shared handles of one worker.
 pub(crate) struct Worker {
@@ -31,11 +25,9 @@ pub(crate) struct Worker {
     /// Set if the worker sends its requests through the gateway.
     pub gateway: Option<GatewayClient>,
     pub options: Arc<WorkloadOptions>,
-    pub rate_limiter: Arc<RateLimiter>,
     pub context: WorkloadContext,
     pub keys: Arc<KeyPool>,
-    pub stop: CancellationToken,
-    pub acks: watch::Sender<u64>,
+    pub control: WorkerControl,
 }
 
 /// The kind of request that a worker issued.
@@ -44,7 +36,7 @@ enum OpKind {
     Single,
     /// A write that succeeded in a later call with its idempotency key.
     Repeated,
-    Batch,
+    Txn,
     Scan,
     Ttl,
 }
@@ -73,8 +65,8 @@ impl Worker {
                 client = self.connect().await;
             }
             tokio::select! {
-                () = self.stop.cancelled() => break,
-                () = self.rate_limiter.wait(started, think_time) => {}
+                () = self.control.stop.cancelled() => break,
+                () = self.control.rate_limiter.wait(started, think_time) => {}
             }
         }
         stats
@@ -120,16 +112,15 @@ impl Worker {
             );
         }
         let key = self.keys.random_key(rng);
-        if rng.permille(options.batch_per_mille.into()) {
+        if rng.permille(options.txn_per_mille.into()) {
             let same_shard_keys = self.keys.same_shard_keys(&key, client.registry().shards, rng);
-            let batch =
-                random_batch(options, [vec![key], same_shard_keys].concat(), &token, last_values, rng);
+            let actions =
+                random_txn(options, [vec![key], same_shard_keys].concat(), &token, last_values, rng);
             if let Some(gateway) = &self.gateway {
-                let actions = batch.into_iter().map(|(key, action)| (key.name, action)).collect();
                 let executed = gateway.execute(stopwatch, client_id, actions, &token, timeout).await;
-                return (OpKind::Batch, executed.operations);
+                return (OpKind::Txn, executed.operations);
             }
-            return (OpKind::Batch, execute_batch(client, stopwatch, client_id, batch).await);
+            return (OpKind::Txn, execute_shard_txn(client, stopwatch, client_id, actions).await);
         }
         let action = random_action(options, &key, &token, last_values, rng);
         self.run_single(client, client_id, &key.name, action, &token, extra).await
@@ -170,17 +161,7 @@ impl Worker {
 
     /// Connects, retrying on errors. Returns `None` if the worker is stopped first.
     async fn connect(&self) -> Option<Client> {
-        loop {
-            let connecting = Box::pin(self.context.connect(self.options.first_client + self.number));
-            let connected = tokio::select! {
-                () = self.stop.cancelled() => return None,
-                connected = connecting => connected,
-            };
-            if let Ok(client) = connected {
-                return Some(client);
-            }
-            tokio::time::sleep(CONNECT_INTERVAL).await;
-        }
+        self.context.connect_until(self.options.first_client + self.number, &self.control.stop).await
     }
 
     /// Counts one request, regardless of how many keys it involved.
@@ -192,7 +173,7 @@ impl Worker {
             return;
         }
         stats.ok += 1;
-        self.acks.send_modify(|acks| *acks += 1);
+        self.control.acks.send_modify(|acks| *acks += 1);
         if self.gateway.is_some() && kind != OpKind::Ttl {
             stats.increment("gateway_ops");
         }
@@ -203,9 +184,9 @@ impl Worker {
             OpKind::Single if matches!(operations[0].action, Action::Increment { .. }) => {
                 stats.increment("increments");
             }
-            OpKind::Batch if !operations.iter().all(is_ok) => stats.increment("batches_undone"),
-            OpKind::Batch if operations.len() > 1 => stats.increment("batches_done"),
-            OpKind::Batch | OpKind::Ttl | OpKind::Single => {}
+            OpKind::Txn if !operations.iter().all(is_ok) => stats.increment("shard_txns_else"),
+            OpKind::Txn if operations.len() > 1 => stats.increment("shard_txns_done"),
+            OpKind::Txn | OpKind::Ttl | OpKind::Single => {}
         }
     }
 

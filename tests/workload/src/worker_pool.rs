@@ -28,7 +28,16 @@ pub struct Workload {
     workers: JoinSet<WorkloadStats>,
 }
 
-/// The outcomes of a workload's operations. A batch or a scan counts as one operation.
+/// The handles through which a [`Workload`] paces, stops and observes one worker.
+#[derive(Clone)]
+pub(crate) struct WorkerControl {
+    pub rate_limiter: Arc<RateLimiter>,
+    pub stop: CancellationToken,
+    /// The number of acknowledged operations of all workers.
+    pub acks: watch::Sender<u64>,
+}
+
+/// The outcomes of a workload's operations. A transaction or a scan counts as one operation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkloadStats {
     /// The number of acknowledged operations.
@@ -39,8 +48,8 @@ pub struct WorkloadStats {
     pub unknown: u64,
     /// Every key that was used.
     pub keys: Vec<String>,
-    /// Coverage counters: `batches_done`, `batches_undone` (a compare in the batch failed), `scans`,
-    /// `increments`, `repeats` (a write with an idempotency key succeeded in a later call) and
+    /// Coverage counters: `shard_txns_done`, `shard_txns_else` (a comparison in the transaction failed),
+    /// `scans`, `increments`, `repeats` (a write with an idempotency key succeeded in a later call) and
     /// `expired` (a worker saw a value with a short TTL and later found it gone).
     ///
     /// `gateway_ops` counts the acknowledged requests through the gateway, and `gateway_repeats` those that
@@ -69,14 +78,11 @@ pub struct StalledError {
 impl Workload {
     /// Spawns the workers. Each keeps trying to connect until it succeeds or is stopped.
     pub fn start(options: WorkloadOptions, context: &WorkloadContext) -> Self {
-        let (options, stop) = (Arc::new(options), CancellationToken::new());
-        let rate_limiter = Arc::new(RateLimiter::new(&options));
-        let (counter, acks) = watch::channel(0);
+        let options = Arc::new(options);
         let pool_count = options.clients.div_ceil(options.workers_per_key());
         let keys: Vec<_> =
             (0..pool_count).map(|pool_index| Arc::new(KeyPool::new(&options, pool_index))).collect();
-        let mut workers = JoinSet::new();
-        for number in 0..options.clients {
+        Self::spawn(&options, keys.clone(), |number, control| {
             let gateway = (options.uses_gateway && number % 2 == 1).then(|| {
                 let rng = flotilla_env::Rng::new(options.seed).fork("gateway", number as u64);
                 context.gateway(options.first_client + number as u64, options.repeat_per_mille > 0, rng)
@@ -85,14 +91,24 @@ impl Workload {
                 gateway,
                 number: number as u64,
                 options: options.clone(),
-                rate_limiter: rate_limiter.clone(),
                 context: context.clone(),
                 keys: keys[number / options.workers_per_key()].clone(),
-                stop: stop.clone(),
-                acks: counter.clone(),
+                control,
             };
-            workers.spawn(worker.run());
-        }
+            worker.run()
+        })
+    }
+
+    /// Spawns `options.clients` workers, which `new_worker` creates from their number.
+    pub(crate) fn spawn<F: Future<Output = WorkloadStats> + Send + 'static>(
+        options: &WorkloadOptions,
+        keys: Vec<Arc<KeyPool>>,
+        new_worker: impl Fn(usize, WorkerControl) -> F,
+    ) -> Self {
+        let (rate_limiter, stop) = (Arc::new(RateLimiter::new(options)), CancellationToken::new());
+        let (counter, acks) = watch::channel(0);
+        let control = WorkerControl { rate_limiter: rate_limiter.clone(), stop: stop.clone(), acks: counter };
+        let workers = (0..options.clients).map(|number| new_worker(number, control.clone())).collect();
         Self { keys, rate_limiter, stop, acks, workers }
     }
 

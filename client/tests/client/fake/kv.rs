@@ -4,13 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
-    Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
-    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
-    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
+    ChangesRequest, ChangesResponse, Code, CommandBatchRequest, CommandBatchResponse, CommandRequest,
+    CommandResponse, CommandStreamRequest, CommandStreamResponse, CompactRequest, CompactResponse,
+    DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse,
+    GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest,
+    ListLeadersResponse, ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
 };
 use flotilla_types::limits::SCAN_BYTES_MAX;
 use flotilla_types::{Bytes, shard_of_key};
@@ -49,7 +50,14 @@ impl ShardKvService for FakeService {
             let refusal = Some(super::refuse(Code::NotReady, 1));
             return Ok(Response::new(ScanResponse { refusal, ..ScanResponse::default() }));
         }
-        Ok(Response::new(scan_page(&self.0, &request.into_inner())))
+        let page = scan_page(&self.0, &request.into_inner());
+        (self.0.after_scan.lock())(&self.0.cluster);
+        Ok(Response::new(page))
+    }
+
+    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
+        self.0.check_cluster(&request)?;
+        super::feed::serve(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_status(
@@ -160,10 +168,11 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
     drop(replies.send(Ok(replies_message)).await);
 }
 
-/// Returns one page of the fake cluster's rows. The cursor is the next key.
+/// Returns one page of the fake cluster's rows.
 fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
+    let shards = state.cluster.shards.borrow();
     let rows = state.cluster.rows.lock();
-    let start = if request.cursor.is_empty() { request.start.clone() } else { request.cursor.clone() };
+    let start = ScanCursor::decode(&request.cursor).map_or(request.start.clone(), |cursor| cursor.key.into());
     let covered = request.shards.len().min(state.page_shards_max.load(Ordering::SeqCst));
     let (covered, omitted) = request.shards.split_at(covered);
     let in_range = |key: &Bytes| {
@@ -174,23 +183,25 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     let mut found = rows.range(start..).filter(|(key, _)| in_range(key));
     let row = |(key, value): (&Bytes, &Bytes)| {
         let value = if request.keys_only { Bytes::new() } else { value.clone() };
-        ScanRow { key: key.clone(), value, version: 1, ..ScanRow::default() }
+        let version =
+            shards[shard_of_key(key, SHARDS).get() as usize].versions.get(key).copied().unwrap_or(1);
+        ScanRow { key: key.clone(), value, version, ..ScanRow::default() }
     };
     let (mut taken, mut bytes) = (Vec::new(), 0);
-    while taken.len() < request.limit as usize
+    while taken.len() < state.page_rows_max.load(Ordering::SeqCst).min(request.limit as usize)
         && bytes < SCAN_BYTES_MAX
         && let Some(row) = found.next().map(row)
     {
         bytes += row.key.len() + row.value.len();
         taken.push(row);
     }
-    let cursor = found.next().map(|(key, _)| key.clone()).unwrap_or_default();
+    let cursor = found.next().map(|(key, _)| ScanCursor { key: key.to_vec() }.encode().unwrap());
     ScanResponse {
         refusal: None,
         rows: taken,
-        cursor,
+        cursor: cursor.unwrap_or_default().into(),
         config: 1,
-        version: 1,
+        version: shards[request.shards[0] as usize].counter,
         omitted_shards: omitted.to_vec(),
     }
 }

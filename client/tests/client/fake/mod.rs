@@ -1,6 +1,7 @@
 //! A fake cluster whose nodes serve gRPC on loopback ports and reply as each test configures.
 
 mod controller;
+mod feed;
 mod kv;
 
 use std::collections::BTreeMap;
@@ -15,13 +16,15 @@ use flotilla_proto::ctrl_v1::{
     shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, ScanRequest};
+use flotilla_proto::kv_v1::{ChangesRequest, Code, CommandRequest, Hint, Reply, ScanRequest};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{Bytes, ClusterId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::service::Routes;
+
+pub use self::feed::PollBehavior;
 
 pub const CLUSTER: ClusterId = ClusterId(0xf107);
 pub const SHARDS: u32 = 8;
@@ -45,6 +48,8 @@ pub enum Behavior {
 pub type Handler = Box<dyn Fn(usize, &CommandRequest) -> Behavior + Send + Sync>;
 /// Produces the response to an admin request, given its zero-based index and its request id.
 pub type AdminHandler = Box<dyn Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync>;
+/// Runs between reading a page of a scan and responding with it.
+pub type ScanHook = Box<dyn Fn(&FakeCluster) + Send + Sync>;
 
 /// The state shared by all fake nodes.
 pub struct FakeCluster {
@@ -53,6 +58,7 @@ pub struct FakeCluster {
     pub old_configs: Mutex<BTreeMap<u64, ShardConfig>>,
     /// The data that scans return.
     pub rows: Mutex<BTreeMap<Bytes, Bytes>>,
+    pub shards: watch::Sender<Vec<feed::FakeShard>>,
     /// Whether nodes serve `WatchConfig`. If not, the client has to query for configs.
     pub watch_enabled: AtomicBool,
     /// Whether nodes refuse every request, as nodes with a newer protocol version do.
@@ -89,9 +95,15 @@ pub struct FakeNodeState {
     pub scans: Mutex<Vec<ScanRequest>>,
     /// The number of shards that a page of a scan covers. It omits the others.
     pub page_shards_max: AtomicUsize,
+    pub page_rows_max: AtomicUsize,
+    pub after_scan: Mutex<ScanHook>,
     pub refuses_scans: AtomicBool,
     /// Whether scan requests never get a response.
     pub hangs_in_scans: AtomicBool,
+    pub polls: Mutex<Vec<ChangesRequest>>,
+    pub poll_handler: Mutex<feed::PollHandler>,
+    /// The number of polls that have waited for all of their `wait_ms`.
+    pub expired_waits: AtomicUsize,
     /// The groups that the node reports in `ListLeaders`.
     pub led_gids: Mutex<Vec<u64>>,
     pub list_leaders_calls: AtomicUsize,
@@ -114,6 +126,7 @@ impl FakeCluster {
             topology: watch::Sender::new((config, registry)),
             old_configs: Mutex::default(),
             rows: Mutex::default(),
+            shards: watch::Sender::new((0..SHARDS).map(|_| feed::FakeShard::default()).collect()),
             watch_enabled: AtomicBool::new(true),
             is_newer: AtomicBool::new(false),
             registries_sent: AtomicUsize::new(0),
@@ -122,9 +135,14 @@ impl FakeCluster {
 
     /// Publishes a new config that assigns all shards to `gid`.
     pub fn assign_all_shards(&self, gid: u64) {
+        self.assign_shards(|_| gid);
+    }
+
+    /// Publishes a new config that assigns each shard to the group that `owner` returns for it.
+    pub fn assign_shards(&self, owner: impl Fn(u32) -> u64) {
         self.topology.send_modify(|(config, _)| {
             self.old_configs.lock().insert(config.num, config.clone());
-            *config = ShardConfig { num: config.num + 1, shards: vec![gid; SHARDS as usize] };
+            *config = ShardConfig { num: config.num + 1, shards: (0..SHARDS).map(owner).collect() };
         });
     }
 
@@ -170,6 +188,11 @@ impl FakeCluster {
             hanging_streams: AtomicUsize::new(0),
             scans: Mutex::default(),
             page_shards_max: AtomicUsize::new(usize::MAX),
+            page_rows_max: AtomicUsize::new(usize::MAX),
+            after_scan: Mutex::new(Box::new(|_| {})),
+            polls: Mutex::default(),
+            poll_handler: Mutex::new(Box::new(|_| PollBehavior::Serve)),
+            expired_waits: AtomicUsize::new(0),
             refuses_scans: AtomicBool::new(false),
             hangs_in_scans: AtomicBool::new(false),
             led_gids: Mutex::default(),
@@ -219,6 +242,18 @@ impl FakeNode {
         handler: impl Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync + 'static,
     ) {
         *self.state.admin.lock() = Box::new(handler);
+    }
+
+    pub fn on_poll(&self, handler: impl Fn(usize) -> PollBehavior + Send + Sync + 'static) {
+        *self.state.poll_handler.lock() = Box::new(handler);
+    }
+
+    pub fn after_scan(&self, hook: impl Fn(&FakeCluster) + Send + Sync + 'static) {
+        *self.state.after_scan.lock() = Box::new(hook);
+    }
+
+    pub fn polls(&self) -> Vec<ChangesRequest> {
+        self.state.polls.lock().clone()
     }
 
     pub fn received(&self) -> Vec<CommandRequest> {

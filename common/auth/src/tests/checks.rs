@@ -2,7 +2,8 @@
 
 use flotilla_env::Rng;
 use flotilla_proto::kv_v1::op::{Expected, Kind};
-use flotilla_proto::kv_v1::{Append, Batch, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::{Append, Compare, CompareAndSet, Delete, Expire, Get, Increment, Op, Put, Txn};
 
 use super::*;
 
@@ -69,6 +70,12 @@ fn key_and_range_checks_agree_with_testing_every_key() {
 fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
     let key = || bytes::Bytes::from(key);
     let cas = |expected| Kind::CompareAndSet(CompareAndSet { key: key(), expected, ..Default::default() });
+    let compare = |condition| {
+        Kind::Txn(Txn {
+            compares: vec![Compare { key: key(), condition: Some(condition) }],
+            ..Txn::default()
+        })
+    };
     let kinds = [
         (Kind::Get(Get { key: key() }), true, false),
         (Kind::Put(Put { key: key(), ..Default::default() }), false, true),
@@ -80,14 +87,18 @@ fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
         (cas(Some(Expected::Version(1))), false, true),
         (cas(Some(Expected::Exists(true))), false, true),
         (cas(Some(Expected::Value("guess".into()))), true, true),
+        (compare(Condition::Value("guess".into())), true, false),
+        (compare(Condition::Version(1)), true, false),
+        (compare(Condition::Exists(false)), true, false),
+        (compare(Condition::AbsentSince(1)), true, false),
     ];
     kinds.map(|(kind, reads, writes)| (Op { kind: Some(kind) }, reads, writes)).into()
 }
 
 #[test]
-fn operation_that_reveals_a_value_needs_read_permission_also_inside_a_batch() {
+fn operation_that_reveals_a_value_needs_read_permission_also_in_either_branch() {
     let access = secure();
-    let batch = |ops| Op { kind: Some(Kind::Batch(Batch { ops })) };
+    let txn = |then_ops, else_ops| Op { kind: Some(Kind::Txn(Txn { then_ops, else_ops, compares: vec![] })) };
     for (name, may_read, may_write) in
         [("reader", true, false), ("writer", false, true), ("both", true, true)]
     {
@@ -96,8 +107,9 @@ fn operation_that_reveals_a_value_needs_read_permission_also_inside_a_batch() {
         for (key, is_covered) in [("a/2", true), ("a", name == "both"), ("b/a/", name == "both")] {
             for (op, reads, writes) in operations(key) {
                 let expected = is_covered && (may_read || !reads) && (may_write || !writes);
-                let last = batch(vec![harmless.clone(), op.clone()]);
-                for op in [op, last.clone(), batch(vec![harmless.clone(), last])] {
+                let then = txn(vec![harmless.clone(), op.clone()], vec![]);
+                let otherwise = txn(vec![harmless.clone()], vec![harmless.clone(), op.clone()]);
+                for op in [op, then.clone(), otherwise, txn(vec![harmless.clone(), then], vec![])] {
                     assert_eq!(caller.check_op(&op).is_ok(), expected, "{name}: {op:?}");
                 }
             }

@@ -48,7 +48,8 @@ const CALLERS: [(As, Rank); 15] = [
 const FOR_USERS: &str = "ShardKvService/Command ShardKvService/CommandBatch ShardKvService/CommandStream \
     ShardKvService/Scan ShardKvService/GetStatus ShardKvService/ListLeaders ShardCtrlerService/Query \
     ShardCtrlerService/WatchConfig ShardCtrlerService/Lock ShardCtrlerService/Unlock \
-    ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity";
+    ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity \
+    ShardKvService/Changes";
 
 /// Returns the comment of each method by its path.
 fn comments(descriptors: FileDescriptorSet) -> BTreeMap<String, String> {

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::feed::Event;
+use flotilla_shardkv::api::txn::Intent;
 use flotilla_shardkv::api::{GroupStatus, Query, QueryResult, RowKind};
 use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
-use flotilla_shardkv::state::ShardState;
+use flotilla_shardkv::state::{Phase, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire};
 
@@ -34,6 +36,9 @@ struct RowCounts {
     record_index: BTreeMap<IdempotencyId, u64>,
     changes: BTreeMap<(RowKind, Bytes), u64>,
     change_index: BTreeMap<(RowKind, Bytes), u64>,
+    intents: Vec<Intent>,
+    decisions: usize,
+    events: Vec<u64>,
 }
 
 impl RowCounts {
@@ -83,6 +88,14 @@ impl RowCounts {
                 let number = u64::from_be_bytes(value.as_ref().try_into().expect("8 bytes"));
                 self.change_index.insert((kind, key), number);
             }
+            RowKey::Intent { .. } => {
+                self.intents.push(Intent::decode_from(value.clone()).expect("an intent"))
+            }
+            RowKey::Event { version, .. } => {
+                assert_eq!(Event::decode_from(value.clone()).expect("an event").version, version);
+                self.events.push(version);
+            }
+            RowKey::Decision { .. } => self.decisions += 1,
             other => panic!("{other:?} must not be stored under a shard prefix"),
         }
     }
@@ -115,11 +128,22 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     assert!(counts.records.values().all(is_bound), "next_idempotency_expiry_ms is too late");
     let oldest = counts.session_index.values().min();
     assert!(oldest.is_none_or(|oldest| state.oldest_bucket <= *oldest), "oldest_bucket is too high");
-    match counts.expiry_index.values().min() {
-        None => {}
-        Some(first) => {
-            assert!((1..=*first).contains(&state.next_expiry_ms), "next_expiry_ms is 0 or too late")
-        }
+    let events = match (&state.phase, &state.feed) {
+        (Some(Phase::Pulling(pulling)), _) => pulling.events_after..pulling.events_through,
+        (_, feed) => feed.as_ref().map_or(0..0, |feed| feed.deleted..state.counter),
+    };
+    let expected = events.clone().map(|previous| previous + 1);
+    assert!(counts.events.iter().copied().eq(expected), "the events {:?} are not {events:?}", counts.events);
+    assert_eq!(state.txn_rows, (counts.intents.len() + counts.decisions) as u64, "open transactions");
+    assert!(
+        counts.intents.iter().all(|intent| intent.number <= state.prepares),
+        "a prepare number is unused"
+    );
+    for (key, at_ms) in &counts.expiry_index {
+        // The intent that locks a key is responsible for its expiry.
+        let holders = counts.intents.iter().filter(|intent| intent.part.keys().any(|locked| locked == key));
+        let mut bounds = holders.map(|intent| intent.next_expiry_ms).chain([state.next_expiry_ms]);
+        assert!(bounds.any(|bound| (1..=*at_ms).contains(&bound)), "next_expiry_ms is 0 or too late");
     }
 }
 
@@ -157,6 +181,9 @@ pub fn check_step(before: &ShardKv, after: &ShardKv) {
     );
     assert!(old.settled <= new.settled, "the settled config decreased: {} -> {}", old.settled, new.settled);
     assert!(new.settled <= new.config, "the settled config is ahead of the latest config");
+    if before.is_frozen() && before.open_intents().next().is_none() && !before.is_recovering() {
+        assert_eq!(before.exportable_shards(), after.exportable_shards(), "a shard changed despite a proof");
+    }
     for shard in &new.shards {
         let previous = old.shards.iter().find(|previous| previous.shard == shard.shard);
         // Abandoning a restore resets the write counter. No client has seen the restored versions.

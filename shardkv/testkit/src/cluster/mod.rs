@@ -5,12 +5,13 @@
 
 pub mod invariants;
 pub mod model;
+pub mod txn;
 
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
 use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
-    Chunk, Command, IdempotencyKey, Query, QueryResult, Reply, TransferReply, WriteId,
+    Chunk, Command, IdempotencyKey, LockMode, Query, QueryResult, Reply, Response, TransferReply, WriteId,
 };
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
@@ -42,6 +43,11 @@ impl Replica {
     /// Applies one command as the Raft log would deliver it: encoded and decoded, with large row sets
     /// sideloaded.
     pub fn apply(&mut self, command: &Command) -> Reply {
+        self.respond(command).reply.expect("every response has a reply")
+    }
+
+    /// Like [`Self::apply`], but returns the whole response.
+    pub fn respond(&mut self, command: &Command) -> Response {
         let sideloaded = self.kv.split_sideloaded(command, self.sideload_bytes_min);
         let command = sideloaded.as_ref().map_or(command, |sideloaded| &sideloaded.command);
         let command = Command::decode_from(command.to_bytes()).expect("an encoded command decodes");
@@ -63,7 +69,7 @@ impl Replica {
             self.ingest(&before, sideloaded.pairs);
         }
         self.engine.write(txn.into_batch()).expect("MemEngine is infallible");
-        response.reply.expect("every response has a reply")
+        response
     }
 
     /// Ingests sideloaded rows. A crash can keep them but lose the command's other writes, so this also
@@ -151,10 +157,17 @@ impl Group {
 
     /// Applies one command on both replicas, compares them, and checks all invariants.
     pub fn commit(&mut self, kind: Kind) -> Reply {
+        self.respond(kind).reply.expect("every response has a reply")
+    }
+
+    /// Like [`Self::commit`], but returns the whole response.
+    pub fn respond(&mut self, kind: Kind) -> Response {
+        let ignores_freeze = matches!(kind, Kind::Finish(_) | Kind::Inquire(_) | Kind::RenewFeeds(_));
         let command = Command { kind: Some(kind) };
         let before = self.leader.kv.clone();
-        let frozen_rows = before.is_frozen().then(|| invariants::frozen_rows(&self.leader));
-        let reply = self.leader.apply(&command);
+        let frozen_rows =
+            (before.is_frozen() && !ignores_freeze).then(|| invariants::frozen_rows(&self.leader));
+        let reply = self.leader.respond(&command);
         if let Some(frozen_rows) = frozen_rows {
             assert_eq!(
                 invariants::frozen_rows(&self.leader),
@@ -163,7 +176,7 @@ impl Group {
             );
         }
         self.follower.restart();
-        assert_eq!(self.follower.apply(&command), reply, "the replicas' replies differ");
+        assert_eq!(self.follower.respond(&command), reply, "the replicas' replies differ");
         assert_eq!(self.follower.kv, self.leader.kv, "the replicas' states differ");
         assert_eq!(self.follower.digest(), self.leader.digest(), "the replicas' digests differ");
         invariants::check(&self.leader);
@@ -178,7 +191,7 @@ impl Group {
     /// Reads a key as a leader would, committing a `Tick` first if the read needs one.
     pub fn get(&mut self, key: &Bytes, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.leader.options.shards);
-        let query = Query::Get { shard, key: key.clone(), now_ms };
+        let query = Query::Get { shard, key: key.clone(), now_ms, locks: LockMode::Wait };
         match self.leader.query(query.clone()) {
             QueryResult::Reply(reply) => reply,
             QueryResult::NeedsTick(shards) => {
@@ -238,15 +251,26 @@ impl TestCluster {
     /// Commits a write at group `gid`. Without an `id`, the write comes from a new client.
     pub fn write(&mut self, gid: GroupId, key: &[u8], id: Option<WriteId>, op: OpKind) -> Reply {
         let id = id.unwrap_or_else(|| self.fresh_id());
-        let now_ms = if self.has_trusted_clocks { self.now_ms } else { 0 };
-        self.write_at(gid, key, id, op, now_ms)
+        self.write_at(gid, key, id, op, self.timestamp())
+    }
+
+    /// Returns the timestamp that a leader puts into a command.
+    pub fn timestamp(&self) -> u64 {
+        if self.has_trusted_clocks { self.now_ms } else { 0 }
     }
 
     /// Commits a write at group `gid`, with `now_ms` as the leader's clock.
     pub fn write_at(&mut self, gid: GroupId, key: &[u8], id: WriteId, op: OpKind, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.shards).get();
         let idempotency_key = self.next_idempotency_key.take();
-        let write = Write { shard, id: Some(id), op: Some(Op { kind: Some(op) }), now_ms, idempotency_key };
+        let write = Write {
+            shard,
+            id: Some(id),
+            op: Some(Op { kind: Some(op) }),
+            now_ms,
+            idempotency_key,
+            commit: None,
+        };
         self.group(gid).expect("the group exists").commit(Kind::Write(write))
     }
 
@@ -318,8 +342,10 @@ impl TestCluster {
                 let _ = gid;
                 Outcome::Now(self.now_ms)
             }
-            // Tests expire leases and finish restores explicitly.
-            Action::AwaitFreezeExpiry { .. } | Action::AwaitRestore { .. } => Outcome::Nothing,
+            // Tests expire leases, finish restores and resolve transactions explicitly.
+            Action::AwaitFreezeExpiry { .. } | Action::AwaitRestore { .. } | Action::ResolveTxns => {
+                Outcome::Nothing
+            }
         }
     }
 
@@ -390,8 +416,9 @@ pub fn expire(key: &[u8], ttl_ms: u64) -> OpKind {
     OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms })
 }
 
-pub fn batch(ops: Vec<OpKind>) -> OpKind {
-    OpKind::Batch(op::Batch { ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect() })
+/// Returns a transaction without comparisons.
+pub fn atomic(ops: Vec<OpKind>) -> OpKind {
+    OpKind::Txn(txn::txn(Vec::new(), ops, Vec::new()))
 }
 
 pub fn to_bytes(bytes: &[u8]) -> Bytes {

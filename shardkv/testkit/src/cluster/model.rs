@@ -1,12 +1,14 @@
-//! The reference model of a shard: a map, a write counter, a clock, and the last reply of each lane. It knows
-//! nothing of groups, moves or storage, and its sessions never expire.
+//! The reference model of a shard: a map, a write counter, a clock, the last reply of each lane, and the
+//! prepared transactions. It knows nothing of groups, moves or storage, and its sessions never expire.
 
 use std::collections::BTreeMap;
 
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
-use flotilla_shardkv::api::{Code, Reply, WriteId};
+use flotilla_shardkv::api::txn::{AttemptId, Condition, Verdict};
+use flotilla_shardkv::api::{Code, Reply, Txn, WriteId};
+use flotilla_types::shard_of_key;
 
-use crate::steps::key_of;
+use crate::steps::{SHARDS, key_of};
 
 /// How long the model remembers an idempotency key. It is short, so that schedules reach it.
 pub const IDEMPOTENCY_RETENTION_MS: u64 = 60;
@@ -29,6 +31,20 @@ pub struct ShardModel {
     records: BTreeMap<(Vec<u8>, u8), (u64, OpKind, ModelReply)>,
     /// The number of writes that were answered from such a record.
     pub repeats: usize,
+    /// The prepared transactions, by prepare number.
+    prepared: BTreeMap<u64, Prepared>,
+    prepares: u64,
+    /// The number of requests that met a lock.
+    pub conflicts: usize,
+}
+
+/// This shard's part of an attempt, and the shard's time and write counter when it was prepared.
+#[derive(Clone, Debug)]
+struct Prepared {
+    attempt: AttemptId,
+    part: Txn,
+    time_ms: u64,
+    counter: u64,
 }
 
 /// A reply without its routing metadata.
@@ -39,7 +55,7 @@ pub struct ModelReply {
     pub version: u64,
     pub ttl_ms: u64,
     pub created: bool,
-    pub batch: Vec<ModelReply>,
+    pub results: Vec<ModelReply>,
 }
 
 impl From<&Reply> for ModelReply {
@@ -50,22 +66,24 @@ impl From<&Reply> for ModelReply {
             version: reply.version,
             ttl_ms: reply.ttl_ms,
             created: reply.created,
-            batch: reply.batch.iter().map(ModelReply::from).collect(),
+            results: reply.results.iter().map(ModelReply::from).collect(),
         }
     }
 }
 
 fn model_reply(code: Code, version: u64) -> ModelReply {
-    ModelReply { code, value: None, version, ttl_ms: 0, created: false, batch: Vec::new() }
+    ModelReply { code, value: None, version, ttl_ms: 0, created: false, results: Vec::new() }
 }
 
-/// Returns whether `op` is a get or a batch of gets.
+impl ModelReply {
+    pub fn refusal(code: Code) -> Self {
+        model_reply(code, 0)
+    }
+}
+
+/// Returns whether `op` is a get or a transaction without writes.
 pub fn is_read(op: &OpKind) -> bool {
-    matches!(op, OpKind::Get(_))
-        || matches!(
-            op,
-            OpKind::Batch(batch) if batch.ops.iter().all(|op| matches!(op.kind, Some(OpKind::Get(_))))
-        )
+    matches!(op, OpKind::Get(_)) || matches!(op, OpKind::Txn(txn) if txn.is_read_only())
 }
 
 impl ShardModel {
@@ -94,8 +112,19 @@ impl ShardModel {
 
     /// Applies a write that has reached the serving group, and returns the expected reply.
     pub fn write(&mut self, id: WriteId, key: Option<u8>, op: &OpKind) -> ModelReply {
+        self.write_with(id, key, op, |model| model.run_unless_locked(op, None))
+    }
+
+    /// Like [`Self::write`], where `run` executes the write if it is new.
+    pub fn write_with(
+        &mut self,
+        id: WriteId,
+        key: Option<u8>,
+        op: &OpKind,
+        run: impl FnOnce(&mut Self) -> ModelReply,
+    ) -> ModelReply {
         if is_read(op) {
-            return self.run(op);
+            return run(self);
         }
         match self.lanes.get(&(id.client, id.lane)) {
             Some((seq, reply)) if *seq == id.seq => return reply.clone(),
@@ -103,7 +132,7 @@ impl ShardModel {
             _ => {}
         }
         let repeated = self.repeated_reply(key, op);
-        let outcome = repeated.clone().unwrap_or_else(|| self.run(op));
+        let outcome = repeated.clone().unwrap_or_else(|| run(self));
         if !matches!(outcome.code, Code::Ok | Code::NoKey | Code::CompareFailed) {
             return outcome;
         }
@@ -178,7 +207,7 @@ impl ShardModel {
                     ModelReply { ttl_ms: expire.ttl_ms, ..self.set(&expire.key, old, expire.ttl_ms) }
                 }
             },
-            OpKind::Batch(batch) => self.batch(batch.ops.iter().filter_map(|op| op.kind.as_ref())),
+            OpKind::Txn(txn) => self.txn(txn, None),
         }
     }
 
@@ -194,19 +223,99 @@ impl ShardModel {
         ModelReply { created, ..self.get(key) }
     }
 
-    fn batch<'o>(&mut self, ops: impl Iterator<Item = &'o OpKind>) -> ModelReply {
-        let before = self.clone();
-        let mut inner = Vec::new();
-        for op in ops {
-            inner.push(self.run(op));
-            if inner.last().is_some_and(|last| !matches!(last.code, Code::Ok | Code::NoKey)) {
-                let code = inner.last().expect("just pushed").code;
-                *self = before;
-                inner.iter_mut().for_each(|reply| reply.version = reply.version.min(self.counter));
-                return ModelReply { batch: inner, ..model_reply(code, self.counter) };
+    // With a `participant`, the keys of shard 0 are read from that model, and its writes are discarded.
+    fn txn(&mut self, txn: &Txn, participant: Option<Self>) -> ModelReply {
+        let voted_counter = participant.as_ref().map(|participant| participant.counter);
+        let is_remote = |key: &[u8]| voted_counter.is_some() && shard_of_key(key, SHARDS).get() == 0;
+        let mut models = [self.clone(), participant.unwrap_or_default()];
+        let succeeded = txn.compares.iter().all(|compare| {
+            let found = models[usize::from(is_remote(&compare.key))].live(&compare.key);
+            match compare.condition.as_ref().expect("a condition") {
+                Condition::Value(value) => found.is_some_and(|found| found.bytes == value[..]),
+                Condition::Version(version) => found.is_some_and(|found| found.version == *version),
+                Condition::Exists(exists) => found.is_some() == *exists,
+                Condition::AbsentSince(_) => panic!("the model does not know when expired keys are removed"),
             }
+        });
+        let mut results = Vec::new();
+        for op in txn.branch(succeeded).iter().filter_map(|op| op.kind.as_ref()) {
+            let is_remote = is_remote(&key_of(op));
+            let mut result = models[usize::from(is_remote)].run(op);
+            match (result.code, voted_counter.filter(|counter| is_remote && result.version > *counter)) {
+                (Code::Ok, Some(_)) => result.version = 0,
+                (Code::NoKey, Some(counter)) => result.version = counter,
+                (Code::Ok | Code::NoKey, None) => {}
+                (refusal, _) => return ModelReply::refusal(refusal),
+            }
+            results.push(result);
         }
-        ModelReply { batch: inner, ..model_reply(Code::Ok, self.counter) }
+        [*self, _] = models;
+        ModelReply {
+            results,
+            ..model_reply(if succeeded { Code::Ok } else { Code::CompareFailed }, self.counter)
+        }
+    }
+
+    /// Executes `op` unless it meets a lock. A transaction across shards needs the model of its participant.
+    pub fn run_unless_locked(&mut self, op: &OpKind, participant: Option<Self>) -> ModelReply {
+        let is_locked = match op {
+            OpKind::Txn(txn) => txn.accesses().any(|(key, writes)| self.is_locked(key, writes)),
+            single => self.is_locked(&key_of(single), !is_read(single)),
+        };
+        self.conflicts += usize::from(is_locked);
+        match op {
+            _ if is_locked => ModelReply::refusal(Code::KeyLocked),
+            OpKind::Txn(txn) => self.txn(txn, participant),
+            single => self.run(single),
+        }
+    }
+
+    /// Returns whether a lock keeps a request from reading `key`, or from writing it if `writes` is set.
+    pub fn is_locked(&self, key: &[u8], writes: bool) -> bool {
+        self.prepared.values().any(|prepared| {
+            let expires = self.keys.get(key).is_some_and(|value| value.expires_at_ms > prepared.time_ms);
+            prepared
+                .part
+                .accesses()
+                .any(|(locked, is_written)| locked == key && (writes || is_written || expires))
+        })
+    }
+
+    /// Prepares this shard's part of an attempt, and returns the prepare number.
+    ///
+    /// # Errors
+    /// Returns `KeyLocked` if the part meets a lock.
+    pub fn prepare(&mut self, attempt: AttemptId, part: Txn, now_ms: u64) -> Result<u64, Code> {
+        if let Some((number, _)) = self.prepared.iter().find(|(_, prepared)| prepared.attempt == attempt) {
+            return Ok(*number);
+        }
+        if part.accesses().any(|(key, writes)| self.is_locked(key, writes)) {
+            self.conflicts += 1;
+            return Err(Code::KeyLocked);
+        }
+        self.advance_time(now_ms);
+        self.prepares += 1;
+        let prepared = Prepared { attempt, part, time_ms: self.time_ms, counter: self.counter };
+        self.prepared.insert(self.prepares, prepared);
+        Ok(self.prepares)
+    }
+
+    /// Returns the current keys at the time and counter of a prepared transaction, unless it has finished.
+    pub fn as_prepared(&self, number: u64) -> Option<Self> {
+        let Prepared { time_ms, counter, .. } = *self.prepared.get(&number)?;
+        Some(Self { time_ms, counter, ..self.clone() })
+    }
+
+    /// Applies a verdict to a prepared transaction, unless it has finished.
+    pub fn finish(&mut self, number: u64, verdict: Verdict) {
+        let Some(prepared) = self.prepared.remove(&number).filter(|_| verdict != Verdict::Abort) else {
+            return;
+        };
+        let now_ms = std::mem::replace(&mut self.time_ms, prepared.time_ms);
+        for op in prepared.part.branch(verdict == Verdict::Then) {
+            self.run(op.kind.as_ref().expect("an operation"));
+        }
+        self.time_ms = now_ms;
     }
 
     fn set(&mut self, key: &[u8], bytes: Vec<u8>, ttl_ms: u64) -> ModelReply {

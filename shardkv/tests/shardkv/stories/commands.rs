@@ -62,8 +62,9 @@ pub enum Command {
         #[arg(key)]
         id: Option<String>,
     },
-    /// An atomic batch of `put/key/value`, `append/key/value`, `delete/key`, `get/key` and `cas/key/old/new`.
-    Batch {
+    /// A transaction of `put/key/value`, `append/key/value`, `delete/key` and `get/key`. `cas/key/old/suffix`
+    /// is a comparison, and appends in the else branch unless `suffix` is `nil`.
+    Txn {
         ops: Vec<String>,
         #[arg(key)]
         id: Option<String>,

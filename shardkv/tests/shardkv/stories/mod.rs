@@ -23,6 +23,7 @@ use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_shardkv::{Action, Options};
 use flotilla_shardkv_testkit::cluster::{self, ChunkInFlight, Group, TestCluster, invariants};
+use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 use goldenscript::Context;
 
@@ -89,10 +90,10 @@ impl StoryRunner {
             }
             Command::Delete { key, id } => return self.write(gid, key, id, cluster::delete(key.as_bytes())),
             Command::Cas { key, old, new, id } => return self.write(gid, key, id, cas(key, old, new)),
-            Command::Batch { ops, id } => {
+            Command::Txn { ops, id } => {
                 let ops = ops.iter().map(|op| parse_op(op)).collect::<Result<Vec<_>, _>>()?;
-                let key = first_key(&ops[0]);
-                return self.write(gid, &key, id, cluster::batch(ops));
+                let key = primary_key(&ops[0]);
+                return self.write(gid, &key, id, OpKind::Txn(txn_of(ops)));
             }
             Command::Get(key) => self.group(gid)?.get(&cluster::to_bytes(key.as_bytes()), now_ms),
             Command::Scan { shard, from, limit } => return self.scan(gid, *shard, from, *limit),
@@ -173,7 +174,7 @@ impl StoryRunner {
         let shard = flotilla_types::shard_of_key(key.as_bytes(), self.cluster.shards).get();
         let op = Op { kind: Some(cluster::put(key.as_bytes(), value.as_bytes(), 0)) };
         let write =
-            Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms, idempotency_key: None };
+            Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms, ..Write::default() };
         Ok(match self.group(gid)?.leader.query(Query::PrecheckWrite(write)) {
             QueryResult::NoRefusal => "not refused\n".to_owned(),
             QueryResult::Reply(reply) => format!("{}\n", show::reply(&reply)),
@@ -355,10 +356,10 @@ fn parse_op(text: &str) -> Result<OpKind, Box<dyn Error>> {
         ["delete", key] => cluster::delete(key.as_bytes()),
         ["get", key] => cluster::get(key.as_bytes()),
         ["cas", key, old, new] => cas(key, old, new),
-        _ => return Err(format!("invalid batch operation: {text}").into()),
+        _ => return Err(format!("invalid transaction operation: {text}").into()),
     })
 }
 
-fn first_key(op: &OpKind) -> String {
+fn primary_key(op: &OpKind) -> String {
     op.key().map(|key| String::from_utf8_lossy(key).into_owned()).unwrap_or_default()
 }

@@ -18,8 +18,8 @@ pub fn reply(reply: &Reply) -> String {
     if reply.is_outcome() && reply.gid != 0 {
         out += &format!(" v{} c{}", reply.version, reply.config);
     }
-    if !reply.batch.is_empty() {
-        let inner: Vec<String> = reply.batch.iter().map(inner_reply).collect();
+    if !reply.results.is_empty() {
+        let inner: Vec<String> = reply.results.iter().map(inner_reply).collect();
         out += &format!(" [{}]", inner.join(", "));
     }
     if !reply.message.is_empty() {
@@ -71,6 +71,7 @@ pub fn action(action: &Action) -> String {
         }
         Action::Report { settled } => format!("report settled {settled:?}"),
         Action::Expire { shard } => format!("expire {shard:?}"),
+        Action::ResolveTxns => "resolve transactions".to_owned(),
         Action::AwaitRestore { restore } => format!("await restore {restore}"),
         Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
             format!("await expiry of freeze {freeze}: {renewals} renewals, lease {lease_ms} ms")

@@ -33,8 +33,8 @@ pub(super) fn by_clients(rows: &[ComparisonRow]) -> (String, String) {
     (plot(&panels, 2), text(rows))
 }
 
-/// Returns a plot with one bar per workload and target, and the text.
-pub(super) fn by_workload(rows: &[ComparisonRow]) -> (String, String) {
+/// Returns a plot with one bar per workload and target.
+pub(super) fn bars(rows: &[ComparisonRow]) -> String {
     let points: Vec<_> = rows.iter().enumerate().map(|(index, row)| (index as f64, row)).collect();
     let panels = METRICS.map(|(title, metric)| Panel {
         title: title.to_owned(),
@@ -42,6 +42,11 @@ pub(super) fn by_workload(rows: &[ComparisonRow]) -> (String, String) {
         is_logarithmic: false,
         series: series(&points, metric),
     });
+    plot(&panels, 1)
+}
+
+/// Returns the plot and the text for the workloads of YCSB.
+pub(super) fn by_workload(rows: &[ComparisonRow]) -> (String, String) {
     let mut mixes = String::new();
     for same_workload in rows.chunk_by(|a, b| a.op == b.op) {
         let op @ Op::Ycsb(mix) = same_workload[0].op else { continue };
@@ -53,7 +58,7 @@ pub(super) fn by_workload(rows: &[ComparisonRow]) -> (String, String) {
          even beyond the limit. Redis has no ordered scans.",
         grouped(f64::from(SCAN_RANGE_KEYS))
     );
-    (plot(&panels, 1), format!("{mixes}\n{}\n{}", text(rows), wrap(&method, "")))
+    (bars(rows), format!("{mixes}\n{}\n{}", text(rows), wrap(&method, "")))
 }
 
 fn workload(row: &ComparisonRow) -> String {
@@ -80,7 +85,8 @@ fn series(points: &[(f64, &ComparisonRow)], metric: fn(&BenchReport) -> f64) -> 
     Target::ALL.into_iter().map(series_of).filter(|series| !series.points.is_empty()).collect()
 }
 
-fn text(rows: &[ComparisonRow]) -> String {
+/// Returns the table of results and its legend.
+pub(super) fn text(rows: &[ComparisonRow]) -> String {
     let mut text =
         "| workload | clients | connections | target | ops/s | p50 | p99 | max | CPU | ratio |\n".to_owned();
     text.push_str("|---|---:|---:|---|---:|---:|---:|---:|---:|---:|\n");

@@ -7,6 +7,7 @@ mod comparison;
 mod group_curve;
 mod long_run;
 mod plot;
+mod transactions;
 
 use std::time::SystemTime;
 
@@ -20,6 +21,7 @@ use crate::long_run::LongRun;
 use crate::op::Op;
 use crate::report::BenchReport;
 use crate::target::Target;
+use crate::transactions::TxnResults;
 
 /// The directory of the plots, relative to the page.
 pub const PLOT_DIR: &str = "performance";
@@ -56,6 +58,8 @@ pub enum Measurements {
     Groups(GroupCurve),
     /// One long run.
     Large(Box<LongRun>),
+    /// Transactions and watchers.
+    Transactions(TxnResults),
 }
 
 /// A generated section of the page.
@@ -77,6 +81,10 @@ impl Results {
                 rows.iter().flat_map(|row| row.runs.clone()).collect()
             }
             Measurements::Large(run) => vec![run.report.clone()],
+            Measurements::Transactions(TxnResults { rows, watch_rounds, .. }) => {
+                let puts = watch_rounds.iter().flat_map(|round| [&round.unwatched, &round.watched]);
+                rows.iter().flat_map(|row| &row.runs).chain(puts).cloned().collect()
+            }
         }
     }
 
@@ -96,6 +104,9 @@ impl Results {
             }
             Measurements::Large(run) => {
                 ("large", "Throughput, latency, storage and memory over time", long_run::render(run))
+            }
+            Measurements::Transactions(results) => {
+                ("transactions", "Throughput and p99 latency of transactions", transactions::render(results))
             }
         };
         let markdown = format!("![{title}]({PLOT_DIR}/{name}.svg)\n\n{body}\n{}", self.conditions());

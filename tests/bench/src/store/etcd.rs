@@ -52,11 +52,14 @@ impl Store for EtcdStore {
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
         let value_bytes = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         for chunk in rows.chunks((TXN_BYTES_MAX / value_bytes.max(1)).clamp(1, TXN_OPS_MAX)) {
-            let puts: Vec<_> =
-                chunk.iter().map(|(key, value)| TxnOp::put(&key[..], &value[..], None)).collect();
-            self.0.txn(Txn::new().and_then(puts)).await.map_err(to_store_error)?;
+            self.txn(chunk.to_vec()).await?;
         }
         Ok(())
+    }
+
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let puts: Vec<_> = rows.into_iter().map(|(key, value)| TxnOp::put(key, value, None)).collect();
+        self.0.txn(Txn::new().and_then(puts)).await.map(drop).map_err(to_store_error)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

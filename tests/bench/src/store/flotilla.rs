@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Batch, Client, ClientError, ClientOptions, LANES_MAX, ScanOptions, ScanRange};
+use flotilla_client::{Client, ClientError, ClientOptions, LANES_MAX, Ops, ScanOptions, ScanRange};
 use flotilla_env::Credentials;
-use flotilla_types::limits::BATCH_OPS_MAX;
+use flotilla_types::limits::TXN_OPS_MAX;
 use flotilla_types::shard_of_key;
 
 use super::{Store, StoreError, run_concurrently};
@@ -42,20 +42,28 @@ impl Store for FlotillaStore {
         self.0.put(key, value).await.map(drop).map_err(to_store_error)
     }
 
-    /// Sends the keys of each shard in batches.
+    /// Sends the keys of each shard in transactions.
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
         let (shards, mut by_shard) = (self.0.registry().shards, BTreeMap::<_, Vec<_>>::new());
         for (key, value) in rows {
             by_shard.entry(shard_of_key(&key, shards)).or_default().push((key, value));
         }
         let mut requests = Vec::new();
-        for chunk in by_shard.values().flat_map(|rows| rows.chunks(BATCH_OPS_MAX)) {
-            let batch = chunk.iter().cloned().fold(Batch::new(), |batch, (key, value)| batch.put(key, value));
-            let client = self.0.clone();
-            requests
-                .push(async move { Box::pin(client.batch(batch)).await.map(drop).map_err(to_store_error) });
+        for chunk in by_shard.values().flat_map(|rows| rows.chunks(TXN_OPS_MAX)) {
+            let (mut store, rows) = (self.clone(), chunk.to_vec());
+            requests.push(async move { store.txn(rows).await });
         }
         run_concurrently(requests).await
+    }
+
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let puts = rows.into_iter().fold(Ops::new(), |ops, (key, value)| ops.put(key, value));
+        Box::pin(self.0.txn(puts)).await.map(drop).map_err(to_store_error)
+    }
+
+    fn group_of(&self, key: &[u8]) -> Option<u64> {
+        let shard = shard_of_key(key, self.0.registry().shards);
+        self.0.config().shards.get(shard.get() as usize).copied()
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

@@ -57,6 +57,15 @@ impl Store for GatewayStore {
         self.kv.put(request).await.map(drop).map_err(to_store_error)
     }
 
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let put = |(key, value)| v1::Operation {
+            request: Some(v1::operation::Request::Put(v1::PutRequest { key, value, ..Default::default() })),
+        };
+        let request = self
+            .request(v1::TxnRequest { then_ops: rows.into_iter().map(put).collect(), ..Default::default() });
+        self.kv.txn(request).await.map(drop).map_err(to_store_error)
+    }
+
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
         let request = self.request(v1::GetRequest { key, stale: false });
         let response = self.kv.get(request).await.map_err(to_store_error)?.into_inner();

@@ -31,6 +31,12 @@ pub trait Store: Clone + Send + 'static {
         };
         run_concurrently(rows.into_iter().map(put).collect())
     }
+    /// Sets a few distinct keys atomically.
+    fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> impl Future<Output = Result<(), StoreError>> + Send;
+    /// Returns the replica group that stores `key`, if the target has groups and its client knows them.
+    fn group_of(&self, _key: &[u8]) -> Option<u64> {
+        None
+    }
     /// Reads the value of `key` linearizably.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
     /// Appends `suffix` to the value of `key`.
@@ -132,6 +138,14 @@ impl Store for AnyStore {
 
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
         dispatch!(self, store => store.put_many(rows))
+    }
+
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        dispatch!(self, store => store.txn(rows))
+    }
+
+    fn group_of(&self, key: &[u8]) -> Option<u64> {
+        if let Self::Flotilla(store) = self { store.group_of(key) } else { None }
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {

@@ -53,6 +53,11 @@ impl Store for RedisStore {
         self.query(set).await
     }
 
+    async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        // MSET is atomic.
+        self.put_many(rows).await
+    }
+
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
         let mut get = redis::cmd("GET");
         get.arg(&key[..]);

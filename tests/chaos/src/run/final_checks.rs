@@ -80,7 +80,7 @@ async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, sh
         prefix: "last-".to_owned(),
         mix: OpMix { get: 0, put: 0, append: 1, delete: 0, swap: 0 },
         think_time: Duration::ZERO..Duration::from_millis(1),
-        batch_per_mille: 0,
+        txn_per_mille: 0,
         scan_per_mille: 0,
         expire_per_mille: 0,
         counter_per_mille: 0,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   create the network, start the nodes, join the groups   (setup)
-//!     --> start the client, admin and migration workloads
+//!     --> start the client, transaction, admin and migration workloads
 //!     --> inject episodes of faults until the time is up   (nemesis)
 //!     --> wait for recovery and convergence, read all keys (final_checks)
 //!     --> check the history, invariants and throughput     (verdict, availability)
@@ -27,7 +27,7 @@ use anyhow::Result;
 use flotilla_checker::history::{HistoryLine, RunEnd};
 use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_env::Rng;
-use flotilla_workload::{AdminOpCounts, AdminWorkload, HistorySink, Workload, WorkloadStats};
+use flotilla_workload::{AdminOpCounts, AdminWorkload, HistorySink, TxnWorkload, Workload, WorkloadStats};
 use tokio::time::{Instant, sleep};
 
 use crate::faults::FaultClass;
@@ -70,6 +70,7 @@ pub(crate) async fn run(
         run_dir: cluster.dir,
         violations: ctx.recorder.violations(),
         verdicts: checked.verdicts,
+        txn_counts: checked.txn_counts,
         availability,
         load_stats,
         admin_changes: admin_changes.values().sum(),
@@ -103,8 +104,10 @@ async fn run_workload(
     let load = Workload::start(params.workload_options(options), client_factory);
     let admins = options.moves.then(|| AdminWorkload::start(params.admin_options(options), client_factory));
     load.wait_for_acks(50, setup::BOOTSTRAP_TIMEOUT).await?;
-    // Measure the baseline throughput before faults start and before migrations freeze writes.
+    // Measure the baseline throughput before faults, transactions across shards and migrations start.
     sleep(availability::BASELINE_DURATION).await;
+    let mut txns = TxnWorkload::start(setup::txn_options(options), client_factory);
+    txns.wait_for_acks(30, setup::BOOTSTRAP_TIMEOUT).await?;
     let migrations = start_migrations(options, cluster).await?;
     let mut nemesis = Nemesis {
         ctx,
@@ -132,9 +135,12 @@ async fn run_workload(
         Some(migrations) => Box::pin(migrations.finish(options.recovery_timeout)).await,
         None => Default::default(),
     };
-    let load_stats = load.stop().await;
+    let (load_stats, ()) = tokio::join!(load.stop(), txns.stop_writers());
     let keys = [load_stats.keys.clone(), ctx.take_keys()].concat();
     Box::pin(final_checks::check_final_state(ctx, client_factory, poller, params.shards, keys)).await;
+    if let Err(reason) = Box::pin(txns.finish(options.recovery_timeout)).await {
+        ctx.recorder.violation("convergence", &reason);
+    }
     let usage = [*usage, final_checks::check_resource_leaks(ctx, *usage).await];
     Ok(WorkloadResults {
         load_stats,

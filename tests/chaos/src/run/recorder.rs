@@ -1,7 +1,7 @@
 //! Appends the history of a run to a JSON Lines file.
 //!
-//! A long run has more operations than fit in memory, so operations are stored only in the file and are read
-//! back for checking. All other lines are also kept in memory.
+//! A long run has more operations than fit in memory, so operations, transactions and watch records are
+//! stored only in the file and are read back for checking. All other lines are also kept in memory.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
@@ -43,7 +43,7 @@ impl OpCounts {
 
 struct Inner {
     file: BufWriter<File>,
-    /// All lines except operations.
+    /// All lines except operations, transactions and watch records.
     lines: Vec<HistoryLine>,
     op_counts: OpCounts,
     /// The latest write error. If it is set, the file is incomplete.
@@ -102,19 +102,28 @@ impl HistoryRecorder {
 
     /// Reads the operations that match `filter` from the file.
     pub fn operations(&self, filter: impl Fn(&Operation) -> bool) -> Result<Vec<Operation>> {
+        self.read_back(|line| match line {
+            HistoryLine::Op(operation) if filter(&operation) => Some(operation),
+            _ => None,
+        })
+    }
+
+    /// Reads the transactions and watch records from the file.
+    pub fn txn_lines(&self) -> Result<Vec<HistoryLine>> {
+        self.read_back(|line| matches!(line, HistoryLine::Txn(_) | HistoryLine::Watch(_)).then_some(line))
+    }
+
+    fn read_back<T>(&self, select: impl Fn(HistoryLine) -> Option<T>) -> Result<Vec<T>> {
         self.flush()?;
         let error_context = || format!("cannot read history file {}", self.path.display());
         let mut found = Vec::new();
         for line in read::lines(BufReader::new(File::open(&self.path).with_context(error_context)?)) {
-            match line.with_context(error_context)? {
-                HistoryLine::Op(operation) if filter(&operation) => found.push(operation),
-                _ => {}
-            }
+            found.extend(select(line.with_context(error_context)?));
         }
         Ok(found)
     }
 
-    /// Calls `f` with all lines recorded so far, except operations.
+    /// Calls `f` with all lines recorded so far, except those that are only in the file.
     pub fn with_lines<T>(&self, f: impl FnOnce(&[HistoryLine]) -> T) -> T {
         f(&self.lock().lines)
     }
@@ -153,6 +162,7 @@ impl HistorySink for HistoryRecorder {
         }
         match line {
             HistoryLine::Op(operation) => inner.op_counts.add(&operation),
+            HistoryLine::Txn(_) | HistoryLine::Watch(_) => {}
             line => inner.lines.push(line),
         }
     }

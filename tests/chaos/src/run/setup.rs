@@ -10,7 +10,7 @@ use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_workload::{AdminOptions, HistorySink, Stopwatch, WorkloadContext, WorkloadOptions};
+use flotilla_workload::{AdminOptions, HistorySink, Stopwatch, TxnOptions, WorkloadContext, WorkloadOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -32,6 +32,16 @@ pub(crate) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of replicas per group.
 const REPLICAS: u64 = 3;
+/// The first client number of the transaction workload.
+const TXN_CLIENT_BASE: u64 = 4_000_000;
+/// About how many operations each client of that workload executes at most. They are all checked at once, in
+/// memory.
+const TXN_OPS_PER_CLIENT_MAX: u32 = 50_000;
+/// The number of other clients below which that workload slows down in proportion.
+const TXN_FULL_RATE_CLIENTS: usize = 24;
+/// How long events must be retained. The default is ten minutes, but clock faults and the limit in bytes can
+/// shorten that.
+const EVENT_RETENTION_MIN: Duration = Duration::from_secs(30);
 
 /// The parameters of a run, derived from the seed, the options and the host's capabilities.
 #[derive(Clone, Debug)]
@@ -157,6 +167,22 @@ impl RunParams {
         } else {
             Ok(Network::loopback())
         }
+    }
+}
+
+/// Returns the options of the workload of transactions across shards and watchers.
+pub(crate) fn txn_options(options: &ChaosOptions) -> TxnOptions {
+    let defaults = TxnOptions::new(options.seed);
+    // With few other clients, transactions would take most of a small host and delay the episodes of faults.
+    let slowdown = u32::try_from(TXN_FULL_RATE_CLIENTS / options.clients.max(1)).unwrap_or(1).max(1);
+    let think_time_max =
+        (options.duration * 2 / TXN_OPS_PER_CLIENT_MAX).max(defaults.think_time.end * slowdown);
+    TxnOptions {
+        first_client: TXN_CLIENT_BASE,
+        think_time: Duration::ZERO..think_time_max,
+        retention: EVENT_RETENTION_MIN,
+        uses_gateway: true,
+        ..defaults
     }
 }
 

@@ -11,6 +11,7 @@ use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
 use flotilla_checker::{
     CheckLimits, SEARCH_CHECKER_NAMES, Verdict, Verdicts, check_enough_decided, check_history_with_limits,
+    txn,
 };
 use flotilla_types::shard_of_key;
 use flotilla_workload::HistorySink;
@@ -25,10 +26,13 @@ const PART_OPS_TARGET: u64 = 2_000_000;
 
 /// A summary of the checks that ran.
 pub(crate) struct CheckSummary {
-    /// One line per history checker, and one for `dump-consistency` if there were dumps.
+    /// One line per history checker, one for `dump-consistency` if there were dumps, and one per checker of
+    /// transactions and watchers.
     pub verdicts: Vec<String>,
     /// Counters such as `checked_single-owner` and `operations_decided_wgl`.
     pub counts: BTreeMap<String, u64>,
+    /// The counters of the checkers of transactions and watchers.
+    pub txn_counts: BTreeMap<String, u64>,
 }
 
 /// Checks the recorded history and appends all violations to it.
@@ -45,6 +49,8 @@ pub(crate) fn check_run(
     let parts = u32::try_from(op_counts.total.div_ceil(PART_OPS_TARGET)).unwrap_or(u32::MAX);
     let mut results = CheckerResults::compute(recorder, shards, dumps, parts)?;
     violations.append(&mut results.violations);
+    let txns = txn::check(&recorder.txn_lines()?, dumps);
+    violations.extend(txns.violations().cloned());
     violations.extend(non_vacuity::check(
         &[],
         &faults,
@@ -55,6 +61,11 @@ pub(crate) fn check_run(
     }
     if op_counts.acks.is_empty() {
         recorder.violation("non-vacuity", "no operation was acknowledged");
+    }
+    for counter in ["txns_committed", "watch_events"] {
+        if !txns.counts.contains_key(counter) {
+            recorder.violation("non-vacuity", &format!("the counter {counter} is zero"));
+        }
     }
     checked.extend(results.verdicts.iter().map(|verdict| (verdict.checker, verdict.keys as u64)));
     checked.extend(
@@ -74,7 +85,9 @@ pub(crate) fn check_run(
             dumps.len()
         ));
     }
-    Ok(CheckSummary { verdicts, counts })
+    verdicts.extend(txns.per_checker.iter().map(Verdict::to_string));
+    counts.extend(txns.counts.clone());
+    Ok(CheckSummary { verdicts, counts, txn_counts: txns.counts })
 }
 
 /// The combined results of the four history checkers.

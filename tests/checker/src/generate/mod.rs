@@ -11,7 +11,7 @@
 //! after a random starting point. The affected key is then left alone until a final read, so that the
 //! evidence is not overwritten.
 //!
-//! Batches, scans and TTLs are not generated.
+//! Transactions, scans and TTLs are not generated.
 
 mod anomaly;
 mod clients;

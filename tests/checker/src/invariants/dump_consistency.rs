@@ -9,6 +9,8 @@
 //!   dump finished.
 //! - Each key has the value left by its last included write, unless an unknown write may have changed it.
 //!
+//! The keys of transactions across shards are left to [`crate::txn`], which treats a dump as one read.
+//!
 //! Limits: sessions are not checked, and dumps are not compared with each other. To check which of several
 //! unknown writes came last, add the dump's rows to the history with [`as_reads`] and run the history
 //! checkers.
@@ -220,7 +222,7 @@ fn check_rows(dump: &DumpContents, history: &[Operation]) -> Vec<String> {
                 counter(dump, key)
             ));
         }
-        if !keys.contains_key(key) {
+        if !keys.contains_key(key) && !key.bytes().starts_with(crate::txn::KEY_PREFIX.as_bytes()) {
             problems.push(format!("{key} is in the dump but was never written"));
         }
     }

@@ -3,7 +3,8 @@
 //!
 //! Each replica reports its active freezes and the sum of its shards' write counters. The checks are:
 //!
-//! - All replicas of a group report the same sum for the whole duration of a freeze.
+//! - All replicas of a group report the same sum for the whole duration of a freeze, once they have no
+//!   intents. Until then they finish the transactions that were prepared before the freeze.
 //! - A freeze does not start after it was thawed. A freeze that is already active may be reported as thawed:
 //!   thawing a freeze ends only that freeze, but also marks all lower ids as thawed so that none of them can
 //!   start.
@@ -49,8 +50,10 @@ impl Invariant for FreezeSafety {
             }
             for freeze in &replica.freezes {
                 let key = (member.gid, member.incarnation, freeze.freeze);
-                let (writes, node) = *self.writes.entry(key).or_insert((freeze.writes, view.node));
-                if writes != freeze.writes {
+                if replica.shards.iter().all(|shard| shard.intents == 0)
+                    && let (writes, node) = *self.writes.entry(key).or_insert((freeze.writes, view.node))
+                    && writes != freeze.writes
+                {
                     let message = format!(
                         "{member} on node {} was written to during freeze {}: {} writes, \
                          but {writes} on node {node}",
@@ -133,6 +136,20 @@ mod tests {
     fn write_during_freeze_is_detected() {
         let messages = violation_messages(FreezeSafety::default(), &[frozen(40, false), frozen(41, false)]);
         assert!(messages.contains("written to during freeze 3"), "{messages}");
+    }
+
+    #[test]
+    fn writes_may_grow_only_until_the_last_intent_is_finished() {
+        let messages = |states: [(u64, u64); 3]| {
+            let views = states.map(|(writes, intents)| {
+                let mut view = frozen(writes, false);
+                view.replicas.iter_mut().flatten().for_each(|replica| replica.shards[0].intents = intents);
+                view
+            });
+            violation_messages(FreezeSafety::default(), &views)
+        };
+        assert_eq!(messages([(40, 2), (43, 0), (41, 1)]), "", "the last view is of a lagging replica");
+        assert!(messages([(40, 0), (40, 1), (41, 0)]).contains("written to during freeze 3"));
     }
 
     #[test]

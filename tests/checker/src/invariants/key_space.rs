@@ -1,14 +1,15 @@
 //! The `key-space` invariant: in a converged cluster, the groups' shards cover the key space exactly.
 //!
 //! Every assigned shard is served by exactly the group that the config names, no group holds a shard in any
-//! other phase, and no deletion at the source of a move is pending.
+//! other phase, no deletion at the source of a move is pending, and no transaction has left an intent or a
+//! decision behind.
 //!
 //! Rows of departed shards that await garbage collection are not checked. The history checkers verify the
 //! keys themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{NodeView, ReplicaView};
+use crate::history::{NodeView, ReplicaView, ShardView};
 
 /// Describes each violation; the result is empty if the invariant holds. `owners` lists the gid of each
 /// shard, or 0 if it is unassigned.
@@ -21,6 +22,12 @@ pub fn check<'a>(views: impl IntoIterator<Item = &'a NodeView>, owners: &[u64]) 
             problems.push(format!("group {gid} has {} pending source deletions", replica.pending_source_gcs));
         }
         for shard in &replica.shards {
+            if shard.intents + shard.decisions > 0 {
+                let ShardView { shard, intents, decisions, .. } = shard;
+                problems.push(format!(
+                    "shard {shard} in group {gid} has {intents} intents and {decisions} decisions"
+                ));
+            }
             if shard.phase == "serving" {
                 served.entry(shard.shard).or_default().insert(*gid);
             } else {
@@ -64,7 +71,6 @@ fn leaders<'a>(views: impl IntoIterator<Item = &'a NodeView>) -> BTreeMap<u64, &
 mod tests {
     use super::super::fixture::{replica, shard, view};
     use super::*;
-    use crate::history::ShardView;
 
     fn group(gid: u64, shards: Vec<ShardView>) -> NodeView {
         view(ReplicaView { gid, member: gid, shards, ..replica() })
@@ -96,6 +102,8 @@ mod tests {
                 .contains("group 2 still has shard 1 as sealed")
         );
         assert!(problems(&[group(1, whole())], &[1]).contains("shard 1 is served but does not exist"));
+        let locked = ShardView { intents: 1, ..shard(0, "serving", 3) };
+        assert!(problems(&[group(1, vec![locked])], &[1]).contains("has 1 intents and 0 decisions"));
         let pending_gc = view(ReplicaView { pending_source_gcs: 2, shards: whole(), ..replica() });
         assert!(problems(&[pending_gc], &[1, 1]).contains("has 2 pending source deletions"));
     }

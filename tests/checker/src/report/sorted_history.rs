@@ -49,6 +49,8 @@ impl<'a> SortedHistory<'a> {
                 self.operations.push(operation);
                 operation.returned_ns.unwrap_or(operation.called_ns)
             }
+            HistoryLine::Txn(txn) => txn.end_ns(),
+            HistoryLine::Watch(record) => record.at_ns,
             HistoryLine::Fault(fault) => {
                 self.faults.push(fault);
                 fault.until_ns.unwrap_or(fault.at_ns)

@@ -45,7 +45,7 @@ pub(super) struct KeyFacts<'a> {
     pub(super) facts: Vec<VersionedFact<'a>>,
     /// The unknown operations that may have modified the key.
     pub(super) unknown_ops: UnknownOps<'a>,
-    /// The operations that found the key absent but carry no version: deletes, and reads in batches and
+    /// The operations that found the key absent but carry no version: deletes, and reads in transactions and
     /// scans.
     pub(super) unversioned: Vec<&'a Operation>,
 }

@@ -12,10 +12,13 @@
 //! * a version that no acknowledged write produced is explained by an unknown operation, each used at most
 //!   once;
 //! * the configs in replies never decrease in real time, and only one group replies in each config;
-//! * batches are atomic.
+//! * transactions within a shard are atomic.
 //!
-//! If the number of shards is known, versions, configs and batches are compared across all keys of a shard;
-//! otherwise each key is checked on its own.
+//! Versions need not be consecutive. Transactions across shards on other keys take versions that no operation
+//! shows, and so do an expiry in a watched shard and the end of a change feed.
+//!
+//! If the number of shards is known, versions, configs and transactions are compared across all keys of a
+//! shard; otherwise each key is checked on its own.
 //!
 //! # Limits
 //!
@@ -25,13 +28,13 @@
 //! * One unknown delete may explain several absences.
 //! * An unknown swap is assumed to be applicable whatever its condition. An expiry is modelled as such a swap
 //!   (see [`crate::expiry`]), so the expiry of one value may also explain the disappearance of another.
-//! * Deletes, batch reads and scans carry no version if the key is absent. The checker looks for a version at
-//!   which the key was absent, but skips this if an unknown delete may have removed the key.
+//! * Deletes, transaction reads and scans carry no version if the key is absent. The checker looks for a
+//!   version at which the key was absent, but skips this if an unknown delete may have removed the key.
 //!
 //! A key is undecided if an acknowledged write has no version, or if there is a mismatch and the values of
 //! the key's unknown writes are ambiguous. Keys with increments have their own replay, in `counter`.
 
-mod batches;
+mod atomicity;
 mod counter;
 mod facts;
 mod presence;
@@ -88,7 +91,7 @@ pub fn check(keys: &OpsByKey<'_>, limits: &CheckLimits) -> Verdict {
     for (positions, all) in shards.values() {
         let violation =
             real_time_order::check_shard(positions).or_else(|| real_time_order::check_config_and_group(all));
-        if let Some((op, message)) = violation.or_else(|| batches::check(positions)) {
+        if let Some((op, message)) = violation.or_else(|| atomicity::check(positions)) {
             verdict.add_violation(op, message);
         }
     }

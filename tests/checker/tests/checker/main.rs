@@ -4,3 +4,4 @@ mod handwritten;
 mod negative;
 mod report;
 mod speed;
+mod txn;

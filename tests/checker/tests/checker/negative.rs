@@ -98,8 +98,8 @@ fn each_anomaly_is_detected_by_expected_checkers() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-/// Returns the outcome of a miss without a version, as recorded for a batch read or for a key that a scan
-/// skipped.
+/// Returns the outcome of a miss without a version, as recorded for a transaction read or for a key that a
+/// scan skipped.
 fn absent_without_version() -> OpOutcome {
     OpOutcome::Ok(OpReply { done: true, ..OpReply::default() })
 }
@@ -128,43 +128,44 @@ fn scan_skipping_key_is_detected() {
     }
 }
 
-/// The way in which a batch violates atomicity.
+/// The way in which a transaction violates atomicity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Torn {
     No,
-    /// The batch reads one key from before another batch and the other keys from after it.
+    /// The transaction reads one key from before another transaction and the other keys from after it.
     Read,
-    /// Another client writes in the middle of the batch.
+    /// Another client writes in the middle of the transaction.
     Write,
 }
 
-/// The index of the last batch. It reads, and the batch before it writes.
-const LAST_BATCH: u64 = 30;
+/// The index of the last transaction. It reads, and the transaction before it writes.
+const LAST_TXN: u64 = 30;
 
-/// Generates batches on three keys of one shard, tearing one of the last two as `torn` says. Neighbouring
-/// batches overlap in time, so each key on its own is linearizable. Each value equals its version.
-fn batches(seed: u64, torn: Torn) -> Vec<Operation> {
+/// Generates transactions on three keys of one shard, tearing one of the last two as `torn` says.
+/// Neighbouring transactions overlap in time, so each key on its own is linearizable. Each value equals its
+/// version.
+fn txns(seed: u64, torn: Torn) -> Vec<Operation> {
     let (rng, mut history) = (Rng::new(seed), Vec::new());
     let (mut rows, mut before) = ([0; 3], [0; 3]);
-    for at in 0..=LAST_BATCH {
-        let reads = at == LAST_BATCH || (at > 0 && at < LAST_BATCH - 1 && rng.permille(500));
+    for at in 0..=LAST_TXN {
+        let reads = at == LAST_TXN || (at > 0 && at < LAST_TXN - 1 && rng.permille(500));
         if !reads {
             before = rows;
         }
         for key in [0, 1, 2] {
-            let is_torn = |kind| torn == kind && key == 1 && at >= LAST_BATCH - 1;
+            let is_torn = |kind| torn == kind && key == 1 && at >= LAST_TXN - 1;
             if !reads {
                 rows[key] = rows.iter().max().expect("three rows") + 1;
             }
             let version = if reads && is_torn(Torn::Read) { before[key] } else { rows[key] };
-            let client = if !reads && is_torn(Torn::Write) { LAST_BATCH + 1 } else { at };
-            history.push(in_batch(at, client, key, reads, version));
+            let client = if !reads && is_torn(Torn::Write) { LAST_TXN + 1 } else { at };
+            history.push(in_txn(at, client, key, reads, version));
         }
     }
     history
 }
 
-fn in_batch(at: u64, client: u64, key: usize, reads: bool, version: u64) -> Operation {
+fn in_txn(at: u64, client: u64, key: usize, reads: bool, version: u64) -> Operation {
     let value = ByteString::from(format!("{version};"));
     let (action, value) = if reads { (Action::Get, Some(value)) } else { (Action::Put { value }, None) };
     Operation {
@@ -178,13 +179,13 @@ fn in_batch(at: u64, client: u64, key: usize, reads: bool, version: u64) -> Oper
 }
 
 #[test]
-fn torn_batch_is_detected_by_version_checker() {
+fn torn_txn_is_detected_by_version_checker() {
     let limits = limits(&HistoryShape::default());
     for seed in 0..SEEDS {
         for (torn, checkers) in
             [(Torn::No, &[][..]), (Torn::Read, &["version"][..]), (Torn::Write, &["version"][..])]
         {
-            let history = batches(seed, torn);
+            let history = txns(seed, torn);
             let verdicts = check_history_with_limits(&history, &limits);
             let message: Vec<_> = verdicts.violations().map(|violation| &violation.message[..]).collect();
             assert_eq!(verdicts.failed_checkers(), checkers, "seed {seed}, {torn:?}: {}", message.join("\n"));

@@ -33,7 +33,7 @@ fn number(report: &Value, field: &str) -> f64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn bench_measures_and_verifies_every_operation() {
     let cluster = start_cluster().await;
-    for op in ["put", "get", "append", "mixed", "scan"] {
+    for op in ["put", "get", "append", "mixed", "scan", "txn"] {
         let report = bench(&cluster, &["--op", op, "--duration", "1s"]).await;
         assert_eq!((report["target"].as_str(), report["op"].as_str()), (Some("flotilla"), Some(op)));
         assert_eq!((number(&report, "clients"), number(&report, "errors")), (8.0, 0.0), "{report}");
@@ -69,6 +69,8 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
     let read_page = || std::fs::read_to_string(&page).expect("the page is readable");
     std::fs::write(&page, include_str!("../../../../wiki/Performance.md")).expect("the page is writable");
     let matrix = format!("matrix --endpoints 127.0.0.1:{} --disk {root} --duration 1s", bases[1] + 1);
+    let [one, two] = bases.map(|base| format!("127.0.0.1:{}", base + 1));
+    let two_clusters = format!("--endpoints {two} --watched-cluster {one} --disk {root} --duration 1s");
     let benchmarks = [
         ("comparison", format!("{matrix} --ops scan --scan-rows 7"), "| scan of 7 rows | 4 | 1 | flotilla |"),
         ("ycsb", format!("{matrix} --ops ycsb-d,ycsb-e"), "| ycsb-e | 4 | 1 | flotilla |"),
@@ -78,6 +80,7 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
             "| 2 | 64 |",
         ),
         ("large", format!("large --dir {root}/two --duration 2s"), "| 1 to 2 |"),
+        ("transactions", format!("transactions {two_clusters} --watchers 20"), "| txn | 4 | 1 | flotilla |"),
     ];
     for (name, command, row) in benchmarks {
         let flags = format!("--keys 300 --clients 4 --warm-up 0 --results {root}/{name}.json");
@@ -98,6 +101,8 @@ async fn saved_results_replace_their_own_sections_of_the_performance_page() {
     };
     let idle = &read_results("groups")["measurements"]["groups"]["idle"][1];
     assert!(number(idle, "resident_bytes") > 1e6 && number(idle, "disk_bytes") > 1e4, "{idle}");
+    let round = &read_results("transactions")["measurements"]["transactions"]["watch_rounds"][0];
+    assert!(number(&round["events"], "events") > 0.0, "{round}");
     let mut results = read_results("large");
     let large = &mut results["measurements"]["large"];
     assert!(number(&large["samples"][1]["storage"], "memory_limit_bytes") > 1e8, "{large}");

@@ -225,8 +225,11 @@ async fn controller_replicas_return_identical_configs() {
     cluster.restart(&[leader]);
     assert_eq!(assert_same_configs(&cluster, settled.num).await, first, "after the leader was stopped");
 
-    // The replicas also agree on a rebalance computed after the leader change.
-    let num = cluster.leave(&client, &[5]).await;
+    // The replicas also agree on a rebalance computed after the leader change. The controller refuses it
+    // until the restarted node has sent a heartbeat.
+    let leave = async || client.admin().leave([GroupId(5)]).await.map_err(|error| error.to_string());
+    let num = eventually("group 5 leaves", Duration::from_secs(60), leave).await.config;
+    cluster.wait_settled(&client).await;
     assert_same_configs(&cluster, num).await;
     cluster.finish().await;
 }

@@ -130,6 +130,16 @@ async fn http_api_session_runs_as_written() {
 }
 
 #[tokio::test]
+async fn transactions_session_runs_as_written() {
+    run_page("wiki/Transactions.md").await;
+}
+
+#[tokio::test]
+async fn watch_session_runs_as_written() {
+    run_page("wiki/Watch.md").await;
+}
+
+#[tokio::test]
 async fn recovery_runbook_runs_as_written() {
     run_page("wiki/Recovery.md").await;
 }

@@ -43,5 +43,8 @@ mod shards;
 mod status;
 mod surroundings;
 mod tls;
+mod transactions;
+mod txn_and_watch_commands;
 mod users;
+mod watch;
 mod word_list;

@@ -28,7 +28,7 @@ pub struct InterferenceArgs {
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum Case {
-    /// Batches of 1024 one-byte appends to a value of 7 MB in another group
+    /// Transactions of 1024 one-byte appends to a value of 7 MB in another group
     Appends,
     /// A thousand concurrent readers of a value of 7 MB in another group
     Gets,
@@ -39,7 +39,7 @@ enum Case {
 /// Runs `flotilla-lab bench interference`.
 pub async fn run(global: &GlobalArgs, args: InterferenceArgs) -> Result<()> {
     let (disturbance, work) = match args.case {
-        Case::Appends => (Disturbance::Appends, "batches applied"),
+        Case::Appends => (Disturbance::Appends, "transactions applied"),
         Case::Gets => (Disturbance::Gets, "values read"),
         Case::Expiry => (Disturbance::Expiry { keys: args.keys, after: args.expire_after }, "keys removed"),
     };

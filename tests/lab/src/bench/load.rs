@@ -26,7 +26,8 @@ pub struct LoadArgs {
     pub targets: TargetArgs,
     #[command(flatten)]
     pub workload: WorkloadArgs,
-    /// Workload: put, get, append, mixed, scan, or one of YCSB's core workloads, ycsb-a to ycsb-f
+    /// Workload: put, get, append, mixed, scan, txn (two puts, in different groups), or one of YCSB's core
+    /// workloads, ycsb-a to ycsb-f
     #[arg(long, default_value = "put")]
     op: Op,
     /// Number of rows that each scan reads
@@ -42,6 +43,11 @@ pub struct LoadArgs {
     /// waits for its previous response]
     #[arg(long, value_name = "OPS/S", allow_negative_numbers = true)]
     rate: Option<f64>,
+    /// Number of keys that each have a watcher during the run. Also measures how soon events arrive. Flotilla
+    /// only
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=10_000))]
+    watchers: u32,
 }
 
 /// The flags that select the systems under test.
@@ -196,6 +202,13 @@ pub async fn run(global: &GlobalArgs, args: LoadArgs) -> Result<()> {
     let mut bench_targets = args.targets.bench_targets(global, &plan)?;
     let host = HostInfo::detect();
     let disk = probe_disk(&args.targets.disk)?;
+    let watchers = match args.watchers {
+        0 => None,
+        _ if args.targets.targets != [Target::Flotilla] => {
+            return Err(exit::usage_error("--watchers requires --target flotilla"));
+        }
+        count => Some(bench_targets[0].start_watchers(&plan, count).await.map_err(to_exit_error)?),
+    };
     let line = StatusLine::new();
     let label = format!("{}, {} clients", plan.op, plan.clients);
     let on_progress = |live: &_| line.show(&label, live);
@@ -206,10 +219,21 @@ pub async fn run(global: &GlobalArgs, args: LoadArgs) -> Result<()> {
         _ = tokio::signal::ctrl_c() => return Err(exit::failure("interrupted: no results")),
     };
     drop(line);
+    let watched = watchers.map(|watchers| watchers.stop()).transpose().map_err(to_exit_error)?;
     if global.json {
-        output::json(&as_json(&result, &disk, &host))?;
+        let mut report = as_json(&result, &disk, &host);
+        if let Some(watched) = watched {
+            report["watch"] = json!(watched);
+        }
+        output::json(&report)?;
     } else {
         show::row(&result)?;
+        if let Some(watched) = watched {
+            output::line(format_args!(
+                "watchers received {} events; a put took {:.2} ms and its event {:.2} ms (medians)",
+                watched.events, watched.put_p50_ms, watched.event_p50_ms
+            ))?;
+        }
         show::environment(&disk, &host)?;
     }
     check_runs(&result.runs)

@@ -17,7 +17,7 @@ pub struct MatrixArgs {
     targets: TargetArgs,
     #[command(flatten)]
     workload: WorkloadArgs,
-    /// Workloads, separated by commas: put, get, append, mixed, scan, ycsb-a to ycsb-f
+    /// Workloads, separated by commas: put, get, append, mixed, scan, txn, ycsb-a to ycsb-f
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
     ops: Vec<Op>,
     /// Client counts, separated by commas. For puts and gets, the largest count below 100 is also measured

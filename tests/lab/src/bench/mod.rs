@@ -10,6 +10,7 @@
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
 //! | `bench migration` | [`migration`] | freezes, cancellations, backups and restores |
+//! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
 //! | `bench interference` | [`interference`] | the effect of expensive requests and expiry on a writer |
 
 mod interference;
@@ -22,6 +23,7 @@ mod results;
 mod shard_move;
 mod show;
 mod status_line;
+mod transactions;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -54,7 +56,9 @@ enum BenchCommand {
     Groups(Box<local::GroupsArgs>),
     /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
     Large(Box<local::LargeArgs>),
-    /// Write the saved results of `matrix`, `groups` and `large` into a Markdown page, with plots
+    /// Compare targets on transactions, puts and gets, and measure the cost of watchers
+    Transactions(Box<transactions::TransactionsArgs>),
+    /// Write the saved results of the four commands above into a Markdown page, with plots
     Page(results::PageArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
@@ -73,6 +77,7 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
         Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
         Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
+        Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
         Some(BenchCommand::Page(args)) => results::write_page(&args),
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Migration(args)) => Box::pin(migration::run(global, *args)).await,
@@ -86,9 +91,10 @@ fn to_exit_error(error: BenchError) -> anyhow::Error {
     match &error {
         BenchError::InvalidPlan(message) => exit::usage_error(message),
         BenchError::Connect { .. } | BenchError::Fill { .. } => exit::unreachable(error.to_string()),
-        BenchError::File { .. } | BenchError::Move(_) | BenchError::ReadBack { .. } => {
-            exit::failure(error.to_string())
-        }
+        BenchError::File { .. }
+        | BenchError::Move(_)
+        | BenchError::Watch(_)
+        | BenchError::ReadBack { .. } => exit::failure(error.to_string()),
     }
 }
 

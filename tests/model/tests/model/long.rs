@@ -1,5 +1,6 @@
-//! Larger versions of [`super::schedules`], with more writes or more moves. Each takes up to a few minutes
-//! and about 500 MB of memory.
+//! Larger versions of [`super::schedules`], with more writes or more moves, and configurations that combine
+//! the faults of [`super::txn`] or [`super::watch`]. Each takes up to a few minutes and about 500 MB of
+//! memory.
 //!
 //! ```text
 //! cargo test --workspace --test model long -- --ignored --nocapture --test-threads 1
@@ -93,4 +94,68 @@ fn ttl_expiry_during_aborted_moves_holds() {
         schedule.with_client(&[put_with_ttl(0), append(1).issued_late()]).with_client(&[append(1)]),
         934_000,
     );
+}
+
+mod txn {
+    use flotilla_model::txn::Op::{Append, Delete, Get};
+    use flotilla_model::txn::{Read, TxnModel};
+
+    use crate::configuration::assert_holds;
+    use crate::txn::{A, B, C, create, requests};
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn retry_on_three_shards_holds() {
+        let model = create(&[Append(A), Append(B), Append(C)]);
+        assert_holds(
+            TxnModel { has_retry: true, late_prepares: 1, ordered_attempts: vec![1], ..model },
+            45_000,
+        );
+    }
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn two_transactions_and_a_write_during_freeze_hold() {
+        let model = requests(&[&[Append(A), Append(B)], &[Get(A), Append(B), Append(C)], &[Append(A)]]);
+        assert_holds(TxnModel { freezes: true, ..model }, 62_000);
+    }
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn read_of_two_transactions_during_expiry_and_moves_holds() {
+        let model = TxnModel {
+            expiring: vec![A],
+            expiring_shard: Some(0),
+            moving_shard: 0,
+            moves: 2,
+            read: Some(Read::Txn([A, B])),
+            ..requests(&[&[Append(A), Append(B)], &[Get(A), Delete(B)]])
+        };
+        assert_holds(model, 1_080_000);
+    }
+}
+
+mod watch {
+    use flotilla_model::watch::Command::{Delete, Finish, Prepare, Put, PutWithTtl};
+    use flotilla_model::watch::WatchModel;
+
+    use crate::configuration::assert_holds;
+    use crate::watch::commands;
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn move_from_lagging_replica_with_retention_and_expiry_holds() {
+        let model = commands(&[PutWithTtl(0), Put(1), Delete(1)]);
+        assert_holds(
+            WatchModel { moves: 1, has_lagging_replica: true, trims: true, feed_ends: 1, ..model },
+            820_000,
+        );
+    }
+
+    #[test]
+    #[ignore = "long: run by make test-long"]
+    fn list_during_transaction_and_move_holds() {
+        let model = commands(&[PutWithTtl(0), Prepare(0), Put(1), Finish]);
+        assert_holds(WatchModel { lists: true, moves: 1, trims: true, feed_ends: 1, ..model }, 410_000);
+    }
 }

@@ -3,12 +3,16 @@
 //!
 //! - [`schedules`], [`long`], [`redundant_guards`], [`mutations`]: the shard move protocol.
 //! - [`migration`]: the cloud migration job.
+//! - [`txn`], [`watch`]: transactions and watch. Their larger configurations are in [`long`] too.
 
+mod configuration;
 mod long;
 mod migration;
 mod mutations;
 mod redundant_guards;
 mod schedules;
+mod txn;
+mod watch;
 
 use std::collections::BTreeSet;
 

@@ -21,7 +21,7 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 8] = [
+const STREAMING_METHODS: [&str; 9] = [
     "StreamAppends",
     "CheckLeaders",
     "InstallSnapshot",
@@ -30,6 +30,7 @@ const STREAMING_METHODS: [&str; 8] = [
     "WatchConfig",
     "WatchTopology",
     "ReadFile",
+    "Steps",
 ];
 
 /// The calling host and the address that it calls.
@@ -134,26 +135,43 @@ impl Caller {
         }
     }
 
-    async fn connect_and_call(self, request: Request<Body>) -> Result<Response<Body>, CallError> {
+    async fn connect_and_call(self, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
         if self.alive.is_cancelled() {
             // Leftover tasks of a crashed node must not reach any peer. The sleep keeps them from spinning.
             sleep(CONNECT_TIMEOUT).await;
             return Err(reset_error());
         }
         let server = self.connect().await?;
-        let broken = CancellationToken::new();
-        let id = self.net.open_call(self.host, server.host, broken.clone());
         let method: Arc<str> = request.uri().path().rsplit('/').next().unwrap_or_default().into();
         let is_streaming = STREAMING_METHODS.contains(&&*method);
         if is_streaming && request.headers().contains_key(flotilla_proto::relay::RELAY_TO_METADATA) {
             self.net.count("relayed_stream");
         }
-        let net = self.net.clone();
-        let conn = Arc::new(Connection { net, id, client: self.host, server: server.host, broken, method });
+        // The steps of transactions are one request with a streamed response, and their senders repeat them.
+        if &*method == "Steps" && self.net.should_duplicate() {
+            let (parts, body) = request.into_parts();
+            let data = body.collect().await.map_err(|status| CallError(status.into()))?.to_bytes();
+            send_duplicate(self.open(&server, &method), server.clone(), parts.clone(), data.clone());
+            request = Request::from_parts(parts, Body::new(Full::new(data)));
+        }
+        let conn = self.open(&server, &method);
         match is_streaming {
             true => streaming::stream(conn, server, request).await,
             false => unary(conn, server, request).await,
         }
+    }
+
+    fn open(&self, server: &Server, method: &Arc<str>) -> Arc<Connection> {
+        let (net, broken) = (self.net.clone(), CancellationToken::new());
+        let id = net.open_call(self.host, server.host, broken.clone());
+        Arc::new(Connection {
+            net,
+            id,
+            client: self.host,
+            server: server.host,
+            broken,
+            method: method.clone(),
+        })
     }
 
     /// Connects to the server. The attempt times out if the link is blocked, and is refused if the server is

@@ -13,7 +13,7 @@
 //!   frames back, and a call that stays blocked is reset: usually after a keep-alive timeout, sometimes much
 //!   later. After a partition heals, each direction of each call resumes after its own retransmission delay.
 //! * Because streams never duplicate a frame, [`WriteCapture`] keeps acknowledged client writes so that they
-//!   can be replayed.
+//!   can be replayed. A request with steps of transactions may be delivered twice, like a unary one.
 //! * Two hosts' names can be swapped. A connection opened meanwhile stays with the wrong host afterwards.
 //! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
 //!   connection reset at once after a kill, and only after a timeout following a power cut.

@@ -78,7 +78,8 @@ async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &
     let stats = timeout(RECOVERY_TIMEOUT, workload.stop()).await.map_err(stuck("a client's call"))?;
     shared.acked.store(stats.ok, Ordering::SeqCst);
     for shard in 0..SHARDS {
-        let written = client.with_timeout(RECOVERY_TIMEOUT).put(key_in_shard(shard, SHARDS), "last").await;
+        let written =
+            client.with_timeout(RECOVERY_TIMEOUT).put(key_in_shard("last-", shard, SHARDS), "last").await;
         written.map_err(|error| format!("the final write to shard {shard} failed: {error}"))?;
     }
     final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT)

@@ -1,33 +1,25 @@
 //! The controller creates groups as nodes arrive: once, whatever happens to its leader.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions};
-use flotilla_node::NodeSettings;
 use flotilla_sim::net::address;
-use flotilla_sim::observe;
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
+use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
 use tokio::time::{Instant, sleep};
+
+use crate::scripted;
 
 const NODES: u64 = 6;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `script` on three nodes with one automatic group each. Nodes 4 to 6 have not started yet.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
-    let plan = SimPlan { nodes: NODES, controllers: 3, shards: 12, settings, sync_ms: (10, 10), ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let trace = Arc::new(Trace::new(None).expect("no trace file"));
-        let world = World::new(plan, trace, PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
+    let plan = SimPlan { sync_ms: (10, 10), ..scripted::plan(NODES, 12, Vec::new()) };
+    scripted::with_world(plan, async |world| {
         (1..=3).for_each(|node| world.start(node));
         sleep(Duration::from_secs(3)).await;
         let options = ClientOptions::new([1, 2, 3].map(address)).timeout(TIMEOUT);
@@ -41,7 +33,7 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
         for key in 0..24 {
             assert!(client.get(key.to_string()).await.expect("a read").is_some(), "key {key} is lost");
         }
-    }));
+    });
 }
 
 /// Waits until at least `count` groups have settled, and returns the config in which each group joined.
@@ -61,7 +53,7 @@ async fn wait_for_groups(client: &Client, count: usize) -> Vec<u64> {
 
 /// Waits until the controller's leader has an entry in its log that it has not applied, and returns its node.
 async fn wait_for_proposal(world: &World) -> u64 {
-    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 0).expect("a leader");
+    let leader = scripted::leader(world, 0);
     let controller = world.host(leader).with_node(|node| node.replicas().controller());
     let controller = controller.flatten().expect("a controller replica");
     let deadline = Instant::now() + TIMEOUT;

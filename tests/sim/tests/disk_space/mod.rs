@@ -1,17 +1,16 @@
 //! Scripted runs in which another process fills a node's disk. A simulated disk has a reserve of 64 KiB and
 //! watermarks of 128 and 192 KiB.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Batch, Client, Code, ErrorKind, Expected, GroupId, ShardId};
+use flotilla_client::{Client, Code, ErrorKind, Expected, GroupId, Ops, ShardId};
 use flotilla_node::NodeSettings;
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
+use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
-use flotilla_sim::{observe, run};
 use tokio::time::sleep;
+
+use crate::scripted::{self, leader};
 
 const KIB: u64 = 1024;
 /// Simulated time in which every node notices a change.
@@ -19,20 +18,11 @@ const SETTLE: Duration = Duration::from_secs(10);
 
 /// Runs `script` on four nodes with one shard. Group 1 on nodes 1 to 3 owns it, and node 4 is empty.
 fn simulate(settings: NodeSettings, script: impl AsyncFnOnce(Arc<World>, Client)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let plan =
-        SimPlan { nodes: 4, controllers: 3, shards: 1, groups: vec![(1, vec![1, 2, 3])], settings, ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+    let plan = SimPlan { settings, ..scripted::plan(4, 1, vec![(1, vec![1, 2, 3])]) };
+    scripted::with_cluster(plan, async |world, client| {
         client.put("kept", "value").await.expect("a write");
         script(world, client).await;
-    }));
+    });
 }
 
 async fn fill(world: &World, node: u64, free_bytes: u64) {
@@ -41,8 +31,7 @@ async fn fill(world: &World, node: u64, free_bytes: u64) {
 }
 
 fn follower(world: &World) -> u64 {
-    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 1).expect("a leader");
-    leader % 3 + 1
+    leader(world, 1) % 3 + 1
 }
 
 #[test]
@@ -58,7 +47,7 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
             client.put("new", "value").await.map(drop),
             client.append("kept", "more").await.map(drop),
             client.compare_and_set("new", Expected::Absent, Some("value".into())).await.map(drop),
-            client.batch(Batch::new().delete("kept").put("new", "value")).await.map(drop),
+            client.txn(Ops::new().delete("kept").put("new", "value")).await.map(drop),
         ];
         for error in errors.map(|result| result.expect_err("a write that adds data")) {
             assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
@@ -69,8 +58,8 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
         }
         assert_eq!(client.get("kept").await.expect("a read").expect("the key").value, "value");
         assert!(client.delete("doomed").await.expect("a delete").is_some());
-        client.batch(Batch::new().get("kept").delete("doomed")).await.expect("a batch that adds nothing");
-        assert_ne!(observe::find_leader(&observe::poll_nodes(&world, false), 1).expect("a leader").0, node);
+        client.txn(Ops::new().get("kept").delete("doomed")).await.expect("a transaction that adds nothing");
+        assert_ne!(leader(&world, 1), node);
 
         fill(&world, node, 170 * KIB).await;
         client.put("new", "value").await.expect_err("the disk is still below the high watermark");

@@ -1,6 +1,5 @@
 //! Scripted runs with many groups per node: what they send while idle, what wakes them, and what they share.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +7,14 @@ use flotilla_client::Client;
 use flotilla_env::failpoints::failpoint;
 use flotilla_node::NodeSettings;
 use flotilla_proto::kv_v1::ReplicaStatus;
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::run;
-use flotilla_sim::trace::Trace;
+use flotilla_sim::liveness::key_in_shard;
+use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
-use flotilla_types::{GroupId, ShardId, shard_of_key};
+use flotilla_types::{GroupId, ShardId};
 use futures::future::try_join_all;
 use tokio::time::sleep;
+
+use crate::scripted::{self, messages};
 
 /// The number of groups, and of shards.
 const GROUPS: u32 = 16;
@@ -23,30 +23,19 @@ const HOSTS: [u64; 3] = [2, 3, 4];
 
 /// Runs `script` once all groups have been idle for a while.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let settings =
-        NodeSettings { balance_leaders_after_ms: 0, balance_replicas_after_ms: 0, ..NodeSettings::default() };
-    let (groups, sync_ms) = ((1..=GROUPS).map(|gid| (gid.into(), HOSTS.to_vec())).collect(), (1, 1));
-    let plan = SimPlan { nodes: 4, controllers: 1, shards: GROUPS, groups, settings, sync_ms, ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
+    let plan = scripted::plan(4, GROUPS, (1..=GROUPS).map(|gid| (gid.into(), HOSTS.to_vec())).collect());
+    let settings = NodeSettings { balance_replicas_after_ms: 0, ..plan.settings.clone() };
+    scripted::with_cluster(SimPlan { controllers: 1, settings, ..plan }, async |world, client| {
         let client = client.with_timeout(Duration::from_secs(30));
         try_join_all((0..GROUPS).map(|shard| client.get(key(shard, "a")))).await.expect("the groups serve");
         sleep(Duration::from_secs(10)).await;
         script(world, client).await;
-    }));
+    });
 }
 
 /// Returns a key of `shard` that starts with `prefix`.
 fn key(shard: u32, prefix: &str) -> String {
-    let mut keys = (0u32..).map(|number| format!("{prefix}{number}"));
-    keys.find(|key| shard_of_key(key.as_bytes(), GROUPS).get() == shard).expect("a key")
+    key_in_shard(prefix, shard, GROUPS)
 }
 
 fn replicas(world: &World) -> Vec<ReplicaStatus> {
@@ -58,11 +47,6 @@ fn replicas(world: &World) -> Vec<ReplicaStatus> {
 fn rows(world: &World) -> u64 {
     let leaders = replicas(world).into_iter().filter(|replica| replica.role == "leader");
     leaders.flat_map(|leader| leader.group.expect("a shard group").shards).map(|shard| shard.keys).sum()
-}
-
-/// Returns the number of requests and replies of `method` so far.
-fn messages(world: &World, method: &str) -> u64 {
-    world.net.messages.totals().get(method).map_or(0, |traffic| traffic.messages)
 }
 
 #[test]

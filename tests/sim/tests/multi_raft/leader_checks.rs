@@ -97,14 +97,14 @@ async fn send(
 fn altered_checks(good: pb::LeaderCheck) -> Vec<(pb::LeaderCheck, pb::LeaderCheckResult)> {
     let (to, last) = (good.route.expect("a route"), good.hibernating_at.expect("a log id"));
     let vote = |term, member| Some(pb::Vote { term, member, committed: true });
-    let from_stranger = Some(pb::Route { from_member: 9, ..to });
+    let from_non_member = Some(pb::Route { from_member: 9, ..to });
     vec![
         (pb::LeaderCheck { hibernating_at: None, ..good }, Confirmed),
         (pb::LeaderCheck { vote: vote(last.term - 1, 1), ..good }, Deposed),
         (pb::LeaderCheck { vote: vote(last.term + 1000, 1), ..good }, OutOfSync),
-        (pb::LeaderCheck { route: from_stranger, vote: vote(last.term, 9), ..good }, OutOfSync),
+        (pb::LeaderCheck { route: from_non_member, vote: vote(last.term, 9), ..good }, OutOfSync),
         (pb::LeaderCheck { hibernating_at: Some(pb::LogId { index: u64::MAX, ..last }), ..good }, OutOfSync),
-        (pb::LeaderCheck { route: from_stranger, ..good }, NoAnswer),
+        (pb::LeaderCheck { route: from_non_member, ..good }, NoAnswer),
         (pb::LeaderCheck { vote: vote(u64::MAX, 1), ..good }, NoAnswer),
         (pb::LeaderCheck { vote: None, ..good }, NoAnswer),
         (pb::LeaderCheck { route: Some(pb::Route { cluster_high: 1, ..to }), ..good }, NoAnswer),

@@ -2,20 +2,17 @@
 //! network allows, and clients must be told the real cause of their failures.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
-use flotilla_node::NodeSettings;
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_sim::net::address;
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
-use flotilla_sim::{observe, run};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
+
+use crate::scripted;
 
 const NODES: [u64; 5] = [1, 2, 3, 4, 5];
 /// Long enough for an election, and for a leader without a quorum to resume its heartbeats.
@@ -23,24 +20,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(6);
 
 /// Runs `script` on five nodes. The controller is on the first three, and group 1 on the first `replicas`.
 fn simulate(replicas: usize, script: impl AsyncFnOnce(Arc<World>, Client)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
-    let (groups, sync_ms) = (vec![(1, NODES[..replicas].to_vec())], (1, 1));
-    let plan = SimPlan { nodes: 5, controllers: 3, shards: 1, groups, settings, sync_ms, ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+    scripted::with_cluster(scripted::plan(5, 1, vec![(1, NODES[..replicas].to_vec())]), async |world, _| {
         let options = ClientOptions::new(NODES.map(address)).lanes(2).max_in_flight(2);
         let client = Box::pin(Client::connect_with(options, &world.client_env(1))).await.expect("a client");
         client.put("key", "value").await.expect("a write");
         sleep(Duration::from_secs(3)).await;
         script(world, client).await;
-    }));
+    });
 }
 
 fn replicas(world: &World, node: u64) -> Vec<ReplicaStatus> {
@@ -49,7 +35,7 @@ fn replicas(world: &World, node: u64) -> Vec<ReplicaStatus> {
 
 /// Returns the first `count` nodes, beginning with the leader of group 1.
 fn leader_first(world: &World, count: usize) -> Vec<u64> {
-    let (leader, _) = observe::find_leader(&observe::poll_nodes(world, false), 1).expect("a leader");
+    let leader = scripted::leader(world, 1);
     let mut nodes = NODES[..count].to_vec();
     nodes.sort_by_key(|node| *node != leader);
     nodes

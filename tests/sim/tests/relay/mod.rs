@@ -1,40 +1,26 @@
 //! Scripted runs of clients that cannot reach advertised addresses. Simulated time counts only round trips,
 //! fsyncs and timers, so the bounds hold whatever the load of the host.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, Relay};
-use flotilla_node::NodeSettings;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, address};
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
-use flotilla_sim::{observe, run};
 use tokio::time::{Instant, sleep};
+
+use crate::scripted;
 
 /// The nodes of the controller and of the only group.
 const REPLICAS: [u64; 3] = [1, 2, 3];
 
 /// Runs `script` on five nodes. Nodes 4 and 5 host nothing, so they serve only as endpoints.
 fn simulate(script: impl AsyncFnOnce(Arc<World>)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
-    let (groups, sync_ms) = (vec![(1, REPLICAS.to_vec())], (1, 1));
-    let plan = SimPlan { nodes: 5, controllers: 3, shards: 1, groups, settings, sync_ms, ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+    scripted::with_cluster(scripted::plan(5, 1, vec![(1, REPLICAS.to_vec())]), async |world, client| {
         client.put("key", "value").await.expect("a write");
         sleep(Duration::from_secs(3)).await;
         script(world).await;
-    }));
+    });
 }
 
 async fn connect(world: &World, number: u64, endpoints: &[u64], relay: Relay) -> Client {
@@ -44,10 +30,7 @@ async fn connect(world: &World, number: u64, endpoints: &[u64], relay: Relay) ->
 
 /// Silently drops everything between client `number` and `nodes`.
 fn black_hole(world: &World, number: u64, nodes: &[u64]) {
-    for node in nodes {
-        world.net.block(FIRST_CLIENT_HOST + number, *node);
-        world.net.block(*node, FIRST_CLIENT_HOST + number);
-    }
+    scripted::separate(world, &[FIRST_CLIENT_HOST + number], nodes);
 }
 
 /// Returns the milliseconds that one append takes.
@@ -139,8 +122,7 @@ fn failover_from_a_dead_leader_is_as_fast_as_without_relays() {
             let relayed = connect(&world, 3, &[4], Relay::Auto).await;
             let all_ms = async || tokio::join!(append_ms(&never), append_ms(&auto), append_ms(&relayed));
             all_ms().await;
-            let (leader, _) = observe::find_leader(&observe::poll_nodes(&world, false), 1).expect("a leader");
-            assert!(world.crash(leader, is_killed));
+            assert!(world.crash(scripted::leader(&world, 1), is_killed));
             let times = Box::pin(all_ms()).await;
             // The clients differ by up to one backoff.
             assert!(times.1.max(times.2) <= times.0 + 400, "{times:?} ms, killed: {is_killed}");

@@ -3,20 +3,17 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanOptions, ScanRange, VersionedValue};
-use flotilla_node::NodeSettings;
-use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::run;
-use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::try_join_all;
 use tokio::time::sleep;
+
+use crate::scripted;
 
 const SHARDS: u32 = 12;
 const KEYS: usize = 120;
@@ -27,23 +24,13 @@ fn key(number: usize) -> Bytes {
 
 /// Runs `script` on three nodes with three groups, which hold `KEYS` keys.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
-    let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
-    let (groups, sync_ms) = ((1..=3).map(|gid| (gid, vec![1, 2, 3])).collect(), (1, 1));
-    let plan = SimPlan { nodes: 3, controllers: 3, shards: SHARDS, groups, settings, sync_ms, ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 3)).await;
+    let plan = scripted::plan(3, SHARDS, (1..=3).map(|gid| (gid, vec![1, 2, 3])).collect());
+    scripted::with_cluster(plan, async |world, client| {
         let client = client.with_timeout(Duration::from_secs(30));
         try_join_all((0..KEYS).map(|number| client.put(key(number), "value"))).await.expect("the writes");
         sleep(Duration::from_secs(1)).await;
         script(world, client).await;
-    }));
+    });
 }
 
 /// Reads a whole scan, and waits for `pause` after each page.
@@ -66,7 +53,7 @@ async fn scan(
 fn scan_asks_each_group_once_and_a_hashtag_only_one() {
     simulate(async |world, client| {
         client.put("{tag}1", "value").await.expect("a write");
-        let messages = || world.net.messages.totals().get("Scan").map_or(0, |traffic| traffic.messages);
+        let messages = || scripted::messages(&world, "Scan");
         for (prefix, stale, rows, requests) in
             [("key", false, 10, 3), ("key", true, 10, 3), ("{tag}", false, 1, 1)]
         {
@@ -128,7 +115,7 @@ fn keys_that_expire_together_in_all_shards_vanish_without_a_retry() {
         let ttl = Duration::from_millis(500);
         let puts = (0..KEYS).map(|number| client.put_with_ttl(format!("ttl{number}"), "value", ttl));
         try_join_all(puts).await.expect("the writes");
-        let messages = || world.net.messages.totals().get("Scan").map_or(0, |traffic| traffic.messages);
+        let messages = || scripted::messages(&world, "Scan");
         let mut counts = Vec::new();
         while counts.last() != Some(&0) {
             let (before, range) = (messages(), ScanRange::Prefix("ttl".into()));

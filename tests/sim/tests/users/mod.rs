@@ -1,18 +1,16 @@
 //! Access rules in the simulator: seeds with the workload of `user_workload.rs`, and scripted faults.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_client::access::Change;
 use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::run;
-use flotilla_sim::trace::Trace;
 use flotilla_sim::user_workload::admits;
 use flotilla_sim::world::World;
 use tokio::time::sleep;
+
+use crate::scripted;
 
 /// Simulated time in which every node notices a change.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -20,16 +18,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 const NODE: u64 = 4;
 
 fn assert_seeds_reach(seeds: std::ops::RangeInclusive<u64>, flags: &str, names: &[&str]) {
-    let mut counts = BTreeMap::<String, u64>::new();
-    for seed in seeds {
-        let options = format!("--seed {seed} --users --clients 1 --admins 1 {flags}");
-        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
-    }
-    for name in names {
-        assert!(counts.get(*name) > Some(&0), "no seed reached {name}: {counts:?}");
-    }
+    crate::assert_seeds_reach(seeds, &format!("--users --clients 1 --admins 1 {flags}"), names);
 }
 
 #[test]
@@ -54,19 +43,12 @@ fn recovery_keeps_the_access_changes_that_a_survivor_confirmed() {
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client, [String; 2])) {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, users: true, ..Overrides::default() });
     let plan = SimPlan { nodes: NODE, controllers: 3, shards: 1, groups: vec![(1, vec![1, 2, 3])], ..plan };
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(Box::pin(async {
-        let trace = Arc::new(Trace::new(None).expect("no trace file"));
-        let world = World::new(plan, trace, PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 1)).await;
+    scripted::with_cluster(plan, async |world, client| {
         let add = async |name| client.admin().add_user(name, &[]).await.expect("a new user").0;
         let tokens = [add("kept").await, add("doomed").await];
         assert_eq!(answers(&world, &tokens).await, [Some(true); 2], "a change is in force when it returns");
         script(world, client, tokens).await;
-    }));
+    });
 }
 
 async fn answers(world: &World, [kept, doomed]: &[String; 2]) -> [Option<bool>; 2] {

@@ -19,7 +19,11 @@ pub fn requests() -> Vec<SampleRequest> {
     let increment = v1::IncrementRequest { key: key(), delta: Some(i64::MAX), ..Default::default() };
     let change = Some(expire_request::Change::TtlMs(900));
     let operations = [operation::Request::Get(get.clone()), operation::Request::Put(put.clone())];
-    let operations = operations.map(|request| v1::Operation { request: Some(request) }).into();
+    let then_ops: Vec<_> = operations.map(|request| v1::Operation { request: Some(request) }).into();
+    let expected = Some(v1::compare::Expected::ExpectedValue(value()));
+    let compares = vec![v1::Compare { key: "wilder".into(), expected }];
+    let txn = v1::TxnRequest { compares, else_ops: then_ops.clone(), then_ops, ..Default::default() };
+    let watch = v1::WatchRequest { prefix: "wi".into(), end: key(), list: true, ..Default::default() };
     let scan = v1::ScanRequest { prefix: "wi".into(), after: key(), limit: 9, ..Default::default() };
     let lock = v1::LockRequest { name: "wild".to_owned(), holder: "wild".to_owned(), ttl_ms: 9, wait_ms: 9 };
     vec![
@@ -30,7 +34,8 @@ pub fn requests() -> Vec<SampleRequest> {
         sample(service, "CompareAndSet", &swap),
         sample(service, "Increment", &increment),
         sample(service, "Expire", &v1::ExpireRequest { key: key(), change, ..Default::default() }),
-        sample(service, "Batch", &v1::BatchRequest { operations, ..Default::default() }),
+        sample(service, "Txn", &txn),
+        sample(service, "Watch", &watch),
         sample(service, "Scan", &scan),
         sample(service, "Lock", &lock),
         sample(service, "Unlock", &v1::UnlockRequest { name: "wild".to_owned(), token: UNUSED_ID }),

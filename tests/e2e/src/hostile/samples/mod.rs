@@ -37,6 +37,7 @@ fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
 pub fn requests() -> Vec<SampleRequest> {
     [
         kv_requests(),
+        txn_requests(),
         recovery_requests(),
         monitor_requests(),
         ctrl::requests(),
@@ -53,8 +54,10 @@ fn kv_requests() -> Vec<SampleRequest> {
     let service = "kv.v1.ShardKvService";
     let put = raw_requests::put(raw_requests::write_id(0xbad, 1), "wild", "value");
     let get = Kind::Get(kv::Get { key: Bytes::from_static(b"wild") });
-    let batch =
-        Kind::Batch(kv::Batch { ops: vec![kv::Op { kind: Some(get) }, put.op.clone().unwrap_or_default()] });
+    let then_ops = vec![kv::Op { kind: Some(get) }, put.op.clone().unwrap_or_default()];
+    let compares =
+        vec![kv::Compare { key: "tame".into(), condition: Some(kv::txn::Condition::Exists(false)) }];
+    let batch = Kind::Txn(kv::Txn { compares, else_ops: then_ops.clone(), then_ops });
     let batch = kv::CommandRequest { gid: 1, timeout_ms: 500, ..raw_requests::command(put.id, batch) };
     let put = kv::CommandRequest { gid: 1, timeout_ms: 500, ..put };
     let tagged = kv::TaggedCommand { tag: 1, command: Some(put.clone()) };
@@ -74,6 +77,8 @@ fn kv_requests() -> Vec<SampleRequest> {
         round_until: 9,
         round_bytes: 9,
         previous_round_bytes: 9,
+        event: 9,
+        round_until_event: 9,
     });
     let pull = kv::GetShardsDataRequest {
         gid: 1,
@@ -91,6 +96,7 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "CommandBatch", &kv::CommandBatchRequest { commands: vec![put.clone(), batch] }),
         sample(service, "CommandStream", &kv::CommandStreamRequest { commands: vec![tagged] }),
         sample(service, "Scan", &scan),
+        sample(service, "Changes", &changes_request()),
         sample(service, "GetShardsData", &pull),
         sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
         sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
@@ -99,6 +105,30 @@ fn kv_requests() -> Vec<SampleRequest> {
         sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
         sample(service, "Compact", &kv::CompactRequest { gid: Some(1) }),
     ]
+}
+
+// If the `Prepare` stores an intent, that is soon aborted, because its primary has no decision on it.
+fn txn_requests() -> Vec<SampleRequest> {
+    use kv::txn::{AttemptId, Finish, Inquire, IntentId, Prepare, Resolution, Verdict};
+    use kv::txn_step::Kind as Step;
+    let attempt = AttemptId { primary: 1, epoch: 9, nonce: UNUSED_ID };
+    let get = kv::Op { kind: Some(Kind::Get(kv::Get { key: Bytes::from_static(b"tame") })) };
+    let part = kv::Txn { then_ops: vec![get], ..Default::default() };
+    let resolutions = vec![Resolution { number: UNUSED_ID, attempt, verdict: Verdict::Abort.into() }];
+    let steps = [
+        Step::Prepare(Prepare { shard: 0, attempt, part: part.clone(), now_ms: 9 }),
+        Step::Finish(Finish { shard: 0, resolutions, forget: vec![attempt] }),
+        Step::Inquire(Inquire { attempt, intent: IntentId { shard: 0, number: UNUSED_ID } }),
+        Step::Read(kv::ReadRound { shard: 0, part: Some(part) }),
+    ];
+    let steps = steps.map(|step| kv::TxnStep { gid: 1, lock_wait_ms: 9, kind: Some(step) }).into();
+    vec![sample("kv.v1.TxnService", "Steps", &kv::TxnStepsRequest { steps })]
+}
+
+fn changes_request() -> kv::ChangesRequest {
+    let position = |shard, after| kv::feed::FeedPosition { shard, after };
+    let positions = vec![position(0, Some(1)), position(1, None)];
+    kv::ChangesRequest { gid: 1, positions, start: "w".into(), end: "x".into(), keys_only: true, wait_ms: 9 }
 }
 
 fn recovery_requests() -> Vec<SampleRequest> {

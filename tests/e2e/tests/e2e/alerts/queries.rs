@@ -96,7 +96,7 @@ async fn every_rule_and_panel_query_returns_data() {
     let prometheus = Prometheus::start(&program, &targets, Some(credentials)).await;
 
     // Some series exist only after a backup, after reads from an SST, or during a replica change. The new
-    // replica needs a snapshot, which takes eight minutes at the configured rate.
+    // replica needs a snapshot, which takes at least 30 s at the configured rate.
     let mut value = vec![0; 4 << 20];
     rand::rng().fill_bytes(&mut value);
     client.put("large", value).await.unwrap();
@@ -120,7 +120,7 @@ async fn every_rule_and_panel_query_returns_data() {
 
     let mut pending: Vec<Query> = prometheus.rules().await.unwrap().iter().map(rule_query).collect();
     pending.extend(dashboard_queries());
-    eventually("every query returns data", WAIT_TIMEOUT * 2, async || {
+    let data = eventually("every query returns data", WAIT_TIMEOUT * 2, async || {
         cluster.http(1, "PUT /v1/kv/small", "value").await;
         client.get("large").await.map_err(|error| error.to_string())?;
         let mut failures = Vec::new();
@@ -131,8 +131,14 @@ async fn every_rule_and_panel_query_returns_data() {
             }
         }
         if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
-    })
-    .await;
+    });
+    let alert = eventually("the replica change raises its alert", WAIT_TIMEOUT, async || {
+        let rules = prometheus.rules().await?;
+        let rule = rules.iter().find(|rule| rule["name"] == "FlotillaReplicaChangeStuck").unwrap();
+        (rule["alerts"][0]["labels"]["gid"] == "1").then_some(()).ok_or(rule.to_string())
+    });
+    // On a slow host, the replica change may end before all queries have returned data.
+    tokio::join!(data, alert);
 
     for (expression, label) in [
         ("flotilla_no_such_metric", "job"),
@@ -144,10 +150,4 @@ async fn every_rule_and_panel_query_returns_data() {
             Query { owner: "control".into(), expression: expression.into(), labels: vec![label.into()] };
         assert!(check(&prometheus, &query).await.is_err(), "{expression} must not pass");
     }
-    eventually("the replica change raises its alert", WAIT_TIMEOUT, async || {
-        let rules = prometheus.rules().await?;
-        let rule = rules.iter().find(|rule| rule["name"] == "FlotillaReplicaChangeStuck").unwrap();
-        (rule["alerts"][0]["labels"]["gid"] == "1").then_some(()).ok_or(rule.to_string())
-    })
-    .await;
 }

@@ -10,8 +10,7 @@ use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
-    Batch, Code, CommandBatchRequest, CommandRequest, Consistency, IdempotencyKey, Reply, ScanRequest,
-    WriteId,
+    Code, CommandBatchRequest, CommandRequest, Consistency, IdempotencyKey, Reply, ScanRequest, Txn, WriteId,
 };
 
 use super::*;
@@ -41,8 +40,8 @@ fn kind<T>(result: Result<T, ClientError>) -> Result<(), ErrorKind> {
 async fn check_reads_of_another_prefix(fixture: &Fixture, alice: &str) {
     let stale = CommandRequest { consistency: Consistency::Stale.into(), ..get("b/secret") };
     let ops = [put(WriteId::default(), "a/half", "v"), get("b/secret")].into_iter().filter_map(|it| it.op);
-    let batch = command(Some(write_id(1, 1)), Kind::Batch(Batch { ops: ops.collect() }));
-    for request in [get("b/secret"), stale, batch] {
+    let txn = command(Some(write_id(1, 1)), Kind::Txn(Txn { then_ops: ops.collect(), ..Txn::default() }));
+    for request in [get("b/secret"), stale, txn] {
         let reply = fixture.send(alice, request).await;
         assert!(
             reply.code() == Code::PermissionDenied && !format!("{reply:?}").contains("hidden"),

@@ -7,7 +7,7 @@ use flotilla_e2e::raw_requests::{command, get, put, write_id};
 use flotilla_proto::ctrl_v1::JoinRequest;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, CommandRequest, CommandResponse};
-use flotilla_types::limits::{BATCH_OPS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 
 const SHARDS: u32 = 10;
 
@@ -103,17 +103,17 @@ async fn invalid_grpc_requests_are_rejected_without_side_effects() {
         ("no operation", CommandRequest::default()),
         ("an empty key", get("")),
         ("a write without an id", CommandRequest { id: None, ..put(write_id(1, 1), "key", "x") }),
-        ("an empty batch", command(Some(write_id(2, 1)), Kind::Batch(kv::Batch::default()))),
-        ("a batch over several shards", batch([key_in_shard(0, SHARDS, 0), key_in_shard(9, SHARDS, 0)])),
+        ("an empty transaction", txn([])),
+        ("a transaction with an empty key", txn([key_in_shard(0, SHARDS, 0), String::new()])),
     ];
     for (name, command) in invalid {
         let reply = send_to_group(&cluster, command).await;
         assert_eq!(reply.code(), Code::Invalid, "{name}: {reply:?}");
         assert!(!reply.message.is_empty(), "{name}: refused without a message");
     }
-    let reply = send_to_group(&cluster, batch(vec!["key".to_owned(); BATCH_OPS_MAX + 1])).await;
+    let reply = send_to_group(&cluster, txn(vec!["key".to_owned(); TXN_OPS_MAX + 1])).await;
     assert_eq!(reply.code(), Code::TooLarge, "{reply:?}");
-    assert!(reply.message.contains(&BATCH_OPS_MAX.to_string()), "{}", reply.message);
+    assert!(reply.message.contains(&TXN_OPS_MAX.to_string()), "{}", reply.message);
 
     let unknown_group = CommandRequest { gid: 42, ..get("kept") };
     let CommandResponse { reply } =
@@ -134,7 +134,7 @@ async fn invalid_grpc_requests_are_rejected_without_side_effects() {
     assert_unchanged(cluster).await;
 }
 
-fn batch(keys: impl IntoIterator<Item = String>) -> CommandRequest {
+fn txn(keys: impl IntoIterator<Item = String>) -> CommandRequest {
     let ops = keys.into_iter().map(|key| put(write_id(9, 1), key, "x").op.expect("a put has an operation"));
-    command(Some(write_id(9, 1)), Kind::Batch(kv::Batch { ops: ops.collect() }))
+    command(Some(write_id(9, 1)), Kind::Txn(kv::Txn { then_ops: ops.collect(), ..kv::Txn::default() }))
 }

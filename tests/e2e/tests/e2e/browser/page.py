@@ -2,7 +2,7 @@
 
 import pathlib
 
-from harness import URLS, button, chromium, dashboard, expect, flotilla, go_to, put, row, shards_of, total
+from harness import URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
 
 MARKUP = "\"'><img id=injected src=//example.invalid/x onerror=alert(1)><script>alert(1)</script>"
 
@@ -29,6 +29,41 @@ def keys_and_values_are_only_text(page):
     with page.expect_download() as download:
         button(page, "Download").click()
     assert pathlib.Path(download.value.path()).read_bytes() == b"x" * 100_000
+
+
+def watch_shows_a_transaction_and_keeps_the_open_value_current(page):
+    put("live/a", b"first")
+    page.get_by_label("Prefix or key").fill("live/")
+    page.keyboard.press("Enter")
+    expect(open_key(page, "live/a")).to_have_text("first")
+    button(page, "Watch").click()
+    expect(page.locator("#changes .card-head")).to_contain_text("Live")
+    put("unwatched", b"")
+    put("live/a", b"second")
+    expect(page.locator("#value pre")).to_have_text("second")
+
+    def run(edit):
+        button(page, "Transaction…").click()
+        editor = page.get_by_label("Transaction in JSON")
+        editor.fill(edit(editor.input_value()))
+        confirm(page, "Run transaction")
+
+    run(lambda text: text.replace('"second"}', '"third"}, {"op": "put", "key": "live/b", "value": "", "ttl_ms": 1}'))
+    expect(page.locator("#txn-result pre")).to_contain_text('"succeeded":true')
+    expect(page.locator("#value pre")).to_have_text("third")
+    changes = page.locator("#changes tbody tr")
+    expect(changes.filter(has_text="live/b")).to_contain_text(["Expired", "Put"])
+    expect(changes).to_have_count(4)
+
+    def after_another_write(text):
+        put("live/a", b"fourth")
+        return text
+
+    run(after_another_write)
+    expect(page.locator("#txn-result pre")).to_contain_text('"succeeded":false')
+    expect(page.locator("#value pre")).to_have_text("fourth")
+    button(page, "Stop watching").click()
+    expect(page.locator("#changes")).to_have_count(0)
 
 
 def keys_are_listed_in_pages(page):
@@ -140,6 +175,7 @@ def browser_enforces_the_security_policy(browser):
 with chromium() as browser:
     with dashboard(browser) as page:
         keys_and_values_are_only_text(page)
+        watch_shows_a_transaction_and_keeps_the_open_value_current(page)
         keys_are_listed_in_pages(page)
         keyboard_moves_a_shard_and_keeps_the_focus(page)
         theme_follows_the_system_until_the_user_chooses(page)

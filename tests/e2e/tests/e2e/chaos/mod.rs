@@ -32,9 +32,9 @@ async fn run_chaos_with_env(dir: &Path, extra_args: &[&[&str]], env_vars: &[(&st
     let dir = dir.display().to_string();
     let common = ["--json", "chaos", "--dir", &dir];
     let all = [&common[..], &extra_args.concat()].concat();
-    let weight = if all.contains(&"--loopback") { Weight::Medium } else { Weight::Heavy };
     let _cleanup_guard = CLEANUP_LOCK.read().await;
-    let _permit = limiter::acquire(weight).await;
+    // A run fails below a minimum throughput, so it must not compete with many other tests.
+    let _permit = limiter::acquire(Weight::Heavy).await;
     run_lab_with_env(&all, env_vars).await
 }
 
@@ -61,7 +61,11 @@ async fn short_run_passes_and_cleans_up() {
         report["faults"].as_array().is_some_and(|injected| injected.len() >= faults.split(',').count()),
         "every fault must be injected: {report}"
     );
-    assert_eq!(report["verdicts"].as_array().map(Vec::len), Some(4), "{report}");
+    assert_eq!(report["verdicts"].as_array().map(Vec::len), Some(7), "{report}");
+    for counter in ["txns_committed", "txns_read_only", "bank_reads", "watch_events", "watch_resumes"] {
+        assert!(report["transactions"][counter].as_u64() > Some(0), "{counter} is zero: {report}");
+    }
+    assert_eq!(report["transactions"]["watch_final_states"], 4, "{report}");
     assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
@@ -112,7 +116,9 @@ async fn violation_fails_the_run_and_keeps_its_history() {
     run_lab(&["check", "--history", &file]).await.expect(1, &["result: FAILED", "min-throughput"]);
     let good = history.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
     fs::write(&file, good.collect::<String>()).expect("a new file");
-    run_lab(&["check", "--history", &file]).await.expect(0, &["result: passed"]);
+    run_lab(&["check", "--history", &file])
+        .await
+        .expect(0, &["list-append: passed", "watch: passed", "result: passed"]);
 }
 
 #[tokio::test]

@@ -1,8 +1,13 @@
 //! The service as grpcurl sees it: through reflection, in JSON, and without any metadata.
 
+use std::process::Stdio;
+
 use flotilla_e2e::cluster::Cluster;
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
+use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grpcurl_needs_only_an_address() {
@@ -33,6 +38,21 @@ async fn grpcurl_needs_only_an_address() {
     assert_eq!(call("Scan", json!({})).await, json!({"entries": entries}));
     let swap = json!({"key": key, "expected_version": version, "value": value, "ttl_ms": 3_600_000});
     assert_eq!(call("CompareAndSet", swap).await["succeeded"], true);
+
+    let mut watch = Command::new(&grpcurl);
+    watch.args(["-plaintext", "-d", "{}", address, "flotilla.v1.Kv/Watch"]).kill_on_drop(true);
+    let mut watch = watch.stdout(Stdio::piped()).spawn().expect("grpcurl runs");
+    let mut lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
+    let mut read_until = async |text: &str| {
+        while !lines.next_line().await.expect("text").expect("the watch continues").contains(text) {}
+    };
+    read_until("\"cursor\"").await;
+    let then_ops = json!([{"put": {"key": value, "value": key}}, {"get": {"key": key}}]);
+    let txn =
+        call("Txn", json!({"compares": [{"key": key, "expected_value": value}], "then_ops": then_ops})).await;
+    assert!(txn["succeeded"] == true && txn["results"][1]["get"]["value"] == value, "{txn}");
+    timeout(WAIT_TIMEOUT, read_until(r#""kind": "PUT""#)).await.expect("the watch reports the put");
+    drop(watch);
 
     let (code, error) = run(&["-d", &json!({"key": key}).to_string()], &["flotilla.v1.Kv/Increment"]).await;
     assert_eq!(code, Some(64 + tonic::Code::FailedPrecondition as i32), "{error}");

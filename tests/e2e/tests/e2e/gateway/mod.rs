@@ -4,10 +4,13 @@ mod grpcurl;
 mod lifecycle;
 mod operations;
 mod permissions;
+mod watch;
 
 use bytes::Bytes;
 use flotilla_env::net::GrpcService;
+use flotilla_proto::v1::compare::Expected;
 use flotilla_proto::v1::kv_client::KvClient;
+use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::{self, ErrorReason};
 use tonic::{Response, Status};
 
@@ -19,6 +22,14 @@ fn get(key: &str) -> v1::GetRequest {
 
 fn put(key: &str, value: impl Into<Bytes>) -> v1::PutRequest {
     v1::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
+}
+
+/// Returns a transaction with one comparison.
+fn txn(key: &str, expected: Expected, then: Vec<Request>, otherwise: Vec<Request>) -> v1::TxnRequest {
+    let compares = vec![v1::Compare { key: key.to_owned().into(), expected: Some(expected) }];
+    let [then_ops, else_ops] = [then, otherwise]
+        .map(|ops| ops.into_iter().map(|request| v1::Operation { request: Some(request) }).collect());
+    v1::TxnRequest { compares, then_ops, else_ops, ..Default::default() }
 }
 
 fn lock(name: &str, holder: &str, wait_ms: u64) -> v1::LockRequest {

@@ -1,8 +1,8 @@
 //! Every operation, through a node that leads a group and through one that hosts no replica.
 
 use bytes::Bytes;
-use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::Weight;
+use flotilla_e2e::cluster::{Cluster, key_in_shard};
 use flotilla_proto::v1::compare_and_set_request::{Expected, Write};
 use flotilla_proto::v1::expire_request::Change;
 use flotilla_proto::v1::operation::Request;
@@ -10,7 +10,7 @@ use flotilla_proto::v1::operation_result::Response;
 use flotilla_proto::v1::{self, ErrorReason};
 use flotilla_types::limits::{MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
 
-use super::{Kv, get, lock, ok, put, refused};
+use super::{Kv, get, lock, ok, put, refused, txn};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_serves_every_operation() {
@@ -21,7 +21,7 @@ async fn any_node_serves_every_operation() {
     single_keys(&mut leader, "a").await;
     single_keys(&mut outsider, "b").await;
     counters_and_ttls(&mut outsider, &mut leader).await;
-    batches(&mut outsider).await;
+    transactions(&mut outsider, &mut leader).await;
     locks(&mut leader, &mut outsider).await;
     large_values(&mut outsider, &mut leader).await;
     let keys = fill_for_scans(&client).await;
@@ -101,30 +101,52 @@ async fn counters_and_ttls(kv: &mut Kv, other: &mut Kv) {
     refused(kv.increment(increment).await, ErrorReason::NotAnInteger);
 }
 
-async fn batches(kv: &mut Kv) {
-    let batch = |requests: Vec<Request>| v1::BatchRequest {
-        operations: requests.into_iter().map(|request| v1::Operation { request: Some(request) }).collect(),
-        ..Default::default()
-    };
-    let create =
-        Request::CompareAndSet(cas("{t}a", Expected::ExpectedAbsent(true), Write::Value("1".into())));
-    let requests = |value| vec![Request::Put(put("{t}b", value)), create.clone(), Request::Get(get("{t}a"))];
-    let done = ok(kv.batch(batch(requests("first"))).await);
-    let results: Vec<_> = done.results.iter().filter_map(|result| result.response.as_ref()).collect();
-    let is_expected = matches!(results[..],
-        [Response::Put(_), Response::CompareAndSet(cas), Response::Get(read)] if cas.succeeded && read.value == "1");
-    assert!(done.succeeded && is_expected, "{done:?}");
-    let failed = ok(kv.batch(batch(requests("second"))).await);
-    assert_eq!(failed, v1::BatchResponse { failed_index: Some(1), ..Default::default() });
-    assert_eq!(ok(kv.get(get("{t}b")).await).value, "first");
-    let keyed = Request::Put(v1::PutRequest { idempotency_key: "inner".into(), ..put("{t}b", "") });
-    let many_shards = (0..20).map(|index| Request::Get(get(&index.to_string()))).collect();
-    for (requests, text) in
-        [(vec![], "0 operations"), (vec![keyed], "on the batch"), (many_shards, "hashtag")]
-    {
-        let message = refused(kv.batch(batch(requests)).await, ErrorReason::InvalidArgument);
+async fn transactions(kv: &mut Kv, other: &mut Kv) {
+    use v1::compare::Expected::{ExpectedAbsent, ExpectedExists, ExpectedValue, ExpectedVersion};
+    // Two groups cannot share four shards without separating some of these keys.
+    let keys = [0, 1, 2, 3].map(|shard| key_in_shard(shard, 4, 0));
+    let puts = |value: &'static str| keys.iter().map(|key| Request::Put(put(key, value))).collect::<Vec<_>>();
+    let gets = || keys.iter().map(|key| Request::Get(get(key))).collect();
+    let create = txn(&keys[0], ExpectedVersion(0), puts("first"), gets());
+    let once = v1::TxnRequest { idempotency_key: "once".into(), ..create.clone() };
+    let done = ok(kv.txn(once.clone()).await);
+    let is_created =
+        |result: &v1::OperationResult| matches!(result.response, Some(Response::Put(put)) if put.created);
+    assert!(done.succeeded && done.results.iter().filter(|it| is_created(it)).count() == 4, "{done:?}");
+    assert_eq!(ok(other.txn(once).await), done, "a repeat on another node");
+    let mut results = Vec::new();
+    for key in &keys {
+        results.push(v1::OperationResult { response: Some(Response::Get(ok(kv.get(get(key)).await))) });
+    }
+    let failed = v1::TxnResponse { succeeded: false, results };
+    assert_eq!(ok(other.txn(create).await), failed);
+
+    let version = ok(kv.get(get(&keys[1])).await).version;
+    for (expected, holds) in [
+        (ExpectedVersion(version), true),
+        (ExpectedVersion(version + 1), false),
+        (ExpectedValue("first".into()), true),
+        (ExpectedValue(Bytes::new()), false),
+        (ExpectedExists(true), true),
+        (ExpectedAbsent(true), false),
+    ] {
+        let request = txn(&keys[1], expected, gets(), gets());
+        let expected = v1::TxnResponse { succeeded: holds, ..failed.clone() };
+        assert_eq!(ok(kv.txn(request.clone()).await), expected, "{request:?}");
+    }
+
+    let with_else = |request| txn(&keys[0], ExpectedExists(true), puts("second"), vec![request]);
+    let keyed = Request::Put(v1::PutRequest { idempotency_key: "inner".into(), ..put("k", "") });
+    for (request, text) in [
+        (v1::TxnRequest::default(), "0 comparisons and operations"),
+        (txn("k", ExpectedAbsent(false), puts("second"), puts("second")), "compares[0] is invalid"),
+        (with_else(keyed), "else_ops[0] is invalid: it has an idempotency_key"),
+        (with_else(Request::Get(v1::GetRequest { stale: true, ..get("k") })), "stale"),
+    ] {
+        let message = refused(kv.txn(request).await, ErrorReason::InvalidArgument);
         assert!(message.contains(text), "{message}");
     }
+    assert_eq!(ok(kv.get(get(&keys[3])).await).value, "first");
 }
 
 async fn locks(kv: &mut Kv, other: &mut Kv) {

@@ -1,13 +1,15 @@
 //! The gateway acts as its node, so it must apply the user's permissions itself.
 
-use flotilla_client::Environment;
-use flotilla_client::access::{Grant, Permission};
+use flotilla_client::access::{Change, Grant, Permission, UserRole};
+use flotilla_client::{Client, Environment};
 use flotilla_e2e::cluster::{Cluster, secure};
 use flotilla_env::net::ConnectionClass;
+use flotilla_proto::v1::compare::Expected;
 use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::{self, ErrorReason};
 
-use super::{Kv, get, lock, ok, put, refused};
+use super::watch::{Reader, prefix};
+use super::{Kv, get, lock, ok, put, refused, txn};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys() {
@@ -43,8 +45,37 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
     refused(shop.scan(v1::ScanRequest { after: "shop/".into(), ..Default::default() }).await, denied);
     refused(shop.lock(lock("bank/job", "root", 0)).await, denied);
     refused(shop.unlock(v1::UnlockRequest { name: "bank/job".into(), token }).await, denied);
-    let operations = [Request::Put(put("shop/{t}", "")), Request::Get(get("bank/{t}"))];
-    let operations = operations.map(|request| v1::Operation { request: Some(request) }).into();
-    refused(shop.batch(v1::BatchRequest { operations, ..Default::default() }).await, denied);
+    let (own, foreign) = (|| vec![Request::Put(put("shop/0", ""))], || vec![Request::Get(get("bank/{t}"))]);
+    // The denial does not depend on the branch that would run.
+    for request in [
+        txn("bank/{t}", Expected::ExpectedValue("secret".into()), own(), own()),
+        txn("shop/0", Expected::ExpectedAbsent(true), foreign(), own()),
+        txn("shop/0", Expected::ExpectedExists(true), own(), foreign()),
+    ] {
+        refused(shop.txn(request).await, denied);
+    }
+    assert!(ok(shop.txn(txn("shop/0", Expected::ExpectedValue("2".into()), own(), own())).await).succeeded);
+    watches(&client, &mut shop, &mut root).await;
     cluster.finish().await;
+}
+
+async fn watches(admin: &Client, shop: &mut Kv, root: &mut Kv) {
+    let denied = ErrorReason::PermissionDenied;
+    for request in [prefix(""), prefix("shop"), v1::WatchRequest { key: "bank/{t}".into(), ..prefix("") }] {
+        refused(shop.watch(request).await, denied);
+    }
+    let mut reader = Reader::open(shop, prefix("shop/")).await;
+    ok(root.put(put("shop/1", "allowed")).await);
+    assert_eq!(reader.take(1).await, ["PUT shop/1 allowed"]);
+    let role = UserRole { user: "shop".into(), role: "shop".into() };
+    secure::change_access(admin, Change::RevokeRole(role.clone())).await;
+    ok(root.put(put("shop/1", "secret")).await);
+    refused(reader.end().await, denied);
+
+    secure::change_access(admin, Change::GrantRole(role)).await;
+    let mut reader = Reader::open(shop, prefix("shop/")).await;
+    secure::change_access(admin, Change::DeleteUser("shop".into())).await;
+    ok(root.put(put("shop/1", "secret")).await);
+    let status = reader.end().await.expect_err("the watch fails");
+    assert!(status.message().contains("revoked"), "{status}");
 }

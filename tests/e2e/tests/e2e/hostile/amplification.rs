@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Batch, BatchResult, Client};
+use flotilla_client::{Client, Ops};
 use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::hostile::h2::{self, RawConnection};
 use flotilla_e2e::raw_requests;
@@ -11,7 +11,7 @@ use flotilla_proto::kv_v1::{
     Code, CommandBatchRequest, CommandRequest, CommandStreamRequest, Consistency, TaggedCommand,
 };
 use flotilla_types::Wire;
-use flotilla_types::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use futures::future::join_all;
 
 use super::fixture::AttackFixture;
@@ -88,15 +88,15 @@ async fn unread_gets(fixture: &AttackFixture, client: &Client) {
     assert_eq!(join_all((0..40).map(&len)).await, [Some(VALUE_BYTES); 40]);
 }
 
-/// Appends in one batch, and then in more concurrent writes than the budget of one log entry admits.
+/// Appends in one transaction, and then in more concurrent writes than the budget of one log entry admits.
 async fn appends(client: &Client) {
-    let batch = (0..BATCH_OPS_MAX).fold(Batch::new(), |batch, _| batch.append("large", "x"));
-    assert!(matches!(client.batch(batch).await, Ok(BatchResult::Done { .. })));
+    let ops = (0..TXN_OPS_MAX).fold(Ops::new(), |ops, _| ops.append("large", "x"));
+    assert!(client.txn(ops).await.expect("a transaction of appends").succeeded);
     for appended in join_all((0..40).map(|_| client.append("large", "y"))).await {
         appended.expect("the client retries an append that is refused");
     }
     let value = client.get("large").await.expect("a get").expect("the key exists").value;
-    assert_eq!(value[VALUE_BYTES..], ["x".repeat(BATCH_OPS_MAX), "y".repeat(40)].concat().into_bytes());
+    assert_eq!(value[VALUE_BYTES..], ["x".repeat(TXN_OPS_MAX), "y".repeat(40)].concat().into_bytes());
 }
 
 async fn empty_elements(fixture: &AttackFixture) {
@@ -107,8 +107,8 @@ async fn empty_elements(fixture: &AttackFixture) {
 
 /// Sends more fields at once than one request may hold. The client must split them.
 async fn tiny_operations(client: &Client) {
-    let batch = (0..BATCH_OPS_MAX).fold(Batch::new(), |batch, _| batch.get("k"));
-    for result in join_all((0..50).map(|_| client.batch(batch.clone()))).await {
-        result.expect("a batch of gets");
+    let ops = (0..TXN_OPS_MAX).fold(Ops::new(), |ops, _| ops.get("k"));
+    for result in join_all((0..50).map(|_| client.txn(ops.clone()))).await {
+        result.expect("a transaction of gets");
     }
 }

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(50);
 const VALUE_BYTES: usize = 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_gets_and_scans_through_the_gateway_take_bounded_memory_and_block_no_other_user() {
+async fn unread_gets_scans_and_watches_through_the_gateway_take_bounded_memory_and_block_no_other_user() {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let fixture = AttackFixture::setup().await;
     let client = fixture.cluster.client_with_timeout(TIMEOUT).await;
@@ -27,9 +27,12 @@ async fn unread_gets_and_scans_through_the_gateway_take_bounded_memory_and_block
     let follower = fixture.node % 3 + 1;
     let get = |key: &'static str| v1::GetRequest { key: key.into(), stale: false };
     let scan = v1::ScanRequest { prefix: "large-".into(), ..Default::default() };
+    let watch = v1::WatchRequest { prefix: "large-".into(), list: true, ..Default::default() };
     let attack = async {
         let mut open = Vec::new();
-        for (method, body) in [("Get", get("large-0").to_bytes()), ("Scan", scan.to_bytes())] {
+        for (method, body) in
+            [("Get", get("large-0").to_bytes()), ("Scan", scan.to_bytes()), ("Watch", watch.to_bytes())]
+        {
             let headers = h2::grpc_headers(&format!("/flotilla.v1.Kv/{method}"), &[]);
             let address = &fixture.cluster.node(follower).spec().listen;
             let mut connection = RawConnection::handshake(address, &NO_WINDOW).await;
@@ -54,6 +57,6 @@ async fn unread_gets_and_scans_through_the_gateway_take_bounded_memory_and_block
         })
         .await;
     };
-    fixture.attack("unread gets and scans", Box::pin(attack)).await;
+    fixture.attack("unread gets, scans and watches", Box::pin(attack)).await;
     fixture.finish().await;
 }

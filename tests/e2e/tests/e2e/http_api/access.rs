@@ -1,10 +1,11 @@
 //! Who may use the HTTP port: browsers on behalf of other sites may not, and users within their prefixes.
 
-use flotilla_client::access::{Grant, Permission};
+use flotilla_client::access::{Change, Grant, Permission};
 use flotilla_e2e::cluster::{Cluster, secure};
 
 use super::curl::Curl;
 use super::start;
+use super::watch::EventStream;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn web_pages_can_neither_call_an_open_node_nor_be_served_by_it() {
@@ -39,6 +40,8 @@ async fn web_pages_can_neither_call_an_open_node_nor_be_served_by_it() {
             "POST /api/cloud-migration",
             "GET /api/overview",
             "POST /api/drain",
+            "POST /v1/txn",
+            "GET /v1/watch",
         ] {
             attacker.send(request).await.expect_error(403, code);
         }
@@ -116,5 +119,15 @@ async fn secure_node_serves_each_user_its_prefixes_and_refuses_in_the_common_sha
     // A browser presents its client certificate whichever page asks.
     let forged = root.header("Origin", "https://evil.example").send("POST /v1/increment/secret/n").await;
     forged.expect_error(403, "CROSS_SITE_REQUEST");
+
+    let guess = r#"{"compares": [{"key": "inbox/1", "value": ""}], "then": [{"op": "get", "key": "app/n"}]}"#;
+    ada.send_body("POST /v1/txn", guess).await.expect_error(403, "PERMISSION_DENIED");
+    anonymous.send_body("POST /v1/txn", guess).await.expect_error(401, "UNAUTHENTICATED");
+    ada.send("GET /v1/watch?prefix=inbox/").await.expect_error(403, "PERMISSION_DENIED");
+    anonymous.send("GET /v1/watch?prefix=app/").await.expect_error(401, "UNAUTHENTICATED");
+    let mut stream = EventStream::open(&ada, "prefix=app/").await;
+    secure::change_access(&client, Change::DeleteRole("ada".into())).await;
+    root.send_body("PUT /v1/kv/app/secret", "1").await.expect(201);
+    assert_eq!(stream.expect("failure").await["code"], "PERMISSION_DENIED");
     cluster.finish().await;
 }

@@ -18,6 +18,31 @@ pub fn resolve(value: &'static Value) -> &'static Value {
     OPENAPI.pointer(&reference[1..]).unwrap_or_else(|| panic!("{reference} does not exist"))
 }
 
+/// Asserts that `value`, which is part of the response to `request`, matches `schema`.
+pub fn check_schema(request: &str, schema: &'static Value, value: &Value) {
+    let schema = resolve(schema);
+    let is_valid = match value {
+        Value::Null => schema["nullable"] == true,
+        Value::Bool(_) => schema["type"] == "boolean",
+        Value::Number(_) => schema["type"] == "integer",
+        Value::String(_) => {
+            schema["type"] == "string" && schema["enum"].as_array().is_none_or(|all| all.contains(value))
+        }
+        Value::Array(items) => {
+            items.iter().for_each(|item| check_schema(request, &schema["items"], item));
+            schema["type"] == "array"
+        }
+        Value::Object(fields) => {
+            for (name, field) in fields.iter().filter(|_| schema["properties"].is_object()) {
+                check_schema(request, &schema["properties"][name], field);
+            }
+            let mut required = schema["required"].as_array().into_iter().flatten();
+            schema["type"] == "object" && required.all(|name| fields.contains_key(name.as_str().unwrap()))
+        }
+    };
+    assert!(is_valid, "{request}: {value} does not match the schema {schema}");
+}
+
 /// A node's HTTP port, with the options for every request to it.
 #[derive(Clone)]
 pub struct Curl {
@@ -122,34 +147,10 @@ impl Response {
             Some((media_type, content)) => {
                 assert_eq!(self.header("content-type"), media_type, "{}", self.request);
                 if media_type == "application/json" {
-                    self.check_schema(&content["schema"], &self.json());
+                    check_schema(&self.request, &content["schema"], &self.json());
                 }
             }
         }
-    }
-
-    fn check_schema(&self, schema: &'static Value, value: &Value) {
-        let schema = resolve(schema);
-        let is_valid = match value {
-            Value::Null => schema["nullable"] == true,
-            Value::Bool(_) => schema["type"] == "boolean",
-            Value::Number(_) => schema["type"] == "integer",
-            Value::String(_) => {
-                schema["type"] == "string" && schema["enum"].as_array().is_none_or(|all| all.contains(value))
-            }
-            Value::Array(items) => {
-                items.iter().for_each(|item| self.check_schema(&schema["items"], item));
-                schema["type"] == "array"
-            }
-            Value::Object(fields) => {
-                for (name, field) in fields.iter().filter(|_| schema["properties"].is_object()) {
-                    self.check_schema(&schema["properties"][name], field);
-                }
-                let mut required = schema["required"].as_array().into_iter().flatten();
-                schema["type"] == "object" && required.all(|name| fields.contains_key(name.as_str().unwrap()))
-            }
-        };
-        assert!(is_valid, "{}: {value} does not match the schema {schema}", self.request);
     }
 
     #[track_caller]

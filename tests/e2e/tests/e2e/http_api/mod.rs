@@ -6,6 +6,8 @@ mod access;
 mod curl;
 mod keys;
 mod openapi;
+mod txn;
+mod watch;
 
 use flotilla_client::Client;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotilla_client::{Batch, BatchResult, Client, ErrorKind, Expected};
+use flotilla_client::{Client, ErrorKind, Expected, Ops, Txn};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_proto::kv_v1::Code;
 use serde_json::Value;
@@ -57,8 +57,8 @@ fn account(number: usize) -> String {
     format!("{{bank}}.{number}")
 }
 
-/// Transfers money between accounts with a compare-and-set batch, which fails if a balance has changed since
-/// it was read. Returns the number of transfers.
+/// Transfers money between accounts with a transaction, which fails if a balance has changed since it was
+/// read. Returns the number of transfers.
 async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
     let (mut done, mut turn) = (0, seed);
     while !stop.load(Ordering::Relaxed) {
@@ -77,14 +77,13 @@ async fn transfer(client: Client, seed: usize, stop: &AtomicBool) -> u64 {
         if from_balance == 0 {
             continue;
         }
-        let swap = |batch: Batch, key: &String, version, balance: u64| {
-            batch.compare_and_set(key.clone(), Expected::Version(version), Some(balance.to_string().into()))
-        };
-        let batch = swap(Batch::new(), &from, found[0].version, from_balance - 1);
-        let batch = swap(batch, &to, found[1].version, to_balance + 1);
-        match client.batch(batch).await {
-            Ok(BatchResult::Done { .. }) => done += 1,
-            Ok(BatchResult::Failed { .. }) => {}
+        let debit = Ops::new().put(from.clone(), (from_balance - 1).to_string());
+        let txn = Txn::new()
+            .when(from, Expected::Version(found[0].version))
+            .when(to.clone(), Expected::Version(found[1].version))
+            .then(debit.put(to, (to_balance + 1).to_string()));
+        match client.txn(txn).await {
+            Ok(result) => done += u64::from(result.succeeded),
             Err(error) if error.kind() == ErrorKind::Refused(Code::ReadOnly) => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

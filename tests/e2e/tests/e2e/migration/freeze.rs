@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Batch, Client, ClientError, ClientOptions, ErrorKind, Expected};
+use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, Ops};
 use flotilla_e2e::cluster::{Cluster, key_in_shard};
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
@@ -56,11 +56,11 @@ async fn freeze_refuses_writes_and_serves_reads() {
         assert_read_only("delete", node, client.delete("key1").await);
         let swap = client.compare_and_set("key1", Expected::Version(before.version), Some("x".into())).await;
         assert_read_only("compare-and-set", node, swap);
-        assert_read_only("batch", node, client.batch(Batch::new().get("key1").put("key1", "x")).await);
+        assert_read_only("txn", node, client.txn(Ops::new().get("key1").put("key1", "x")).await);
         let read = client.get("key1").await.expect("reads succeed").expect("the key exists");
         assert_eq!((&read.value, read.version), (&before.value, before.version), "at node {node}");
         client.get_stale("key1").await.expect("reads succeed");
-        client.batch(Batch::new().get("key1").get("key1")).await.expect("reads succeed");
+        client.txn(Ops::new().get("key1").get("key1")).await.expect("reads succeed");
         let lock = client.admin().lock("mine", "me", Duration::from_secs(5), Duration::ZERO).await;
         client.admin().unlock("mine", lock.expect("locks work").token).await.expect("locks work");
     }
@@ -224,12 +224,12 @@ async fn keys_do_not_expire_during_freeze() {
     let Some(fixture) = MigrationFixture::new().await else { return };
     let client = fixture.cluster.client().await;
     client.put_with_ttl("expired", "x", Duration::from_millis(1)).await.expect("puts");
-    client.put_with_ttl("expiring", "x", Duration::from_secs(4)).await.expect("puts");
+    client.put_with_ttl("expiring", "x", Duration::from_secs(8)).await.expect("puts");
     let put_at = Instant::now();
     // At this rate the dump outlasts the key's TTL, even if two nodes share the work.
-    fixture.start("ttl", &["--freeze-until=done", "--dump-bytes-per-second=500000"]).await;
+    fixture.start("ttl", &["--freeze-until=done", "--dump-bytes-per-second=250000"]).await;
     fixture.wait_status("frozen", is_frozen).await;
-    assert!(put_at.elapsed() < Duration::from_secs(4), "the freeze began after the TTL had passed");
+    assert!(put_at.elapsed() < Duration::from_secs(8), "the freeze began after the TTL had passed");
     let mut read_after_ttl = false;
     loop {
         let found = client.get("expiring").await.expect("reads");
@@ -238,7 +238,7 @@ async fn keys_do_not_expire_during_freeze() {
             break;
         }
         assert!(found.is_some(), "the key expired in the freeze, {:?} after the put", put_at.elapsed());
-        read_after_ttl |= put_at.elapsed() > Duration::from_millis(4500);
+        read_after_ttl |= put_at.elapsed() > Duration::from_millis(8500);
     }
     assert!(read_after_ttl, "the freeze ended before the TTL had passed");
     assert_eq!(fixture.wait_finished().await["state"], "done");

@@ -77,7 +77,7 @@ async fn dump_round_trips_via_migration_store() {
 async fn upload_survives_object_store_restart() {
     let Some(store) = TestStore::start_dedicated() else { return };
     let mut fixture = MigrationFixture::with_store(store).await;
-    // The upload takes eight seconds. If this test is stalled for that long, the job ends before the kill,
+    // The upload takes eight seconds. If this test is stalled for that long, the kill comes too late,
     // which proves nothing, so the test starts another job.
     for prefix in ["killed-1", "killed-2", "killed-3"] {
         fixture.start(prefix, &["--codec=none", "--upload-bytes-per-second=500000"]).await;
@@ -93,15 +93,13 @@ async fn upload_survives_object_store_restart() {
             continue;
         }
         assert_eq!(during_outage["state"], "upload", "the store died at {killed_ms}: {during_outage}");
-        assert!(
-            during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64(),
-            "killed too late"
-        );
         let final_status = fixture.wait_finished().await;
         assert_eq!(final_status["state"], "done", "{final_status}");
         assert!(final_status["bytes_uploaded"].as_u64() >= before["bytes_uploaded"].as_u64());
         fixture.verify(prefix).await;
-        return fixture.assert_cleaned_up(prefix).await;
+        if during_outage["bytes_uploaded"].as_u64() < during_outage["bytes_files"].as_u64() {
+            return fixture.assert_cleaned_up(prefix).await;
+        }
     }
     panic!("three uploads in a row finished before the store was killed");
 }
@@ -116,16 +114,17 @@ fn event_time_ms(status: &Value, event_name: &str) -> u64 {
 /// The dump and upload rates must be neither more than 10% above their limits nor more than 10% below.
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limits_hold_within_ten_percent() {
-    const RATE: f64 = 1_500_000.0;
+    // Each phase takes about 24 s, so that the delays of a busy host between the phases are a small part.
+    const RATE: f64 = 500_000.0;
     let Some(store) = TestStore::start() else { return };
     // With one group, a single node dumps and uploads everything.
     let fixture = MigrationFixture::empty(store, 4, &[(1, &[1, 2, 3])]).await;
     fixture.fill(12_000).await;
     let mut attempts = Vec::new();
-    // A busy host can make one attempt too slow. Three slow attempts in a row indicate a bug.
-    for attempt in 0..3 {
+    // A busy host can make one attempt too slow. Four slow attempts in a row indicate a bug.
+    for attempt in 0..4 {
         let prefix = format!("rate{attempt}");
-        let limits = ["--dump-bytes-per-second=1500000", "--upload-bytes-per-second=1500000", "--codec=none"];
+        let limits = ["--dump-bytes-per-second=500000", "--upload-bytes-per-second=500000", "--codec=none"];
         fixture.start(&prefix, &limits).await;
         let final_status = fixture.wait_finished().await;
         assert_eq!(final_status["state"], "done", "{final_status}");

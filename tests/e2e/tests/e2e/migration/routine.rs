@@ -76,7 +76,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
         manual
     );
     std::fs::write(path.join("notes.txt"), "precious").expect("the file can be written");
-    let foreign = names_in(&path);
+    let mut foreign = names_in(&path);
 
     let set = async |every| {
         cluster.flotilla(&["backup", "schedule", "set", &base, "--every", every, "--keep=2"]).await
@@ -84,6 +84,8 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     set("1s").await.expect(0, &["keeping 2"]);
     let before = last_good(&wait_status(&cluster, "two scheduled backups", |s| last_good(s) >= 3).await);
     cluster.kill9(&[1, 2, 3]);
+    // A node that is killed while it tests the target cannot delete its test file.
+    foreign.extend(names_in(&path).into_iter().filter(|name| name.starts_with("probe-")));
     cluster.restart(&[1, 2, 3]);
     wait_status(&cluster, "more backups after the restart", |s| last_good(s) >= before + 2).await;
 

@@ -1,7 +1,7 @@
 //! Increments, TTL changes and idempotency keys, through the CLI and the client.
 
 use flotilla_client::proto::ctrl_v1::access::{Grant, Permission};
-use flotilla_client::{Batch, BatchResult, Client, ClientOptions, Environment, OpResult};
+use flotilla_client::{Client, ClientOptions, Environment, OpResult, Ops};
 use flotilla_e2e::cluster::{Cluster, secure};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,8 +37,7 @@ async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
     for line in ["expire missing 1h", "persist missing", "ttl missing"] {
         run(line).await.expect(1, &["no such key"]);
     }
-    let result = cluster.client().await.batch(Batch::new().increment("n", 0)).await.unwrap();
-    let BatchResult::Done { results, .. } = result else { panic!("{result:?}") };
+    let results = cluster.client().await.txn(Ops::new().increment("n", 0)).await.unwrap().results;
     assert!(matches!(results[..], [OpResult::Incremented(result)] if result.value == -4), "{results:?}");
 }
 

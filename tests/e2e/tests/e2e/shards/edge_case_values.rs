@@ -8,7 +8,7 @@ use flotilla_e2e::datasets::{Rows, edge_case_rows};
 use flotilla_e2e::raw_requests::{put, write_id};
 use flotilla_e2e::rows::{assert_get_all, put_all};
 use flotilla_proto::kv_v1::Code;
-use flotilla_types::limits::{BATCH_OPS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use tokio::task::JoinSet;
 
 use super::CONTROLLER_NODES;
@@ -97,11 +97,11 @@ async fn oversized_requests_are_refused_naming_the_limit() {
     for error in [
         client.put(key(KEY_BYTES_MAX + 1), "x").await.expect_err("a long key"),
         client.put("key", value(VALUE_BYTES_MAX + 1)).await.expect_err("a long value"),
-        client.batch(oversized_batch()).await.expect_err("a long batch"),
+        client.txn(too_many_ops()).await.expect_err("a long transaction"),
     ] {
         let is_rejected =
             matches!(error, ClientError::Invalid(_) | ClientError::Refused { code: Code::TooLarge, .. });
-        let limits = [KEY_BYTES_MAX, VALUE_BYTES_MAX, BATCH_OPS_MAX].map(|limit| limit.to_string());
+        let limits = [KEY_BYTES_MAX, VALUE_BYTES_MAX, TXN_OPS_MAX].map(|limit| limit.to_string());
         let names_limit = limits.iter().any(|limit| error.to_string().contains(limit));
         assert!(is_rejected && names_limit, "{error}");
     }
@@ -109,6 +109,6 @@ async fn oversized_requests_are_refused_naming_the_limit() {
     cluster.finish().await;
 }
 
-fn oversized_batch() -> flotilla_client::Batch {
-    (0..=BATCH_OPS_MAX).fold(flotilla_client::Batch::new(), |batch, _| batch.put("key", "x"))
+fn too_many_ops() -> flotilla_client::Ops {
+    (0..=TXN_OPS_MAX).fold(flotilla_client::Ops::new(), |ops, _| ops.put("key", "x"))
 }

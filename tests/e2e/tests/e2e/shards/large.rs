@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Batch, Client};
+use flotilla_client::{Client, Ops};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, shards_of};
@@ -166,9 +166,8 @@ async fn shard_with_a_million_keys_moves() {
     let prefix = hashtag_for_shard(shard, 2);
     let data = random_rows(&prefix, 1_000_000, 8);
     for rows in data.iter().collect::<Vec<_>>().chunks(1000) {
-        let batch =
-            rows.iter().fold(Batch::new(), |batch, (key, value)| batch.put(key.to_vec(), value.to_vec()));
-        client.batch(batch).await.expect("a batch is written");
+        let ops = rows.iter().fold(Ops::new(), |ops, (key, value)| ops.put(key.to_vec(), value.to_vec()));
+        client.txn(ops).await.expect("a transaction is written");
     }
     cluster.flotilla(&["ctl", "move", &shard.to_string(), "2", "--wait"]).await.expect(0, &[]);
     let next = client.put(format!("next{prefix}"), "one more").await.expect("the shard is served");
@@ -177,7 +176,7 @@ async fn shard_with_a_million_keys_moves() {
     cluster.finish().await;
 }
 
-/// Together, the writers make 100 000 writes in batches of ten rows.
+/// Together, the writers make 100 000 writes in transactions of ten rows.
 const WRITERS: usize = 16;
 const BATCHES: usize = 625;
 
@@ -186,8 +185,8 @@ async fn rewrite_rows(client: Client, writer: usize) -> Rows {
     let mut rows = Rows::new();
     for _ in 0..BATCHES {
         rows = random_rows(&format!("{{writer-{writer}}}"), 10, 4096);
-        let put = |batch: Batch, (key, value): (&Vec<u8>, &Vec<u8>)| batch.put(key.clone(), value.clone());
-        let result = client.batch(rows.iter().fold(Batch::new(), put)).await;
+        let put = |ops: Ops, (key, value): (&Vec<u8>, &Vec<u8>)| ops.put(key.clone(), value.clone());
+        let result = client.txn(rows.iter().fold(Ops::new(), put)).await;
         result.unwrap_or_else(|error| panic!("writer {writer}: {error}"));
     }
     rows

@@ -27,7 +27,7 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Keeps the topology cache current until the last clone of the client is dropped.
-pub(crate) async fn watch_topology(context: ClientContext) {
+pub(crate) async fn run(context: ClientContext) {
     let mut backoff = BACKOFF;
     // Start at a random address to spread clients over the controller replicas.
     let first = usize::try_from(context.env.random.below(64)).unwrap_or(0);

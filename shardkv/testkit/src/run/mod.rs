@@ -1,5 +1,7 @@
 //! Executes a schedule on a [`TestCluster`] and compares every reply with the reference model.
 
+mod txn;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -7,7 +9,7 @@ use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick};
 use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::{
-    Code, IdempotencyKey, Query, QueryResult, ScanQuery, ShardPhase, TransferReply, WriteId,
+    Code, IdempotencyKey, LockMode, Query, QueryResult, ScanQuery, ShardPhase, TransferReply, WriteId,
 };
 use flotilla_shardkv::{Action, Options};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
@@ -38,6 +40,9 @@ pub struct ScheduleRunner {
     pub freezes_started: usize,
     /// The group that has served each shard under each config number.
     serving_groups: BTreeMap<(ShardId, u64), u64>,
+    coordinators: Vec<txn::Coordinator>,
+    /// The number of final chunks with an intent or a decision that sources have built.
+    pub moved_txns: usize,
 }
 
 /// How far each group's clock lags. The skew must not be visible to clients, because the shard's replicated
@@ -70,6 +75,8 @@ impl ScheduleRunner {
             last_freeze_id: 0,
             freezes_started: 0,
             serving_groups: BTreeMap::new(),
+            coordinators: Vec::new(),
+            moved_txns: 0,
         }
     }
 
@@ -81,6 +88,11 @@ impl ScheduleRunner {
     /// Returns the number of writes that were answered from the record of their idempotency key.
     pub fn repeat_count(&self) -> usize {
         self.models.iter().map(|model| model.repeats).sum()
+    }
+
+    /// Returns the number of writes and `Prepare` commands that met a lock.
+    pub fn conflict_count(&self) -> usize {
+        self.models.iter().map(|model| model.conflicts).sum()
     }
 
     fn group(&mut self, gid: u64) -> &mut Group {
@@ -131,6 +143,9 @@ impl ScheduleRunner {
             }
             Step::Freeze { gid, age } => self.freeze(gid, age),
             Step::Thaw { gid, age } => self.thaw(gid, age),
+            Step::Begin { client, txn } => self.begin_attempt(client, txn),
+            Step::Coordinate { age, step } => self.step_attempt(age, step),
+            Step::Inquire => self.inquire(),
             other => self.step_move(other),
         }
         self.check_owners();
@@ -260,6 +275,11 @@ impl ScheduleRunner {
     pub fn read(&mut self, gid: u64, key: &[u8]) {
         let shard = shard_of_key(key, SHARDS);
         let (serves, now_ms) = (self.is_serving(gid, shard), self.clock(gid));
+        if serves && self.models[shard.get() as usize].is_locked(key, false) {
+            let query = Query::Get { shard, key: cluster::to_bytes(key), now_ms, locks: LockMode::Wait };
+            let result = self.group(gid).leader.query(query);
+            return assert!(matches!(result, QueryResult::Locked(_)), "{key:?} is locked: {result:?}");
+        }
         let reply = self.group(gid).get(&cluster::to_bytes(key), now_ms);
         if serves {
             // The group commits a tick only if the reply depends on it, so take the time from the reply. The
@@ -311,6 +331,8 @@ impl ScheduleRunner {
         let replica = source.lagging.as_ref().filter(|_| lagging).unwrap_or(&source.leader);
         match self.cluster.query_transfer(replica, &action) {
             TransferReply::Chunk(chunk) => {
+                let open = chunk.last.as_ref().map_or(0, |last| last.intents.len() + last.decisions.len());
+                self.moved_txns += usize::from(open > 0);
                 self.cluster.messages.push(ChunkInFlight { to: GroupId(gid), chunk })
             }
             TransferReply::OutDated => self.abandons.push((GroupId(gid), move_id)),
@@ -326,13 +348,15 @@ impl ScheduleRunner {
         }
     }
 
-    /// Thaws all groups and completes all moves. Then checks that every shard is at its owner and matches the
-    /// model.
+    /// Thaws all groups and completes all moves and transactions. Then checks that every shard is at its
+    /// owner and matches the model.
     pub fn heal(&mut self) {
         self.thaw_all();
         self.cluster.now_ms += 1;
         let now_ms = self.cluster.now_ms;
         self.cluster.settle();
+        self.inquire();
+        self.cluster.resolve_txns();
         let last = self.cluster.configs.last().expect("config 0 always exists").clone();
         for (shard, gid) in last.owners() {
             assert!(self.is_serving(gid.get(), shard), "shard {shard} is not served by its owner");
@@ -382,11 +406,11 @@ impl ScheduleRunner {
         let Some(freeze) = self.freeze_id(age) else { return };
         let now_ms = self.clock(gid);
         let kv = &self.group(gid).leader.kv;
-        let (is_thawed, before, config) = (kv.is_thawed(freeze), kv.freeze_proof(freeze), kv.config().get());
+        let (is_thawed, before, config) = (kv.is_thawed(freeze), kv.active_freeze(freeze), kv.config().get());
         let request =
             Freeze { freeze, migration: freeze, config, lease_ms: 1000, now_ms, writes_wait: false };
         let reply = self.group(gid).commit(Kind::Freeze(request));
-        let is_held = self.group(gid).leader.kv.freeze_proof(freeze).is_some();
+        let is_held = self.group(gid).leader.kv.active_freeze(freeze).is_some();
         assert_eq!(
             reply.code() == Code::Ok,
             is_held,
@@ -408,7 +432,7 @@ impl ScheduleRunner {
         self.group(gid).commit(Kind::Thaw(Thaw { freeze }));
         let kv = &self.group(gid).leader.kv;
         assert!(
-            kv.is_thawed(freeze) && kv.freeze_proof(freeze).is_none(),
+            kv.is_thawed(freeze) && kv.active_freeze(freeze).is_none(),
             "freeze {freeze} is still active after its thaw"
         );
     }

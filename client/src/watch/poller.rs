@@ -1,0 +1,391 @@
+//! Decides which request a watch sends to each group, and retries the shards that could not be read.
+//!
+//! Each shard is either *idle* or held by one request, and each group has at most one request. Requests start
+//! only inside [`Poller::next`], so a watch whose consumer has stopped holds at most one response per group.
+//! Each request runs in a task of its own. It therefore completes, and frees its connection's flow-control
+//! window, while the consumer is busy.
+//!
+//! A shard that is refused, for example because it has moved, becomes idle and backs off, while the other
+//! shards of its request go on. It then joins the next request to the group that the topology cache names. If
+//! that group is in a long poll, the poll is cancelled and sent again with the shard.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::ops::Bound;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use flotilla_proto::kv_v1::feed::{FeedPosition, ShardChanges};
+use flotilla_proto::kv_v1::{ChangesRequest, Code, ScanRequest};
+use flotilla_types::ShardId;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
+
+use super::feed::{Feed, NextPage};
+use super::requests::{self, Response, to_wait_ms};
+use crate::BACKOFF;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::scan::ScanRange;
+
+/// The time limit of one request, retries included. Its shards are then routed again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The least time that is worth another request before giving up, capped at a quarter of the time limit. A
+/// request that is cut short would report its own timeout instead of the cause.
+const LAST_REQUEST_TIME_MIN: Duration = Duration::from_millis(500);
+/// The maximum number of pages that are read from a group between two polls of it.
+const PAGES_PER_POLL_MAX: u32 = 16;
+/// The maximum number of rows in a page of a list.
+const PAGE_ROWS: u32 = 1000;
+
+pub(super) type Feeds = BTreeMap<ShardId, Feed>;
+
+/// What a watch requests, and for how long it tries.
+#[derive(Clone, Debug)]
+pub(super) struct PollOptions {
+    pub range: ScanRange,
+    pub keys_only: bool,
+    /// How long a leader waits for an event.
+    pub wait: Duration,
+    /// For how long the requests for one shard may fail. `None` means without a limit.
+    pub failure_time_max: Option<Duration>,
+}
+
+pub(super) struct Poller {
+    client: Client,
+    options: PollOptions,
+    idle: Vec<ShardId>,
+    /// By gid. Unassigned shards have the gid 0.
+    requests: BTreeMap<u64, Request>,
+    /// The group whose response was taken last. The groups take turns, so that a busy one starves no other.
+    last_gid: u64,
+    pages_since_poll: BTreeMap<u64, u32>,
+    failures: BTreeMap<ShardId, Failures>,
+}
+
+struct Request {
+    shards: Vec<ShardId>,
+    kind: RequestKind,
+    /// The size of the response. It is set when the request completes.
+    response_bytes: Arc<OnceLock<usize>>,
+    /// Resolves to `None` if the client was stopped. Dropping it cancels the request.
+    task: Pin<Box<dyn Future<Output = Option<Completion>> + Send + Sync>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    LongPoll,
+    /// A poll that does not wait for events.
+    ShortPoll,
+    Page(ShardId),
+}
+
+struct Completion {
+    elapsed: Duration,
+    result: Result<Response, ClientError>,
+}
+
+/// The consecutive failures to read one shard.
+#[derive(Default)]
+struct Failures {
+    count: u32,
+    /// The time spent on them and on their backoff. It excludes the pauses of the consumer.
+    time: Duration,
+    retry_at: Option<Instant>,
+}
+
+impl Poller {
+    pub fn new(client: Client, options: PollOptions, shards: Vec<ShardId>) -> Self {
+        Self {
+            client,
+            options,
+            idle: shards,
+            requests: BTreeMap::new(),
+            last_gid: 0,
+            pages_since_poll: BTreeMap::new(),
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a position in each of `shards` that follows every write acknowledged before the call. Fails if
+    /// a shard cannot be read within the client's timeout.
+    pub async fn current_positions(
+        client: &Client,
+        options: &PollOptions,
+        shards: Vec<ShardId>,
+    ) -> Result<BTreeMap<ShardId, u64>, ClientError> {
+        let feeds = shards.into_iter().map(|shard| (shard, Feed::default())).collect();
+        let changes = Self::poll_once(client, options, feeds).await?;
+        Ok(changes.into_iter().map(|(shard, changes)| (shard, changes.through)).collect())
+    }
+
+    /// Returns the first result of each shard in `pending`, without its events. Fails if a shard cannot be
+    /// read within the client's timeout.
+    pub async fn poll_once(
+        client: &Client,
+        options: &PollOptions,
+        mut pending: Feeds,
+    ) -> Result<BTreeMap<ShardId, ShardChanges>, ClientError> {
+        let (range, failure_time_max) = (options.range.clone(), Some(client.timeout()));
+        let options = PollOptions { range, keys_only: true, wait: Duration::ZERO, failure_time_max };
+        let mut poller = Self::new(client.clone(), options, pending.keys().copied().collect());
+        let mut results = BTreeMap::new();
+        while !pending.is_empty() {
+            let Response::Changes(changes) = poller.next(&pending).await? else { continue };
+            for (shard, changes) in changes {
+                pending.remove(&shard);
+                results.insert(shard, ShardChanges { events: Vec::new(), ..changes });
+            }
+        }
+        Ok(results)
+    }
+
+    /// Returns the next response, without the shards that will be retried. The only refusal that it can hold
+    /// is `Compacted`, for a shard that has a position. Shards that are missing from `feeds` are no longer
+    /// polled.
+    ///
+    /// The caller must apply each response to `feeds` before it calls again. The method is cancel-safe.
+    pub async fn next(&mut self, feeds: &Feeds) -> Result<Response, ClientError> {
+        loop {
+            let retry_at = self.schedule(feeds);
+            let completed = poll_fn(|cx| self.poll_requests(cx));
+            let (gid, completion) = match retry_at {
+                None => completed.await,
+                Some(retry_at) => match timeout_at(retry_at, completed).await {
+                    Ok(completed) => completed,
+                    Err(_) => continue,
+                },
+            };
+            if let Some(response) = self.complete(gid, completion, feeds)? {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Cancels the long polls of the groups in which a shard is behind, so that they are sent without a wait.
+    pub fn interrupt(&mut self, feeds: &Feeds) {
+        let is_late = |_: &u64, request: &mut Request| {
+            request.is_waiting() && request.shards.iter().any(|shard| feeds[shard].is_behind())
+        };
+        self.idle.extend(self.requests.extract_if(.., is_late).flat_map(|(_, request)| request.shards));
+    }
+
+    /// Cancels all requests.
+    pub fn stop(&mut self) {
+        self.requests.clear();
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub fn options(&self) -> &PollOptions {
+        &self.options
+    }
+
+    /// Returns the size of the responses that have arrived and were not taken yet.
+    pub fn buffered_bytes(&self) -> usize {
+        self.requests.values().filter_map(|request| request.response_bytes.get()).sum()
+    }
+
+    /// Starts requests for the idle shards that are due. Returns when the next backoff ends, if there is one.
+    fn schedule(&mut self, feeds: &Feeds) -> Option<Instant> {
+        let (now, mut next_retry_at) = (Instant::now(), None::<Instant>);
+        let mut due: BTreeMap<u64, Vec<ShardId>> = BTreeMap::new();
+        for shard in std::mem::take(&mut self.idle).into_iter().filter(|shard| feeds.contains_key(shard)) {
+            match self.failures.get(&shard).and_then(|failures| failures.retry_at) {
+                Some(retry_at) if retry_at > now => {
+                    next_retry_at = Some(next_retry_at.map_or(retry_at, |next| next.min(retry_at)));
+                    self.idle.push(shard);
+                }
+                _ => {
+                    let gid = self.client.context().topology.owner(shard).unwrap_or_default();
+                    due.entry(gid).or_default().push(shard);
+                }
+            }
+        }
+        for (gid, mut shards) in due {
+            if self.requests.get(&gid).is_some_and(|request| !request.is_waiting()) {
+                self.idle.append(&mut shards);
+            } else {
+                shards.extend(self.requests.remove(&gid).into_iter().flat_map(|request| request.shards));
+                self.start_request(gid, shards, feeds);
+            }
+        }
+        next_retry_at
+    }
+
+    fn start_request(&mut self, gid: u64, mut shards: Vec<ShardId>, feeds: &Feeds) {
+        // The first shard routes the request. It is chosen at random, so that no single shard can block it.
+        let first = self.client.context().env.random.below(shards.len() as u64);
+        shards.rotate_left(usize::try_from(first).unwrap_or(0));
+        let page = shards.iter().find_map(|shard| Some((*shard, feeds[shard].page_to_read()?)));
+        let needs_poll =
+            shards.iter().any(|shard| feeds[shard].is_behind() || feeds[shard].position.is_none());
+        let (pages, deadline) = (self.pages_since_poll.remove(&gid).unwrap_or(0), self.deadline(&shards));
+        let (kind, call) = match page {
+            Some((shard, next)) if pages == 0 || (pages < PAGES_PER_POLL_MAX && !needs_poll) => {
+                self.pages_since_poll.insert(gid, pages + 1);
+                (RequestKind::Page(shard), self.page_call(shard, next, deadline))
+            }
+            None if !needs_poll => {
+                (RequestKind::LongPoll, self.poll_call(gid, &shards, feeds, self.options.wait, deadline))
+            }
+            _ => (RequestKind::ShortPoll, self.poll_call(gid, &shards, feeds, Duration::ZERO, deadline)),
+        };
+        let response_bytes = Arc::new(OnceLock::new());
+        let (size, started) = (response_bytes.clone(), Instant::now());
+        let task = self.client.context().env.spawner.run(async move {
+            let result = call.await;
+            size.get_or_init(|| result.as_ref().map_or(0, Response::bytes));
+            Completion { elapsed: started.elapsed(), result }
+        });
+        self.requests.insert(gid, Request { shards, kind, response_bytes, task: Box::pin(task) });
+    }
+
+    fn deadline(&self, shards: &[ShardId]) -> Instant {
+        let spent = shards.iter().filter_map(|shard| Some(self.failures.get(shard)?.time)).max();
+        let left = self.options.failure_time_max.map(|max| max.saturating_sub(spent.unwrap_or_default()));
+        Instant::now() + left.map_or(REQUEST_TIMEOUT, |left| left.min(REQUEST_TIMEOUT))
+    }
+
+    fn page_call(&self, shard: ShardId, next: &NextPage, deadline: Instant) -> Call {
+        let request = ScanRequest {
+            shards: vec![shard.get()],
+            limit: PAGE_ROWS,
+            keys_only: self.options.keys_only,
+            cursor: next.cursor.clone(),
+            ..self.options.range.to_request()
+        };
+        let client = self.client.clone();
+        async move { requests::read_page(&client, request, deadline).await }.boxed()
+    }
+
+    fn poll_call(
+        &self,
+        gid: u64,
+        shards: &[ShardId],
+        feeds: &Feeds,
+        wait: Duration,
+        deadline: Instant,
+    ) -> Call {
+        let position = |shard: &ShardId| FeedPosition { shard: shard.get(), after: feeds[shard].position };
+        let (positions, (start, end)) = (shards.iter().map(position).collect(), self.options.range.bounds());
+        let (keys_only, wait_ms) = (self.options.keys_only, to_wait_ms(wait));
+        let request = ChangesRequest { gid, positions, start, end, keys_only, wait_ms };
+        let client = self.client.clone();
+        async move { requests::poll(&client, gid, request, deadline).await }.boxed()
+    }
+
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Option<Completion>)> {
+        let last = Bound::Included(self.last_gid);
+        for gids in [(Bound::Excluded(self.last_gid), Bound::Unbounded), (Bound::Unbounded, last)] {
+            for (gid, request) in self.requests.range_mut(gids) {
+                if let Poll::Ready(completion) = request.task.as_mut().poll(cx) {
+                    self.last_gid = *gid;
+                    return Poll::Ready((*gid, completion));
+                }
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Ends the request to group `gid`. Returns `None` if it has failed and will be retried.
+    fn complete(
+        &mut self,
+        gid: u64,
+        completion: Option<Completion>,
+        feeds: &Feeds,
+    ) -> Result<Option<Response>, ClientError> {
+        let Request { mut shards, kind, .. } = self.requests.remove(&gid).expect("the request has completed");
+        let Completion { elapsed, result } = completion.ok_or(ClientError::Stopped)?;
+        self.idle.extend(&shards);
+        match result {
+            Ok(Response::Changes(mut changes)) => {
+                self.retry_unread_shards(&shards, &mut changes, elapsed, feeds)?;
+                Ok((!changes.is_empty()).then_some(Response::Changes(changes)))
+            }
+            Ok(page @ Response::Page { shard, .. }) => {
+                self.failures.remove(&shard);
+                Ok(Some(page))
+            }
+            Err(error) if error.is_retryable() => {
+                tracing::debug!(%error, "a request of a watch failed; retrying");
+                if let RequestKind::Page(shard) = kind {
+                    self.pages_since_poll.insert(gid, PAGES_PER_POLL_MAX);
+                    shards = vec![shard];
+                }
+                self.back_off(&shards, elapsed).map_or(Ok(None), |_| Err(error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes the shards that a poll could not read from `changes`, and makes them back off.
+    fn retry_unread_shards(
+        &mut self,
+        shards: &[ShardId],
+        changes: &mut BTreeMap<ShardId, ShardChanges>,
+        elapsed: Duration,
+        feeds: &Feeds,
+    ) -> Result<(), ClientError> {
+        let mut unread = Vec::new();
+        for shard in shards {
+            let is_read = changes.get(shard).is_some_and(|changes| match &changes.refusal {
+                Some(refusal) => refusal.code() == Code::Compacted && feeds[shard].position.is_some(),
+                None => true,
+            });
+            if !is_read {
+                unread.push(*shard);
+            } else if feeds[shard].page_to_read().is_none() {
+                // Otherwise the failures may be those of the page, which a poll does not disprove.
+                self.failures.remove(shard);
+            }
+        }
+        if let Some((shard, after)) = self.back_off(&unread, elapsed) {
+            let last_error = match changes.remove(&shard).and_then(|changes| changes.refusal) {
+                Some(refusal) => crate::decision::describe_refusal(&refusal),
+                None => "a transaction in the shard has not finished; see `flotilla status`".to_owned(),
+            };
+            let operation = format!("the watch of shard {shard}");
+            return Err(ClientError::Timeout { operation, after, last_error, no_quorum: false });
+        }
+        for shard in unread {
+            changes.remove(&shard);
+        }
+        Ok(())
+    }
+
+    /// Counts a failure of `shards` that took `elapsed`. Returns a shard that has exhausted
+    /// `failure_time_max`, if there is one, and the time for which it has failed.
+    fn back_off(&mut self, shards: &[ShardId], elapsed: Duration) -> Option<(ShardId, Duration)> {
+        // The first failure is usually a redirect, which is followed at once. The shards share one delay, so
+        // that one request retries them all.
+        let earlier = shards.iter().filter_map(|shard| Some(self.failures.get(shard)?.count)).max();
+        let random = &*self.client.context().env.random;
+        let delay = earlier.map_or(Duration::ZERO, |count| BACKOFF.delay_after(count, random));
+        let time_max = self.options.failure_time_max.map(|max| max - LAST_REQUEST_TIME_MIN.min(max / 4));
+        let retry_at = Instant::now() + delay;
+        for shard in shards {
+            let failures = self.failures.entry(*shard).or_default();
+            let time = failures.time + elapsed;
+            if time_max.is_some_and(|max| time + delay >= max) {
+                return Some((*shard, time));
+            }
+            let count = failures.count.saturating_add(1);
+            *failures = Failures { count, time: time + delay, retry_at: Some(retry_at) };
+        }
+        None
+    }
+}
+
+type Call = BoxFuture<'static, Result<Response, ClientError>>;
+
+impl Request {
+    fn is_waiting(&self) -> bool {
+        self.kind == RequestKind::LongPoll && self.response_bytes.get().is_none()
+    }
+}

@@ -1,0 +1,185 @@
+//! The two requests of a watch: a long poll of several shards, and one page of the list of one shard.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_proto::cursor::ScanCursor;
+use flotilla_proto::kv_v1::feed::{EventKind, ShardChanges};
+use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, ScanRequest};
+use flotilla_types::{Bytes, ShardId};
+use prost::Message;
+use tokio::time::{Instant, sleep_until};
+
+use super::feed::NextPage;
+use crate::client::Client;
+use crate::context::ClientContext;
+use crate::decision::{RetryDecision, classify_reply};
+use crate::endpoint_error::{EndpointError, EndpointErrorKind};
+use crate::error::ClientError;
+use crate::failover::long_poll_to_leader;
+use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
+use crate::retry_loop::{RetryableRequest, call_with_retry};
+use crate::scan::{self, ScannedKey};
+
+/// The minimum duration of a poll that makes no progress. It bounds the rate of polls, whatever a node does.
+const IDLE_POLL_TIME_MIN: Duration = Duration::from_millis(10);
+
+pub(super) enum Response {
+    /// The result of each polled shard, except of those that were polled from now and have no position yet.
+    Changes(BTreeMap<ShardId, ShardChanges>),
+    Page {
+        shard: ShardId,
+        rows: Vec<ScannedKey>,
+        /// The shard's write counter when the page was read.
+        version: u64,
+        next: Option<NextPage>,
+    },
+}
+
+impl Response {
+    /// Returns the approximate size in memory.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Changes(shards) => shards.values().map(Message::encoded_len).sum(),
+            Self::Page { rows, .. } => rows.iter().map(scan::row_bytes).sum(),
+        }
+    }
+}
+
+/// Polls the shards of `request`, which the topology cache assigns to group `gid`, and corrects the cache
+/// from the response. The call is routed like a get of the first shard.
+///
+/// It takes no call permit, because idle watches would hold all of them.
+pub(super) async fn poll(
+    client: &Client,
+    gid: u64,
+    request: ChangesRequest,
+    deadline: Instant,
+) -> Result<Response, ClientError> {
+    let (context, started) = (client.context(), Instant::now());
+    let call = ChangesCall(request);
+    let attempt_timeout = ATTEMPT_TIMEOUT + call.wait();
+    let options = CallOptions { attempt_timeout, ..client.call_options(call.first_shard(), deadline) };
+    let shards = call.0.positions.iter().map(|position| ShardId(position.shard));
+    let (responder, response) = match call_with_retry(context, &call, options).await {
+        Ok(polled) => polled,
+        Err(error) => {
+            // The group may have left the cluster, so route its shards by the config again.
+            shards.for_each(|shard| context.topology.clear_serving_group(shard, gid));
+            return Err(error);
+        }
+    };
+    let mut received: BTreeMap<u32, _> = response.shards.into_iter().map(|it| (it.shard, it)).collect();
+    let (mut changes, mut made_progress) = (BTreeMap::new(), false);
+    for position in &call.0.positions {
+        let (shard, found) = (ShardId(position.shard), received.remove(&position.shard));
+        match found.as_ref().and_then(|found| found.refusal.clone()).map(classify_reply) {
+            Some(RetryDecision::WrongGroup { hint, config, .. }) => {
+                context.topology.clear_serving_group(shard, gid);
+                context.topology.on_redirect(shard, responder, hint.gid, config);
+                if hint.gid != 0 {
+                    context.topology.set_serving_group(shard, hint.gid);
+                }
+            }
+            Some(_) => {}
+            // This keeps the polls at the source of a move until it seals the shard.
+            None => context.topology.set_serving_group(shard, responder),
+        }
+        let unchanged = |through| ShardChanges { shard: position.shard, through, ..ShardChanges::default() };
+        if let Some(found) = found.or(position.after.map(unchanged)) {
+            made_progress |= found.refusal.is_some() || Some(found.through) > position.after;
+            changes.insert(shard, found);
+        }
+    }
+    if !made_progress {
+        sleep_until(started + IDLE_POLL_TIME_MIN).await;
+    }
+    Ok(Response::Changes(changes))
+}
+
+/// Reads the page of `request`, which must name one shard: a response has the version of its first shard
+/// only.
+pub(super) async fn read_page(
+    client: &Client,
+    request: ScanRequest,
+    deadline: Instant,
+) -> Result<Response, ClientError> {
+    let shard = ShardId(request.shards[0]);
+    let (gid, page) = scan::fetch_page(client, request, deadline).await?;
+    let decode = |cursor: Bytes| match ScanCursor::decode(&cursor) {
+        Ok(ScanCursor { key }) => Ok(NextPage { cursor, key: key.into() }),
+        Err(error) => {
+            Err(ClientError::Incompatible { endpoint: format!("group {gid}"), detail: error.to_string() })
+        }
+    };
+    let next = Some(page.cursor).filter(|cursor| !cursor.is_empty()).map(decode).transpose()?;
+    let rows = page.rows.into_iter().map(|row| scan::to_scanned_key(gid, row)).collect();
+    Ok(Response::Page { shard, rows, version: page.version, next })
+}
+
+/// The `Changes` RPC. It fails as a whole if a shard is refused permanently, except with `Compacted`.
+struct ChangesCall(ChangesRequest);
+
+impl RetryableRequest for ChangesCall {
+    /// The group that responded, and its response.
+    type Response = (u64, ChangesResponse);
+
+    fn describe(&self) -> String {
+        format!("the watch of shard {}", self.first_shard())
+    }
+
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> RetryDecision<Self::Response> {
+        let mut response = match self.send(context, target).await {
+            Ok(response) => response,
+            Err(failure) => return RetryDecision::Failed(failure),
+        };
+        let refusals = response.shards.iter().filter_map(|shard| shard.refusal.clone());
+        let permanent = refusals
+            .filter(|refusal| refusal.code() != Code::Compacted)
+            .map(classify_reply)
+            .find(|decision| matches!(decision, RetryDecision::Refused { .. }));
+        if let Some(refusal) = response.refusal.take().map(classify_reply).or(permanent) {
+            return refusal.cast_refusal();
+        }
+        // Skipping an event of an unknown kind would leave a gap.
+        let mut kinds = response.shards.iter().flat_map(|shard| &shard.events).map(|event| event.kind);
+        if let Some(kind) = kinds.find(|kind| EventKind::try_from(*kind).is_err()) {
+            let detail = format!("it sent an event of the unknown kind {kind}; upgrade this client");
+            let failure = EndpointError::unsent(&target.address, EndpointErrorKind::Incompatible, detail);
+            return RetryDecision::Failed(failure);
+        }
+        RetryDecision::Done((target.gid, response))
+    }
+}
+
+impl ChangesCall {
+    fn first_shard(&self) -> ShardId {
+        ShardId(self.0.positions[0].shard)
+    }
+
+    fn wait(&self) -> Duration {
+        Duration::from_millis(self.0.wait_ms.into())
+    }
+
+    async fn send(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<ChangesResponse, EndpointError> {
+        let mut client = context.connections.kv(&target.address)?;
+        // Only the known leader is asked to wait, so that the silence of any other replica is noticed early.
+        let is_leader = context.topology.leader(target.gid).as_ref() == Some(&target.address);
+        let wait = if is_leader { self.wait().min(target.remaining() * 3 / 4) } else { Duration::ZERO };
+        let request = ChangesRequest { gid: target.gid, wait_ms: to_wait_ms(wait), ..self.0.clone() };
+        let call = client.changes(context.connections.request(request, target.remaining()));
+        long_poll_to_leader(context, target, wait, call).await
+    }
+}
+
+pub(super) fn to_wait_ms(wait: Duration) -> u32 {
+    u32::try_from(wait.as_millis()).unwrap_or(u32::MAX)
+}

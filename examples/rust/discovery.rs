@@ -1,0 +1,69 @@
+//! Service discovery. Each instance keeps a key with a TTL alive, and a directory caches those keys with a
+//! watch. An instance that dies disappears from the directory when its key expires.
+//!
+//! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin discovery` until Ctrl-C.
+
+mod connect;
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::time::Duration;
+
+use flotilla_client::{
+    Bytes, Client, ClientError, ScanRange, Watch, WatchEventKind, WatchItem, WatchOptions,
+};
+
+const PREFIX: &str = "rust/services/";
+/// A real service would use several seconds, so that its key survives a failover.
+const TTL: Duration = Duration::from_secs(1);
+
+/// Runs one instance after another. Each refreshes its key a few times, and then dies without deleting it.
+async fn run_instances(client: &Client) -> Result<(), ClientError> {
+    for instance in 1u64.. {
+        for _ in 0..3 {
+            let address = format!("instance-{instance}.example.org:443");
+            match client.put_with_ttl(format!("{PREFIX}{instance}"), address, TTL).await {
+                Err(error) if error.is_retryable() || error.is_indeterminate() => eprintln!("{error}"),
+                Err(error) => return Err(error),
+                Ok(_) => tokio::time::sleep(TTL / 5).await,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the addresses of the live instances, and prints each change.
+async fn run_directory(mut watch: Watch) -> Result<(), ClientError> {
+    let mut addresses: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+    let report = |state: &str, address: &Bytes| println!("{state} {}", String::from_utf8_lossy(address));
+    loop {
+        let (key, address) = match watch.next().await? {
+            WatchItem::Listed(row) => (row.key, row.found.value),
+            WatchItem::Event(event) if event.kind == WatchEventKind::Put => (event.key, event.value),
+            WatchItem::Event(event) => {
+                if let Some(address) = addresses.remove(&event.key) {
+                    report("down", &address);
+                }
+                continue;
+            }
+            // The watch has missed changes of this shard, and lists its keys again.
+            WatchItem::Reset { shard } => {
+                let dropped = addresses.extract_if(.., |key, _| watch.shard_of(key) == shard);
+                dropped.for_each(|(_, address)| report("down", &address));
+                continue;
+            }
+            WatchItem::Progress | WatchItem::ListDone | WatchItem::Synced => continue,
+        };
+        if addresses.insert(key, address.clone()).is_none() {
+            report("up", &address);
+        }
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let client = connect::connect().await?;
+    let watch = client.list_and_watch(ScanRange::Prefix(PREFIX.into()), WatchOptions::default()).await?;
+    tokio::try_join!(run_instances(&client), run_directory(watch))?;
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! Holds the requests that wait for the locks of transactions, in order of arrival.
+//!
+//! The locks themselves are replicated state. This queue is only in the leader's memory, and no guarantee but
+//! fairness depends on it: a request that passes it can still be refused with `KeyLocked`, and waits again.
+//!
+//! Every `Prepare` takes a ticket and waits for the earlier tickets that it conflicts with, so it cannot
+//! overtake a waiting request. Any other request takes a ticket only once it has met a lock. A ticket waits
+//! only for tickets and intents of its own shard, so the queue adds no cycle to the order of shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::histogram::{Histogram, HistogramSnapshot};
+use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
+use flotilla_proto::kv_v1::{Code, Reply};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::admission::Admission;
+
+/// How often a ticket behind another checks whether it still has to wait.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// For this long, a request looks for the end of an intent after every apply. A normal commit takes less.
+const PROMPT_WAIT: Duration = Duration::from_millis(100);
+/// The pause between its later checks. Thousands of requests may wait for a primary that is unavailable.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The retry delay suggested to a request that times out or finds the queue full.
+const RETRY_AFTER_MS: u64 = 10;
+
+/// What a ticket's request will do with a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    /// It reads or writes the key, and leaves no lock.
+    Unlocked,
+    Shared,
+    Exclusive,
+}
+
+impl Claim {
+    // A read conflicts even with a shared claim, because the lock on a key with a TTL is always exclusive.
+    fn conflicts_with(self, other: Self) -> bool {
+        self != other || self == Self::Exclusive
+    }
+}
+
+/// The queue of one node. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct LockQueue(Arc<Shared>);
+
+struct Shared {
+    claims: Mutex<Claims>,
+    admission: Admission,
+    waits: Histogram,
+    failpoints: Failpoints,
+}
+
+#[derive(Default)]
+struct Claims {
+    tickets: u64,
+    /// The claims by key and ticket number. The token is cancelled when the ticket is dropped.
+    by_key: BTreeMap<(Bytes, u64), (Claim, CancellationToken)>,
+}
+
+/// A request's place in the queue. The request keeps it until it has been applied or read.
+///
+/// A ticket with keys delays other requests, so it must belong to a task that runs whatever its client does.
+pub(super) struct Ticket {
+    queue: LockQueue,
+    number: u64,
+    claims: BTreeMap<Bytes, Claim>,
+    dropped: CancellationToken,
+    /// For a `Prepare`, its shard and attempt.
+    prepare: Option<(u32, AttemptId)>,
+    wait_deadline: Instant,
+    has_had_turn: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl LockQueue {
+    pub fn new(failpoints: Failpoints) -> Self {
+        let (claims, admission, waits) = Default::default();
+        Self(Arc::new(Shared { claims, admission, waits, failpoints }))
+    }
+
+    /// Queues a request of `bytes` that has met a lock. Later prepares of `keys` wait for it.
+    pub fn enter<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+        bytes: usize,
+        wait_deadline: Instant,
+    ) -> Result<Ticket, Reply> {
+        self.issue(keys.into_iter().map(|key| (key.clone(), Claim::Unlocked)).collect(), bytes, wait_deadline)
+    }
+
+    /// Queues a `Prepare`.
+    pub fn enter_prepare(&self, prepare: &Prepare, wait_deadline: Instant) -> Result<Ticket, Reply> {
+        let mut claims = BTreeMap::new();
+        for (key, writes) in prepare.part.accesses() {
+            let claim = claims.entry(key.clone()).or_insert(Claim::Shared);
+            if writes {
+                *claim = Claim::Exclusive;
+            }
+        }
+        let mut ticket = self.issue(claims, prepare.encoded_len(), wait_deadline)?;
+        ticket.prepare = Some((prepare.shard, prepare.attempt));
+        Ok(ticket)
+    }
+
+    fn issue(
+        &self,
+        claims: BTreeMap<Bytes, Claim>,
+        bytes: usize,
+        wait_deadline: Instant,
+    ) -> Result<Ticket, Reply> {
+        let _permit = self.0.admission.try_admit(bytes).ok_or_else(|| {
+            let message = "too many requests are waiting for the locks of transactions on this node: retry, \
+                           and see `flotilla status` if it lasts";
+            Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
+        })?;
+        let (mut all, dropped) = (self.0.claims.lock(), CancellationToken::new());
+        all.tickets += 1;
+        let (queue, number) = (self.clone(), all.tickets);
+        all.by_key
+            .extend(claims.iter().map(|(key, claim)| ((key.clone(), number), (*claim, dropped.clone()))));
+        Ok(Ticket {
+            queue,
+            number,
+            claims,
+            dropped,
+            prepare: None,
+            wait_deadline,
+            has_had_turn: false,
+            _permit,
+        })
+    }
+
+    /// Returns the number of tickets. A large request counts as several.
+    pub fn tickets(&self) -> usize {
+        self.0.admission.admitted()
+    }
+
+    /// Returns the durations of all waits so far.
+    pub fn waits(&self) -> HistogramSnapshot {
+        self.0.waits.snapshot()
+    }
+}
+
+impl Ticket {
+    /// Waits until no conflicting ticket is ahead and `find_conflict` finds no lock in the applied state. It
+    /// also returns if the replica stops leading, so that the request gets its redirect.
+    ///
+    /// # Errors
+    /// Returns a `KeyLocked` refusal once the ticket's time is over.
+    pub async fn wait(
+        &mut self,
+        group: &Group<ShardKv>,
+        find_conflict: impl Fn(&ShardKv) -> Option<LockConflict>,
+    ) -> Result<(), Reply> {
+        let (started, mut has_waited) = (Instant::now(), false);
+        let result = loop {
+            let (ahead, conflict) = (self.ticket_ahead(), find_conflict(&group.machine()));
+            let is_late = Instant::now() >= self.wait_deadline;
+            let is_free = ahead.is_none() && conflict.is_none();
+            let has_turn = is_free || !group.is_leader() || self.has_own_intent(&group.machine());
+            if has_turn && !(is_late && self.has_had_turn) {
+                break Ok(());
+            }
+            if is_late {
+                break Err(key_locked(conflict));
+            }
+            if !std::mem::replace(&mut has_waited, true) && self.prepare.is_none() {
+                self.queue.0.failpoints.hit(probe::TXN_LOCK_WAIT);
+            }
+            if let Some(ahead) = ahead {
+                let recheck_at = self.wait_deadline.min(Instant::now() + RECHECK_INTERVAL);
+                let _ = timeout_at(recheck_at, ahead.cancelled()).await;
+            } else if let Some(conflict) = conflict {
+                let _ = timeout_at(self.wait_deadline, wait_for_intent(group, conflict.intent)).await;
+            }
+        };
+        self.has_had_turn = true;
+        if has_waited {
+            self.queue.0.waits.observe(started.elapsed());
+        }
+        result
+    }
+
+    /// Like [`Ticket::wait`], for the one lock that a read has met.
+    pub async fn wait_for(&mut self, group: &Group<ShardKv>, conflict: LockConflict) -> Result<(), Reply> {
+        self.wait(group, |machine| machine.has_intent(conflict.intent).then_some(conflict)).await
+    }
+
+    // Returns the nearest one, so that the end of a ticket wakes only its direct successors.
+    fn ticket_ahead(&self) -> Option<CancellationToken> {
+        let all = self.queue.0.claims.lock();
+        self.claims.iter().find_map(|(key, claim)| {
+            let mut earlier = all.by_key.range((key.clone(), 0)..(key.clone(), self.number)).rev();
+            earlier.find_map(|(_, (other, dropped))| claim.conflicts_with(*other).then(|| dropped.clone()))
+        })
+    }
+
+    // A repeated `Prepare` must not wait for its own locks, nor for the tickets that wait for them.
+    fn has_own_intent(&self, machine: &ShardKv) -> bool {
+        self.prepare.is_some_and(|own| machine.open_intents().any(|it| (it.intent.shard, it.attempt) == own))
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut all = self.queue.0.claims.lock();
+        for key in std::mem::take(&mut self.claims).into_keys() {
+            all.by_key.remove(&(key, self.number));
+        }
+        drop(all);
+        self.dropped.cancel();
+    }
+}
+
+/// Waits until the intent has finished or left with its shard, or the replica has stopped leading.
+async fn wait_for_intent(group: &Group<ShardKv>, intent: IntentId) {
+    let (mut raft_state, started) = (group.watch(), Instant::now());
+    raft_state.mark_unchanged();
+    while group.is_leader() && group.machine().has_intent(intent) {
+        if raft_state.changed().await.is_err() || started.elapsed() > PROMPT_WAIT {
+            sleep(SLOW_POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn key_locked(conflict: Option<LockConflict>) -> Reply {
+    let cause = match conflict {
+        Some(LockConflict { intent, primary }) => {
+            format!(
+                "a key in shard {} is locked by a transaction whose primary is shard {primary}",
+                intent.shard
+            )
+        }
+        None => "other transactions kept locking a key of the request".to_owned(),
+    };
+    Reply::refused(Code::KeyLocked, format!("{cause}: retry, and see `flotilla status` if it lasts"))
+}
+
+/// Turns `KeyLocked`, which no client may see, into `Overloaded`.
+pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
+    if reply.code() == Code::KeyLocked {
+        (reply.code, reply.retry_after_ms) = (Code::Overloaded.into(), RETRY_AFTER_MS);
+    }
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::kv_v1::{Delete, Get, Op, Txn, op};
+
+    use super::*;
+
+    const KEY: Bytes = Bytes::from_static(b"k");
+
+    fn prepare(queue: &LockQueue, kind: op::Kind) -> Ticket {
+        let part = Txn { then_ops: vec![Op { kind: Some(kind) }], ..Txn::default() };
+        queue.enter_prepare(&Prepare { part, ..Prepare::default() }, Instant::now()).expect("space")
+    }
+
+    #[tokio::test]
+    async fn tickets_wait_only_for_earlier_conflicting_tickets() {
+        let queue = LockQueue::new(Failpoints::none());
+        let reader = || prepare(&queue, op::Kind::Get(Get { key: KEY }));
+        let writer = |key| prepare(&queue, op::Kind::Delete(Delete { key }));
+        let plain = || queue.enter([&KEY], 0, Instant::now()).expect("space");
+        let mut tickets = vec![
+            reader(),
+            reader(),
+            plain(),
+            plain(),
+            writer(KEY),
+            writer(KEY),
+            reader(),
+            writer("j".into()),
+        ];
+        let mut turns = Vec::new();
+        while !tickets.is_empty() {
+            let (ready, waiting): (Vec<_>, _) =
+                tickets.into_iter().partition(|it| it.ticket_ahead().is_none());
+            tickets = waiting;
+            turns.push(ready.iter().map(|ticket| ticket.number).collect::<Vec<_>>());
+        }
+        assert_eq!(turns, [vec![1, 2, 8], vec![3, 4], vec![5], vec![6], vec![7]]);
+        assert_eq!((queue.tickets(), queue.0.claims.lock().by_key.len()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn full_queue_refuses_further_requests() {
+        let queue = LockQueue::new(Failpoints::none());
+        let enter = || queue.enter([&KEY], 8 << 20, Instant::now());
+        let tickets: Vec<Ticket> = std::iter::from_fn(|| enter().ok()).take(100).collect();
+        assert_eq!((tickets.len(), enter().err().map(|refusal| refusal.code())), (8, Some(Code::Overloaded)));
+    }
+}

@@ -1,0 +1,141 @@
+//! The I/O of transactions: two-phase commit across shards, and reads that bypass the log.
+//!
+//! ```text
+//!   leader of the primary's group                          leader of a participant's group
+//!   coordinator, read_only --+                                 +--> lock queue --> Prepare, or a read
+//!                            +--> routing --> outbox --RPC--> participant
+//!   recovery ----------------+       '---------- same node ----^  '--> Finish, Inquire
+//! ```
+//!
+//! A transaction that writes within one shard is an ordinary write and does not come here. For any other, the
+//! leader that received it becomes the coordinator. `flotilla-shardkv` holds the locks and decisions, and the
+//! rules for ending an attempt. Nothing in this module is replicated, and atomicity does not depend on any of
+//! its timeouts. `wiki/Transactions.md` describes the protocol.
+
+mod coordinator;
+mod outbox;
+mod participant;
+mod read_only;
+mod recovery;
+mod routing;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use flotilla_env::Environment;
+use flotilla_env::failpoints::failpoint;
+use flotilla_env::histogram::HistogramSnapshot;
+use flotilla_proto::kv_v1::txn::AttemptId;
+use flotilla_proto::kv_v1::{Code, Reply, TxnStepsResponse};
+use flotilla_types::ClusterId;
+use parking_lot::Mutex;
+
+use self::outbox::Outbox;
+pub use self::participant::TxnHandler;
+use self::routing::Routes;
+use super::admission::Admission;
+use super::lock_queue::LockQueue;
+
+/// The maximum delay that the `SLOW_TXN_STEP` failpoint injects.
+const SLOW_STEP_MS: u64 = 500;
+
+/// The result of a step that succeeded, or its refusal. `Timeout` means that the outcome is unknown.
+type StepResult = Result<TxnStepsResponse, Reply>;
+
+/// The state that all transactions on one node share. Cheap to clone.
+#[derive(Clone)]
+pub struct Transactions(Arc<Shared>);
+
+struct Shared {
+    env: Environment,
+    locks: LockQueue,
+    coordinators: Admission,
+    /// The attempts that a coordinator on this node is driving.
+    running: Mutex<BTreeSet<AttemptId>>,
+    routes: Mutex<Routes>,
+    outbox: Outbox,
+    counters: TxnCounters,
+}
+
+/// What the coordinators and the recovery on one node have done since it started.
+#[derive(Default)]
+pub struct TxnCounters {
+    /// Attempts that committed, with either branch.
+    pub committed: AtomicU64,
+    /// Attempts that were aborted because of a lock or an inquiry.
+    pub conflicts: AtomicU64,
+    /// Attempts that were aborted for any other reason.
+    pub aborted: AtomicU64,
+    /// Attempts whose commit was proposed with an unknown outcome.
+    pub unknown: AtomicU64,
+    /// Reads of several shards that the second round confirmed.
+    pub reads_confirmed: AtomicU64,
+    /// Reads of several shards whose keys changed, or were locked again, before they were confirmed.
+    pub reads_changed: AtomicU64,
+    /// Intents that were finished after an inquiry.
+    pub recovered_intents: AtomicU64,
+    /// Decisions that were finished for a coordinator that had stopped.
+    pub recovered_decisions: AtomicU64,
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl Transactions {
+    pub fn new(env: Environment, cluster: ClusterId) -> Self {
+        Self(Arc::new(Shared {
+            locks: LockQueue::new(env.failpoints.clone()),
+            coordinators: Admission::default(),
+            running: Mutex::default(),
+            routes: Mutex::default(),
+            outbox: Outbox::new(env.clone(), cluster),
+            counters: TxnCounters::default(),
+            env,
+        }))
+    }
+
+    pub(super) fn locks(&self) -> &LockQueue {
+        &self.0.locks
+    }
+
+    pub fn counters(&self) -> &TxnCounters {
+        &self.0.counters
+    }
+
+    /// Returns the durations of all waits for locks so far.
+    pub fn lock_waits(&self) -> HistogramSnapshot {
+        self.0.locks.waits()
+    }
+
+    /// Returns 0 if the node has no coordinator, no running attempt and no request that waits for a lock, and
+    /// otherwise roughly their number.
+    pub fn pending(&self) -> usize {
+        self.0.coordinators.admitted() + self.0.running.lock().len() + self.0.locks.tickets()
+    }
+
+    fn is_running(&self, attempt: &AttemptId) -> bool {
+        self.0.running.lock().contains(attempt)
+    }
+
+    fn hit(&self, probe: &'static str) {
+        self.0.env.failpoints.hit(probe);
+    }
+
+    fn fires(&self, failpoint: &'static str) -> bool {
+        self.0.env.failpoints.fires(failpoint)
+    }
+
+    async fn inject_delay(&self) {
+        if self.fires(failpoint::SLOW_TXN_STEP) {
+            tokio::time::sleep(Duration::from_millis(self.0.env.random.below(SLOW_STEP_MS))).await;
+        }
+    }
+}
+
+/// Returns the refusal for a step that succeeded without the result of its kind.
+fn missing_result() -> Reply {
+    Reply::refused(Code::NotReady, "a node answered a step of the transaction without its result: retry")
+}

@@ -1,0 +1,166 @@
+//! Serves `ShardKvService.Changes`, the long poll by which a watcher reads the change feeds of a group's
+//! shards.
+//!
+//! The node keeps nothing for a watcher between its polls, so a slow one costs nothing. `poll` runs one
+//! request: it reads the events after the watcher's positions, and waits if none matches. `tail` reads a
+//! group's new events once for all waiting polls. `lease` starts, renews and ends the feeds.
+//!
+//! Applied events are committed, so the leader returns them without a ReadIndex round. It needs one before it
+//! reports anything else: a position for "now", a refusal of a position, or that nothing has happened.
+
+mod lease;
+mod poll;
+mod tail;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_auth::Permission;
+use flotilla_env::failpoints::Failpoints;
+use flotilla_env::quota::Work;
+use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
+use flotilla_proto::kv_v1::{ChangesRequest, Code, Reply};
+use flotilla_types::GroupId;
+use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+pub use self::lease::end_lapsed_feeds;
+use self::poll::Poll;
+use self::tail::Tail;
+use super::admission::Admission;
+use super::command_router::{CommandRouter, TIMEOUT_MAX};
+use super::reply::{denied, invalid, wrong_leader};
+
+/// The memory that a poll takes for each of its positions. [`Admission`] counts at least 16 KiB in all.
+const POSITION_BYTES: usize = 64;
+/// How long a poll may wait for one of its connection's other polls to end.
+const TURN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The retry delay suggested to a client whose poll exceeds a limit.
+const RETRY_AFTER_MS: u64 = 200;
+
+/// The polls of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Watches(Arc<Shared>);
+
+struct Shared {
+    groups: Mutex<BTreeMap<GroupId, Arc<WatchedGroup>>>,
+    admission: Admission,
+    failpoints: Failpoints,
+    events: AtomicU64,
+    compacted: AtomicU64,
+}
+
+/// What the polls of one group share.
+#[derive(Default)]
+struct WatchedGroup {
+    tail: Arc<Tail>,
+    /// Held while a renewal of feeds is proposed, so that concurrent polls propose only one.
+    renewal: tokio::sync::Mutex<()>,
+}
+
+impl Watches {
+    /// Returns the state of a node whose polls may take `bytes_max` of memory, not counting their replies.
+    pub fn new(bytes_max: usize, failpoints: Failpoints) -> Self {
+        let (groups, events, compacted) = Default::default();
+        Self(Arc::new(Shared { groups, admission: Admission::new(bytes_max), failpoints, events, compacted }))
+    }
+
+    /// Returns the number of polls that are waiting for an event.
+    pub fn waiting_polls(&self) -> usize {
+        self.0.groups.lock().values().map(|group| group.tail.waiters()).sum()
+    }
+
+    /// Returns the number of events that this node has sent to watchers.
+    pub fn events_sent(&self) -> u64 {
+        self.0.events.load(Ordering::Relaxed)
+    }
+
+    /// Returns how often this node has refused a position as `Compacted`.
+    pub fn positions_compacted(&self) -> u64 {
+        self.0.compacted.load(Ordering::Relaxed)
+    }
+
+    /// Serves one poll for the caller of `router`. Returns the shards that have events, progress or a
+    /// refusal.
+    ///
+    /// # Errors
+    /// Returns the refusal of the whole poll, such as `WrongLeader`.
+    pub(super) async fn poll(
+        &self,
+        router: &CommandRouter,
+        request: ChangesRequest,
+    ) -> Result<Vec<ShardChanges>, Reply> {
+        let (gid, wait) = (GroupId(request.gid), Duration::from_millis(request.wait_ms.into()));
+        let query =
+            parse(request, router.topology.shard_count()).map_err(|message| invalid(gid, &message))?;
+        let (start, end) = (query.start.clone(), query.end.clone());
+        let authorize = || {
+            router.caller.check_range(Permission::Read, &start, &end).map_err(|status| denied(gid, &status))
+        };
+        authorize()?;
+        let group = router.group(gid)?;
+        // A node polls for all users of its gateway, which has limits of its own.
+        let _turn = match router.caller.is_node() {
+            true => None,
+            false => {
+                let turn = timeout(TURN_TIMEOUT, router.quota.turn(Work::Poll)).await;
+                Some(turn.map_err(|_| too_many_polls(gid, "connection"))?)
+            }
+        };
+        let bytes = POSITION_BYTES * query.positions.len();
+        let _admitted = self.0.admission.try_admit(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
+        let watched = self.0.groups.lock().entry(gid).or_default().clone();
+        let poll = Poll { router, group, watched: &watched, failpoints: &self.0.failpoints, query };
+        let shards = tokio::select! {
+            biased;
+            () = router.replicas.shutdown_token().cancelled() => {
+                return Err(wrong_leader(gid, router.replicas.last_leader(gid)));
+            }
+            shards = poll.run(wait.min(TIMEOUT_MAX)) => shards?,
+        };
+        // The caller may have lost the permission during the wait.
+        authorize()?;
+        self.count(&shards);
+        Ok(shards)
+    }
+
+    fn count(&self, shards: &[ShardChanges]) {
+        let events: usize = shards.iter().map(|changes| changes.events.len()).sum();
+        let refusals = shards.iter().filter_map(|changes| changes.refusal.as_ref());
+        let compacted = refusals.filter(|refusal| refusal.code() == Code::Compacted).count();
+        self.0.events.fetch_add(events as u64, Ordering::Relaxed);
+        self.0.compacted.fetch_add(compacted as u64, Ordering::Relaxed);
+    }
+}
+
+/// Validates a request, and returns its query with the positions in the order of their shards. `shards` is
+/// the number of shards, or 0 on a node that has not joined a cluster and hosts no group.
+fn parse(request: ChangesRequest, shards: u32) -> Result<ChangesQuery, String> {
+    const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+    let ChangesRequest { mut positions, start, end, keys_only, .. } = request;
+    if start.len().max(end.len()) > BOUND_BYTES_MAX {
+        return Err(format!("a bound of the watched range exceeds {BOUND_BYTES_MAX} bytes: shorten it"));
+    }
+    if positions.is_empty() || (shards != 0 && positions.len() > shards as usize) {
+        return Err(format!("the poll has {} positions: give one for each shard to read", positions.len()));
+    }
+    positions.sort_unstable_by_key(|position| position.shard);
+    if let Some(pair) = positions.windows(2).find(|pair| pair[0].shard == pair[1].shard) {
+        return Err(format!("the poll has two positions in shard {}: give only one", pair[0].shard));
+    }
+    // Copied, because the bounds share their memory with the whole request, which may be large.
+    let (start, end) = (Bytes::copy_from_slice(&start), Bytes::copy_from_slice(&end));
+    Ok(ChangesQuery { positions, start, end, keys_only, bytes_max: SCAN_BYTES_MAX })
+}
+
+fn too_many_polls(gid: GroupId, holder: &str) -> Reply {
+    let message = format!(
+        "the {holder} has reached its limit on open polls of watchers: retry, or watch one prefix instead of \
+         many keys"
+    );
+    Reply { gid: gid.get(), retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
+}

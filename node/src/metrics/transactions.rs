@@ -1,0 +1,38 @@
+//! The coordinators of transactions, their recovery, and the waits for their locks.
+
+use std::fmt;
+
+use super::page::{Page, label, load};
+use crate::kv::txn::Transactions;
+
+pub fn encode(page: &mut Page<'_>, transactions: &Transactions) -> fmt::Result {
+    let counters = transactions.counters();
+    let attempts = [
+        ("committed", &counters.committed),
+        ("conflict", &counters.conflicts),
+        ("aborted", &counters.aborted),
+        ("unknown", &counters.unknown),
+    ];
+    page.counters(
+        "flotilla_txn_attempts_total",
+        "Attempts of two-phase commits that this node has coordinated.",
+        attempts.map(|(outcome, counter)| (label("outcome", outcome), load(counter))),
+    )?;
+    let reads = [("confirmed", &counters.reads_confirmed), ("changed", &counters.reads_changed)];
+    page.counters(
+        "flotilla_txn_reads_total",
+        "Attempts of read-only transactions to read several shards without locks.",
+        reads.map(|(outcome, counter)| (label("outcome", outcome), load(counter))),
+    )?;
+    let recovered = [("intent", &counters.recovered_intents), ("decision", &counters.recovered_decisions)];
+    page.counters(
+        "flotilla_txn_recovered_total",
+        "Intents and decisions that this node has resolved in place of their coordinator.",
+        recovered.map(|(kind, counter)| (label("kind", kind), load(counter))),
+    )?;
+    page.histogram(
+        "flotilla_txn_lock_wait_seconds",
+        "Time that requests waited for keys that transactions had locked.",
+        transactions.lock_waits(),
+    )
+}

@@ -1,0 +1,24 @@
+//! The polls of watchers.
+
+use std::fmt;
+
+use super::page::Page;
+use crate::kv::watch::Watches;
+
+pub fn encode(page: &mut Page<'_>, watches: &Watches) -> fmt::Result {
+    page.gauge(
+        "flotilla_watch_waiting_polls",
+        "Polls of watchers that wait for an event on this node.",
+        watches.waiting_polls(),
+    )?;
+    page.counter(
+        "flotilla_watch_events_total",
+        "Events that this node has sent to watchers.",
+        watches.events_sent(),
+    )?;
+    page.counter(
+        "flotilla_watch_compacted_total",
+        "Positions of watchers that this node has refused because their events are no longer retained.",
+        watches.positions_compacted(),
+    )
+}

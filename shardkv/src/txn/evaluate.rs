@@ -1,0 +1,210 @@
+//! Runs the comparisons and branches of one shard's part of a transaction, and merges the results of several
+//! shards into one reply.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotilla_types::limits::{READ_ONLY_TXN_BYTES_MAX, READ_ONLY_TXN_SHARD_BYTES_MAX};
+use flotilla_types::{EngineError, ShardId, shard_of_key};
+
+use crate::api::op::Kind;
+use crate::api::txn::Evaluation;
+use crate::api::{Code, Op, Reply, Txn};
+use crate::options::KvLimits;
+use crate::shard_txn::ShardTxn;
+use crate::validate::ValidatedCommit;
+use crate::write_stager::{INTEGER_BYTES_MAX, StagedWrite, WriteStager};
+
+impl ShardTxn<'_, '_> {
+    /// Executes a transaction within this shard, or this shard's part of the one that `commit` commits.
+    /// Returns the reply to the whole transaction and, unless that is a refusal, the effects on this shard.
+    pub(crate) fn stage_txn(
+        &self,
+        txn: &Txn,
+        commit: Option<&ValidatedCommit>,
+    ) -> Result<(Reply, Option<StagedWrite>), EngineError> {
+        let part = commit.map_or(txn, |commit| &commit.part);
+        let mut stager = WriteStager::new(self);
+        if let Some(refusal) =
+            self.load_keys(&mut stager, part.compares.iter().map(|compare| &compare.key))?
+        {
+            return Ok((refusal, None));
+        }
+        let votes = commit.map_or(&[][..], |commit| &commit.votes);
+        let succeeded = votes.iter().all(|vote| vote.evaluation.compares_hold) && stager.all_hold(part)?;
+        let own = self.run_branch(&mut stager, part, succeeded)?;
+        let reply = match commit {
+            Some(commit) => {
+                let voted =
+                    votes.iter().map(|vote| (ShardId(vote.intent.shard), vote.evaluation.of(succeeded)));
+                let replies = voted.chain([(self.shard, &own)]).collect();
+                merge_branch(txn, succeeded, commit.shards, &replies, &self.limits)
+            }
+            None if own.is_outcome() => Reply { code: branch_code(succeeded).into(), ..own },
+            None => refused_op(succeeded, own.results.len(), &own),
+        };
+        let staged = reply.is_outcome().then(|| stager.finish());
+        Ok((reply, staged))
+    }
+
+    /// Reads the rows of `keys` into `stager`. Returns a refusal if their values are too large.
+    pub(super) fn load_keys<'k>(
+        &self,
+        stager: &mut WriteStager<'_, '_, '_>,
+        keys: impl Iterator<Item = &'k Bytes>,
+    ) -> Result<Option<Reply>, EngineError> {
+        for key in keys {
+            stager.stored_row(key)?;
+            if let Some(refusal) = self.refuse_if_touches_too_much(stager) {
+                return Ok(Some(refusal));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the results of both branches of `part`, and discards their effects.
+    ///
+    /// The writes get their versions only when they are applied. Versions above `counter`, the write counter
+    /// when the keys were locked, therefore mean nothing and are not reported.
+    pub(super) fn evaluate(
+        &self,
+        stager: &WriteStager<'_, '_, '_>,
+        part: &Txn,
+        compares_hold: bool,
+        counter: u64,
+    ) -> Result<Evaluation, EngineError> {
+        let run = |succeeded| {
+            let mut reply = self.run_branch(&mut stager.clone(), part, succeeded)?;
+            for result in reply.results.iter_mut().filter(|result| result.version > counter) {
+                result.version = if result.code() == Code::NoKey { counter } else { 0 };
+            }
+            Ok::<_, EngineError>(Reply { version: counter, ..reply })
+        };
+        Ok(Evaluation { compares_hold, then_reply: run(true)?, else_reply: run(false)? })
+    }
+
+    // Returns `Ok` with the result of each operation, or the refusal of one with the results before it.
+    fn run_branch(
+        &self,
+        stager: &mut WriteStager<'_, '_, '_>,
+        part: &Txn,
+        succeeded: bool,
+    ) -> Result<Reply, EngineError> {
+        let max = reads_bytes_max(part, READ_ONLY_TXN_SHARD_BYTES_MAX, &self.limits);
+        let (mut results, mut read_bytes) = (Vec::with_capacity(part.branch(succeeded).len()), 0);
+        for op in part.branch(succeeded) {
+            let Some(kind) = &op.kind else { continue };
+            let result = stager.run(kind)?;
+            read_bytes += bytes_read(op, &result);
+            let refusal = (read_bytes > max).then(|| reads_too_large(max));
+            match refusal.or_else(|| self.refuse_if_touches_too_much(stager)) {
+                Some(refusal) => return Ok(Reply { results, ..refusal }),
+                None if !result.is_outcome() => return Ok(Reply { results, ..result }),
+                None => results.push(result),
+            }
+        }
+        Ok(Reply { version: stager.counter(), results, ..Reply::ok() })
+    }
+
+    fn refuse_if_touches_too_much(&self, stager: &WriteStager<'_, '_, '_>) -> Option<Reply> {
+        let max = self.limits.touched_bytes_max;
+        (stager.touched_bytes() > max).then(|| {
+            let message = format!(
+                "the stored values of the transaction's keys in one shard exceed the limit of {max} bytes; \
+                 split the transaction"
+            );
+            Reply::refused(Code::TooLarge, message)
+        })
+    }
+}
+
+/// Returns the reply to a read-only transaction from the evaluations of all its shards, in a cluster of
+/// `shards` shards. It is `TooLarge` if the gets return more than 4 MiB, and `Invalid` if a shard is missing.
+pub fn merge_evaluations(txn: &Txn, shards: u32, evaluations: &BTreeMap<ShardId, Evaluation>) -> Reply {
+    if !txn.keys().all(|key| evaluations.contains_key(&shard_of_key(key, shards))) {
+        return mismatch();
+    }
+    let succeeded = evaluations.values().all(|evaluation| evaluation.compares_hold);
+    let replies = evaluations.iter().map(|(shard, evaluation)| (*shard, evaluation.of(succeeded))).collect();
+    merge_branch(txn, succeeded, shards, &replies, &KvLimits::default())
+}
+
+// Puts the shards' results into the order of the request. The reply's other fields are the primary's.
+fn merge_branch(
+    txn: &Txn,
+    succeeded: bool,
+    shards: u32,
+    replies: &BTreeMap<ShardId, &Reply>,
+    limits: &KvLimits,
+) -> Reply {
+    let max = reads_bytes_max(txn, READ_ONLY_TXN_BYTES_MAX, limits);
+    let mut unread: BTreeMap<_, _> =
+        replies.iter().map(|(shard, reply)| (*shard, (*reply, reply.results.iter()))).collect();
+    let (mut results, mut read_bytes) = (Vec::with_capacity(txn.branch(succeeded).len()), 0);
+    for (index, op) in txn.branch(succeeded).iter().enumerate() {
+        let Some((reply, rest)) = op.key().and_then(|key| unread.get_mut(&shard_of_key(key, shards))) else {
+            return mismatch();
+        };
+        let result = match rest.next() {
+            Some(result) if is_result_of(op, result) => result,
+            None if !reply.is_outcome() => return refused_op(succeeded, index, reply),
+            _ => return mismatch(),
+        };
+        read_bytes += bytes_read(op, result);
+        if read_bytes > max {
+            return refused_op(succeeded, index, &reads_too_large(max));
+        }
+        results.push(result.clone());
+    }
+    let is_complete = unread.values().all(|(reply, rest)| reply.code() == Code::Ok && rest.len() == 0);
+    match replies.values().next_back().filter(|_| is_complete) {
+        Some(&&Reply { version, config, gid, time_ms, .. }) => Reply {
+            code: branch_code(succeeded).into(),
+            version,
+            config,
+            gid,
+            time_ms,
+            results,
+            ..Reply::ok()
+        },
+        None => mismatch(),
+    }
+}
+
+// Checks what a session row relies on: it stores only outcomes, and only values whose size is limited.
+fn is_result_of(op: &Op, result: &Reply) -> bool {
+    let is_small = result.value.as_ref().is_none_or(|value| value.len() <= INTEGER_BYTES_MAX);
+    matches!(result.code(), Code::Ok | Code::NoKey) && (is_small || matches!(op.kind, Some(Kind::Get(_))))
+}
+
+fn bytes_read(op: &Op, result: &Reply) -> usize {
+    result.value.as_ref().filter(|_| matches!(op.kind, Some(Kind::Get(_)))).map_or(0, Bytes::len)
+}
+
+/// Returns how much the gets of `txn` may return. If it can write, the session row stores the values, so the
+/// limit is lower than `read_only_max`.
+pub(super) fn reads_bytes_max(txn: &Txn, read_only_max: usize, limits: &KvLimits) -> usize {
+    if txn.is_read_only() { read_only_max } else { limits.txn_reads_bytes_max }
+}
+
+pub(super) fn reads_too_large(max: usize) -> Reply {
+    let message = format!(
+        "the transaction reads more than the limit of {max} bytes; read the values with separate gets"
+    );
+    Reply::refused(Code::TooLarge, message)
+}
+
+fn branch_code(succeeded: bool) -> Code {
+    if succeeded { Code::Ok } else { Code::CompareFailed }
+}
+
+// The whole branch is discarded, so the refusal has no results.
+fn refused_op(succeeded: bool, index: usize, refusal: &Reply) -> Reply {
+    let branch = if succeeded { "then" } else { "else" };
+    let message = format!("operation {} of the {branch} branch: {}", index + 1, refusal.message);
+    Reply { retry_after_ms: refusal.retry_after_ms, ..Reply::refused(refusal.code(), message) }
+}
+
+fn mismatch() -> Reply {
+    Reply::refused(Code::Invalid, "the results of the shards do not match the transaction's operations")
+}

@@ -1,0 +1,64 @@
+//! Transactions: strictly serializable, on keys of any shards, without timestamps or old versions.
+//!
+//! A transaction within one shard is an ordinary write. One across shards uses two-phase commit with presumed
+//! abort (Mohan et al., TODS 1986), and holds locks only while it commits. The shard of its highest slot is
+//! the *primary*, whose group's leader is the *coordinator*. The other shards are *participants*.
+//!
+//! ```text
+//!   participant                 coordinator                    primary
+//!      |<--- Prepare(part) ---------|<------- txn_epoch ----------|
+//!   stores an intent                |                             |
+//!      |---- Vote ----------------->|--- Write(txn, votes) ------>|  the commit point: its own writes,
+//!      |                            |<------- Decision -----------|  the session and the decision
+//!      |                     replies to the client                |
+//!      |<--- Finish(verdict) -------|                             |
+//!   applies the branch              |                             |
+//!      |---- Ok ------------------->|--- Finish(forget) --------->|  deletes the decision
+//! ```
+//!
+//! The transaction is serialized at the commit point, when all participants hold their locks. The primary
+//! needs none. Its session makes the request take effect once, however many *attempts* it takes.
+//!
+//! **Locks.** An intent locks the keys that either branch writes exclusively, and the others shared. A key
+//! with a TTL is locked exclusively too, because no reader may see it expire before the commit. `Finish` runs
+//! the branch at the intent's time on rows that have not changed, so it does exactly what the vote said.
+//!
+//! | Request                    | Meeting a lock                                                            |
+//! |----------------------------|---------------------------------------------------------------------------|
+//! | write, `Prepare` or commit | `KeyLocked`, unless the lock is shared and the request only reads the key |
+//! | get, `ReadTxn`             | waits for an exclusive lock, whose transaction may have been acknowledged |
+//! | scan                       | the page ends before an exclusively locked key, even if it has no row     |
+//! | stale read                 | ignores locks                                                             |
+//! | `Expire`                   | skips the key, and `Finish` makes it due again                            |
+//!
+//! **Failures.** A participant whose intent stays open sends `Inquire`. Without a decision, the primary
+//! raises its *transaction epoch* and answers abort. A commit applies only in the epoch in which its attempt
+//! began, so an abort needs no row. A primary whose decision stays open sends `Finish` again. The leader does
+//! both in [`Action::ResolveTxns`](crate::Action::ResolveTxns).
+//!
+//! **Duplicate and late messages.** Each intent has a *prepare number* that its shard never uses again, and
+//! decisions and `Finish` name intents by number. A late `Prepare` therefore creates an intent that no
+//! decision lists, which is aborted.
+//!
+//! **Moves and freezes.** Only the group that serves a shard answers for it. Intents, decisions and counters
+//! travel in the final chunk, so a seal waits for no transaction. A frozen group refuses `Prepare` and
+//! commits, applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
+
+mod evaluate;
+mod open;
+mod participant;
+mod primary;
+mod read;
+
+pub use evaluate::merge_evaluations;
+pub(crate) use open::{OpenTxns, check_moved_txns};
+pub use primary::build_commit;
+
+use crate::api::{Code, Reply};
+
+/// The retry delay suggested to a request that met a lock or a limit on open transactions.
+const RETRY_AFTER_MS: u64 = 10;
+
+fn retry_later(code: Code, message: String) -> Reply {
+    Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(code, message) }
+}

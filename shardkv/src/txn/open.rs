@@ -1,0 +1,266 @@
+//! The intents and decisions of each shard: their rows, their copy in memory, and the index of locks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::{EngineError, Reader, ShardId, Wire};
+use prost::Message;
+
+use super::retry_later;
+use crate::api::op::Kind;
+use crate::api::txn::{AttemptId, Decision, Inquire, Intent, IntentId, LockConflict, Verdict};
+use crate::api::{Code, FinalShardState, IntentStatus, LockMode, Reply, Txn};
+use crate::rows::{KeySpace, RowKey};
+use crate::shard_txn::ShardTxn;
+use crate::state::ShardState;
+use crate::state_machine::ShardKv;
+use crate::validate::validate_part;
+
+/// The intents and decisions of one shard.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub(crate) struct OpenTxns {
+    /// The intents, by prepare number.
+    pub(super) intents: BTreeMap<u64, Arc<Intent>>,
+    pub(super) decisions: BTreeMap<AttemptId, Arc<Decision>>,
+    /// Whether a lock is exclusive, by key and prepare number.
+    pub(super) locks: BTreeMap<(Bytes, u64), bool>,
+    /// The total size of the encoded intents.
+    pub(super) intent_bytes: u64,
+    /// The total size of the stored values of their keys.
+    pub(super) touched_bytes: u64,
+}
+
+impl OpenTxns {
+    /// Returns the intent that keeps a request from reading `key`, or from writing it if `writes` is set.
+    pub(crate) fn blocker(&self, key: &Bytes, writes: bool) -> Option<&Intent> {
+        // An exclusive lock has one holder, so the first holder decides.
+        let ((locked, number), is_exclusive) = self.locks.range((key.clone(), 0)..).next()?;
+        (locked == key && (writes || *is_exclusive)).then(|| &*self.intents[number])
+    }
+
+    /// Returns the first key from `start` on that is locked exclusively, and its intent.
+    pub(crate) fn first_exclusive(&self, start: &Bytes) -> Option<(&Bytes, &Intent)> {
+        let ((key, number), _) = self.locks.range((start.clone(), 0)..).find(|(_, exclusive)| **exclusive)?;
+        Some((key, &self.intents[number]))
+    }
+
+    /// Returns an intent whose locks conflict with those that `txn` needs.
+    ///
+    /// It does not matter here that a key with a TTL needs an exclusive lock: any lock on it is exclusive.
+    pub(super) fn txn_blocker(&self, txn: &Txn) -> Option<&Intent> {
+        txn.accesses().find_map(|(key, writes)| self.blocker(key, writes))
+    }
+
+    /// Returns an intent that keeps `op` from being applied.
+    pub(crate) fn op_blocker(&self, op: &Kind) -> Option<&Intent> {
+        match op {
+            Kind::Txn(txn) => self.txn_blocker(txn),
+            single => self.blocker(single.key()?, !matches!(single, Kind::Get(_))),
+        }
+    }
+
+    /// Returns the number of intents, the oldest of them, and the number of decisions.
+    pub(crate) fn status(&self) -> (u64, Option<IntentStatus>, u64) {
+        let oldest = self.intents.values().next().map(|intent| IntentStatus {
+            primary: intent.attempt.primary,
+            prepared_at_ms: intent.prepared_at_ms,
+            keys: intent.part.keys().collect::<BTreeSet<_>>().len() as u64,
+        });
+        (self.intents.len() as u64, oldest, self.decisions.len() as u64)
+    }
+
+    fn add_intent(&mut self, intent: Intent) {
+        self.remove_intent(intent.number);
+        let expiring = intent.expiring_keys.iter().map(|key| (key, true));
+        for (key, is_exclusive) in intent.part.accesses().chain(expiring) {
+            if is_exclusive || !mutants::is_injected(Mutant::NoSharedLocks) {
+                *self.locks.entry((key.clone(), intent.number)).or_default() |= is_exclusive;
+            }
+        }
+        self.intent_bytes += intent.encoded_len() as u64;
+        self.touched_bytes += u64::from(intent.touched_bytes);
+        self.intents.insert(intent.number, Arc::new(intent));
+    }
+
+    fn remove_intent(&mut self, number: u64) {
+        let Some(intent) = self.intents.remove(&number) else { return };
+        for key in intent.part.keys().chain(&intent.expiring_keys) {
+            self.locks.remove(&(key.clone(), number));
+        }
+        self.intent_bytes -= intent.encoded_len() as u64;
+        self.touched_bytes -= u64::from(intent.touched_bytes);
+    }
+}
+
+impl ShardKv {
+    /// Returns the transaction epoch of `shard`, or `None` if the group does not serve it.
+    pub fn txn_epoch(&self, shard: ShardId) -> Option<u64> {
+        self.serves(shard).then(|| self.state(shard).txn_epoch)
+    }
+
+    /// Returns whether a shard that the group serves has an intent or a decision.
+    pub fn has_open_txns(&self) -> bool {
+        self.all_served_txns().next().is_some()
+    }
+
+    /// Returns the inquiry for each intent in the shards that the group serves, in ascending order.
+    pub fn open_intents(&self) -> impl Iterator<Item = Inquire> {
+        self.all_served_txns().flat_map(|(shard, open)| {
+            let intents = open.intents.values();
+            intents.map(move |intent| Inquire { attempt: intent.attempt, intent: intent.id(shard) })
+        })
+    }
+
+    /// Returns the decisions in the shards that the group serves.
+    pub fn open_decisions(&self) -> impl Iterator<Item = &Decision> {
+        self.all_served_txns().flat_map(|(_, open)| open.decisions.values().map(AsRef::as_ref))
+    }
+
+    /// Returns whether the group serves the intent's shard, and the intent has not finished.
+    pub fn has_intent(&self, intent: IntentId) -> bool {
+        self.served_txns(ShardId(intent.shard)).is_some_and(|open| open.intents.contains_key(&intent.number))
+    }
+
+    /// Returns the intent with the lowest prepare number in `shard`, if the group serves it.
+    pub fn oldest_intent(&self, shard: ShardId) -> Option<IntentId> {
+        Some(self.served_txns(shard)?.intents.values().next()?.id(shard))
+    }
+
+    /// Returns the intent with the highest prepare number in `shard`, if the group serves it.
+    pub fn newest_intent(&self, shard: ShardId) -> Option<IntentId> {
+        Some(self.served_txns(shard)?.intents.values().next_back()?.id(shard))
+    }
+
+    /// Returns an intent for which `shard` would refuse a write of `op` with `KeyLocked`.
+    pub fn op_lock_conflict(&self, shard: ShardId, op: &Kind) -> Option<LockConflict> {
+        Some(self.served_txns(shard)?.op_blocker(op)?.conflict(shard))
+    }
+
+    /// Returns an intent for which `shard` would refuse a new `Prepare` or a commit of `part` with
+    /// `KeyLocked`. Keys of other shards are ignored.
+    pub fn part_lock_conflict(&self, shard: ShardId, part: &Txn) -> Option<LockConflict> {
+        Some(self.served_txns(shard)?.txn_blocker(part)?.conflict(shard))
+    }
+
+    fn serves(&self, shard: ShardId) -> bool {
+        !self.group.lost_quorum && self.shards.get(shard).is_some_and(ShardState::is_serving)
+    }
+
+    /// Returns the intents and decisions of `shard`, if it has any and the group serves it. A sealed shard
+    /// keeps them for the final chunk, but the target may have resolved them since.
+    pub(crate) fn served_txns(&self, shard: ShardId) -> Option<&OpenTxns> {
+        self.open_txns.get(&shard).filter(|_| self.serves(shard)).map(AsRef::as_ref)
+    }
+
+    fn all_served_txns(&self) -> impl Iterator<Item = (ShardId, &OpenTxns)> {
+        let served = self.open_txns.iter().filter(|(shard, _)| self.serves(**shard));
+        served.map(|(shard, open)| (*shard, &**open))
+    }
+
+    /// Returns the locks of `shard` that a read in this mode must respect.
+    pub(crate) fn locks_for_read(&self, shard: ShardId, mode: LockMode) -> Option<&OpenTxns> {
+        let is_ignored = mode == LockMode::Ignore || mutants::is_injected(Mutant::ReadsIgnoreLocks);
+        self.served_txns(shard).filter(|_| !is_ignored)
+    }
+
+    /// Stores an intent, and takes its locks.
+    pub(super) fn put_intent(&mut self, txn: &mut ShardTxn<'_, '_>, intent: Intent) {
+        let stored = intent.to_bytes();
+        txn.rows.put(RowKey::Intent { prefix: txn.prefix(), number: intent.number }.encode(), stored.clone());
+        // The keys and values of `intent` are slices of a log entry, which they would keep in memory.
+        let intent = Intent::decode_from(stored).unwrap_or(intent);
+        self.change_txns(txn, |open| open.add_intent(intent));
+    }
+
+    /// Deletes an intent, and releases its locks.
+    pub(super) fn delete_intent(&mut self, txn: &mut ShardTxn<'_, '_>, number: u64) {
+        txn.rows.delete(RowKey::Intent { prefix: txn.prefix(), number }.encode());
+        self.change_txns(txn, |open| open.remove_intent(number));
+    }
+
+    pub(super) fn put_decision(&mut self, txn: &mut ShardTxn<'_, '_>, decision: Decision) {
+        txn.rows.put(decision_key(txn, decision.attempt), decision.to_bytes());
+        self.change_txns(txn, |open| drop(open.decisions.insert(decision.attempt, Arc::new(decision))));
+    }
+
+    pub(super) fn delete_decision(&mut self, txn: &mut ShardTxn<'_, '_>, attempt: AttemptId) {
+        txn.rows.delete(decision_key(txn, attempt));
+        self.change_txns(txn, |open| drop(open.decisions.remove(&attempt)));
+    }
+
+    // The shard's entry is removed when a state with no `txn_rows` is stored.
+    fn change_txns(&mut self, txn: &mut ShardTxn<'_, '_>, change: impl FnOnce(&mut OpenTxns)) {
+        let open = Arc::make_mut(Arc::make_mut(&mut self.open_txns).entry(txn.shard).or_default());
+        change(open);
+        txn.state.txn_rows = (open.intents.len() + open.decisions.len()) as u64;
+    }
+
+    /// Reads a shard's intents and decisions into memory, when the state machine is opened.
+    pub(crate) fn load_txns(&mut self, rows: &dyn Reader, shard: ShardId) -> Result<(), EngineError> {
+        let state = self.state(shard);
+        if state.txn_rows == 0 {
+            return Ok(());
+        }
+        let (prefix, mut open) = (state.prefix(shard), OpenTxns::default());
+        let scan = |space| rows.scan(&prefix.key(space, &[]), &prefix.key_space_end(space));
+        for row in scan(KeySpace::Intent) {
+            open.add_intent(Intent::decode_from(row?.1)?);
+        }
+        for row in scan(KeySpace::Decision) {
+            let decision = Decision::decode_from(row?.1)?;
+            open.decisions.insert(decision.attempt, Arc::new(decision));
+        }
+        Arc::make_mut(&mut self.open_txns).insert(shard, Arc::new(open));
+        Ok(())
+    }
+
+    /// Adds the transaction state of a sealed shard to its final chunk.
+    pub(crate) fn export_txns(&self, shard: ShardId, last: &mut FinalShardState) {
+        let state = self.state(shard);
+        (last.prepares, last.txn_epoch, last.removed) = (state.prepares, state.txn_epoch, state.removed);
+        let Some(open) = self.open_txns.get(&shard) else { return };
+        if !mutants::is_injected(Mutant::IntentsNotMoved) {
+            last.intents = open.intents.values().map(|intent| Intent::clone(intent)).collect();
+        }
+        last.decisions = open.decisions.values().map(|decision| Decision::clone(decision)).collect();
+    }
+
+    /// Installs the transaction state of a final chunk that has passed [`check_moved_txns`].
+    pub(crate) fn import_txns(&mut self, txn: &mut ShardTxn<'_, '_>, last: &FinalShardState) {
+        txn.state.prepares = txn.state.prepares.max(last.prepares);
+        txn.state.txn_epoch = txn.state.txn_epoch.max(last.txn_epoch);
+        txn.state.removed = txn.state.removed.max(last.removed);
+        last.intents.iter().for_each(|intent| self.put_intent(txn, intent.clone()));
+        last.decisions.iter().for_each(|decision| self.put_decision(txn, decision.clone()));
+    }
+}
+
+impl ShardTxn<'_, '_> {
+    /// Returns the refusal of a command that needs a key which `intent` has locked.
+    pub(crate) fn key_locked(&self, intent: &Intent) -> Reply {
+        let message = format!(
+            "a key in shard {} is locked by a transaction that shard {} decides; retry when it has finished",
+            self.shard, intent.attempt.primary
+        );
+        retry_later(Code::KeyLocked, message)
+    }
+}
+
+/// Checks the intents and decisions in the final chunk of `shard`.
+pub(crate) fn check_moved_txns(last: &FinalShardState, shard: u32, shards: u32) -> Result<(), &'static str> {
+    let is_valid_intent = |intent: &Intent| {
+        (1..=last.prepares).contains(&intent.number)
+            && validate_part(&intent.part, ShardId(shard), shards).is_ok()
+    };
+    let is_valid_decision = |decision: &Decision| {
+        decision.attempt.primary == shard && matches!(decision.verdict(), Verdict::Then | Verdict::Else)
+    };
+    let is_valid = last.intents.iter().all(is_valid_intent) && last.decisions.iter().all(is_valid_decision);
+    if is_valid { Ok(()) } else { Err("an intent or a decision is invalid") }
+}
+
+fn decision_key(txn: &ShardTxn<'_, '_>, attempt: AttemptId) -> Vec<u8> {
+    RowKey::Decision { prefix: txn.prefix(), epoch: attempt.epoch, nonce: attempt.nonce }.encode()
+}

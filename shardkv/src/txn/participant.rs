@@ -1,0 +1,200 @@
+//! A participant's commands: `Prepare` stores an intent and votes, and `Finish` applies or aborts it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::{EngineError, ShardId};
+use prost::Message;
+
+use super::{OpenTxns, retry_later};
+use crate::api::command::TxnResult;
+use crate::api::op::Kind;
+use crate::api::txn::{Finish, Intent, Prepare, Verdict, Vote};
+use crate::api::{Code, Op, Reply, Response};
+use crate::shard_txn::ShardTxn;
+use crate::state_machine::ShardKv;
+use crate::validate::validate_part;
+use crate::write_stager::{StagedWrite, WriteStager};
+
+impl ShardKv {
+    pub(crate) fn prepare(
+        &mut self,
+        rows: &mut flotilla_types::Txn<'_>,
+        prepare: Prepare,
+    ) -> Result<Response, EngineError> {
+        let shard = ShardId(prepare.shard);
+        if let Some(refusal) = self.refuse_unless_serving(shard).or_else(|| self.refuse_if_invalid(&prepare))
+        {
+            return Ok(refusal.into());
+        }
+        let mut txn = self.begin_txn(rows, shard);
+        let mut intents = self.served_txns(shard).into_iter().flat_map(|open| open.intents.values());
+        let vote = match (txn.refuse_if_entry_is_full(), intents.find(|it| it.attempt == prepare.attempt)) {
+            (Some(refusal), _) => Err(refusal),
+            (None, Some(intent)) if intent.part != prepare.part => {
+                Err(Reply::refused(Code::Invalid, "the attempt has already prepared other operations"))
+            }
+            (None, Some(intent)) => {
+                Ok(txn.at_time_of(intent, |txn| txn.vote(&WriteStager::new(txn), intent))?)
+            }
+            (None, None) => self.prepare_new(txn, prepare)?,
+        };
+        Ok(match vote {
+            Ok(vote) => Response {
+                reply: Some(self.served_reply(shard, Reply::ok())),
+                txn: Some(TxnResult::Vote(Box::new(vote))),
+            },
+            Err(refusal) => self.served_reply(shard, refusal).into(),
+        })
+    }
+
+    fn refuse_if_invalid(&self, prepare: &Prepare) -> Option<Reply> {
+        let (shard, primary, shards) = (prepare.shard, prepare.attempt.primary, self.options.shards);
+        if primary <= shard || primary >= shards {
+            let message =
+                format!("the primary of a transaction is its highest shard, which {primary} is not");
+            return Some(self.with_gid(Reply::refused(Code::Invalid, message)));
+        }
+        validate_part(&prepare.part, ShardId(shard), shards).err().map(|refusal| self.with_gid(refusal))
+    }
+
+    fn prepare_new(
+        &mut self,
+        mut txn: ShardTxn<'_, '_>,
+        prepare: Prepare,
+    ) -> Result<Result<Vote, Reply>, EngineError> {
+        if let Some(blocker) = self.served_txns(txn.shard).and_then(|open| open.txn_blocker(&prepare.part)) {
+            return Ok(Err(txn.key_locked(blocker)));
+        }
+        txn.advance_time(prepare.now_ms);
+        let mut stager = WriteStager::new(&txn);
+        if let Some(refusal) = txn.load_keys(&mut stager, prepare.part.keys())? {
+            return Ok(Err(refusal));
+        }
+        let intent = txn.new_intent(&mut stager, prepare)?;
+        if let Some(refusal) = self.refuse_if_too_many_intents(txn.shard, &intent) {
+            return Ok(Err(refusal));
+        }
+        let vote = txn.vote(&stager, &intent)?;
+        txn.state.prepares = intent.number;
+        self.put_intent(&mut txn, intent);
+        self.store_shard_deferred(txn.shard, txn.state);
+        Ok(Ok(vote))
+    }
+
+    // The limits of a shard keep its final chunk within one message. That of the group bounds its memory, and
+    // the values that the `Finish` commands of one log entry touch, which cannot be refused.
+    fn refuse_if_too_many_intents(&self, shard: ShardId, new: &Intent) -> Option<Reply> {
+        let (limits, none) = (&self.options.limits, OpenTxns::default());
+        let open = self.served_txns(shard).unwrap_or(&none);
+        let (bytes, keys) = (new.encoded_len() as u64, new.part.keys().count());
+        let held: u64 = self.open_txns.values().map(|open| open.intent_bytes + open.touched_bytes).sum();
+        let (max, unit) = [
+            (open.intents.len() as u64 + 1, limits.intents_max, "transactions per shard"),
+            ((open.locks.len() + keys) as u64, limits.locks_max, "locks per shard"),
+            (open.intent_bytes + bytes, limits.intent_bytes_max, "bytes per shard"),
+            (held + bytes + u64::from(new.touched_bytes), limits.group_intent_bytes_max, "bytes per group"),
+        ]
+        .into_iter()
+        .find_map(|(used, max, unit)| (used > max).then_some((max, unit)))?;
+        let message = format!(
+            "the prepared transactions of shard {shard} have reached the limit of {max} {unit}; retry, and see \
+             `flotilla status` if it lasts"
+        );
+        Some(retry_later(Code::Overloaded, message))
+    }
+
+    pub(crate) fn finish(
+        &mut self,
+        rows: &mut flotilla_types::Txn<'_>,
+        finish: Finish,
+    ) -> Result<Reply, EngineError> {
+        let shard = ShardId(finish.shard);
+        if let Some(refusal) = self.refuse_unless_serving(shard) {
+            return Ok(refusal);
+        }
+        if finish.resolutions.iter().any(|resolution| resolution.verdict() == Verdict::Undecided) {
+            return Ok(self.with_gid(Reply::refused(Code::Invalid, "an intent to finish has no verdict")));
+        }
+        let mut txn = self.begin_txn(rows, shard);
+        for resolution in finish.resolutions {
+            let intent = self.served_txns(shard).and_then(|open| open.intents.get(&resolution.number));
+            let Some(intent) = intent.filter(|it| it.attempt == resolution.attempt).map(Arc::clone) else {
+                continue;
+            };
+            if resolution.verdict() != Verdict::Abort {
+                let ops = intent.part.branch(resolution.verdict() == Verdict::Then);
+                if let Some(staged) = txn.at_time_of(&intent, |txn| txn.stage_writes(ops))? {
+                    staged.commit_with(&mut txn, !mutants::is_injected(Mutant::FinishWritesNoEvents))?;
+                }
+            }
+            // `Expire` may have skipped the locked keys.
+            txn.lower_next_expiry(intent.next_expiry_ms);
+            self.delete_intent(&mut txn, intent.number);
+        }
+        for attempt in finish.forget {
+            if self.decision(shard, attempt).is_some() {
+                self.delete_decision(&mut txn, attempt);
+            }
+        }
+        self.store_shard_deferred(shard, txn.state);
+        Ok(self.served_reply(shard, Reply::ok()))
+    }
+}
+
+impl ShardTxn<'_, '_> {
+    fn new_intent(
+        &self,
+        stager: &mut WriteStager<'_, '_, '_>,
+        prepare: Prepare,
+    ) -> Result<Intent, EngineError> {
+        let Prepare { attempt, part, now_ms, .. } = prepare;
+        let (mut expiring_keys, mut expiries) = (BTreeSet::new(), Vec::new());
+        for key in part.keys() {
+            let Some(row) = stager.stored_row(key)?.filter(|row| row.expires_at_ms != 0) else { continue };
+            expiries.push(row.expires_at_ms);
+            if !row.is_expired(self.state.time_ms) {
+                expiring_keys.insert(key.clone());
+            }
+        }
+        Ok(Intent {
+            number: self.state.prepares.saturating_add(1),
+            attempt,
+            compares_hold: stager.all_hold(&part)?,
+            part,
+            time_ms: self.state.time_ms,
+            prepared_at_ms: now_ms,
+            counter: self.state.counter,
+            expiring_keys: expiring_keys.into_iter().collect(),
+            next_expiry_ms: expiries.into_iter().min().unwrap_or(0),
+            touched_bytes: u32::try_from(stager.touched_bytes()).unwrap_or(u32::MAX),
+        })
+    }
+
+    fn vote(&self, stager: &WriteStager<'_, '_, '_>, intent: &Intent) -> Result<Vote, EngineError> {
+        let evaluation = self.evaluate(stager, &intent.part, intent.compares_hold, intent.counter)?;
+        Ok(Vote { intent: intent.id(self.shard), evaluation })
+    }
+
+    // Calls `stage` with the shard's time set back to when `intent` was prepared.
+    fn at_time_of<T>(&mut self, intent: &Intent, stage: impl FnOnce(&Self) -> T) -> T {
+        let current = (self.state.time_ms, self.has_timestamp);
+        (self.state.time_ms, self.has_timestamp) = (intent.time_ms, intent.prepared_at_ms != 0);
+        let staged = stage(self);
+        (self.state.time_ms, self.has_timestamp) = current;
+        staged
+    }
+
+    // Executes the writes of a branch. No limit applies, because the vote has checked them all. Returns
+    // `None` if the vote refused the branch, which no primary then chooses.
+    fn stage_writes(&self, ops: &[Op]) -> Result<Option<StagedWrite>, EngineError> {
+        let mut stager = WriteStager::new(self);
+        for op in ops.iter().filter_map(|op| op.kind.as_ref()).filter(|op| !matches!(op, Kind::Get(_))) {
+            if !stager.run(op)?.is_outcome() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(stager.finish()))
+    }
+}

@@ -1,0 +1,59 @@
+//! The set-up of scripted tests: a simulated cluster without random faults, which a test drives step by step.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use flotilla_client::Client;
+use flotilla_node::NodeSettings;
+use flotilla_sim::net::HostId;
+use flotilla_sim::plan::{Overrides, SimPlan};
+use flotilla_sim::trace::Trace;
+use flotilla_sim::world::World;
+use flotilla_sim::{observe, run};
+
+/// Returns a plan without faults, with the controller on nodes 1 to 3 and an fsync of 1 ms. The node settings
+/// are the defaults, except that leaders stay where they are.
+pub fn plan(nodes: u64, shards: u32, groups: Vec<(u64, Vec<HostId>)>) -> SimPlan {
+    let base = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
+    let settings = NodeSettings { balance_leaders_after_ms: 0, ..NodeSettings::default() };
+    SimPlan { nodes, controllers: 3, shards, groups, settings, sync_ms: (1, 1), ..base }
+}
+
+/// Runs `script` in simulated time, in a world whose nodes are all down.
+pub fn with_world(plan: SimPlan, script: impl AsyncFnOnce(Arc<World>)) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(Box::pin(async {
+        let trace = Arc::new(Trace::new(None).expect("no trace file"));
+        let world = World::new(plan, trace, PathBuf::from("/sim"));
+        tokio::spawn(world.net.clone().keep_alive());
+        script(world).await;
+    }));
+}
+
+/// Runs `script` once all nodes have started and all of the plan's groups have joined.
+pub fn with_cluster(plan: SimPlan, script: impl AsyncFnOnce(Arc<World>, Client)) {
+    with_world(plan, async |world| {
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
+        Box::pin(script(world, client)).await;
+    });
+}
+
+/// Returns the node that leads a group. Panics if there is none.
+pub fn leader(world: &World, gid: u64) -> HostId {
+    observe::find_leader(&observe::poll_nodes(world, false), gid).expect("a leader").0
+}
+
+/// Returns the number of requests and replies of the RPC `method` so far.
+pub fn messages(world: &World, method: &str) -> u64 {
+    world.net.messages.totals().get(method).map_or(0, |traffic| traffic.messages)
+}
+
+/// Silently drops everything between the hosts of `side` and those of `other`.
+pub fn separate(world: &World, side: &[HostId], other: &[HostId]) {
+    for (a, b) in side.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b) {
+        world.net.block(a, b);
+        world.net.block(b, a);
+    }
+}

@@ -1,0 +1,105 @@
+//! The bank workload: transfers and renames that preserve the sum of the balances, and audits that read it.
+//!
+//! Some accounts get a TTL that outlasts the run. Some transactions also write a *lease*, which is a key with
+//! a short TTL that may pass while the key is locked.
+
+use bytes::Bytes;
+use flotilla_checker::history::Action;
+use flotilla_checker::txn::{ACCOUNTS, LEASE_PREFIX, OPENING_BALANCE, account_keys, balance};
+use flotilla_env::Rng;
+
+use super::session::Session;
+use crate::ttl::{LONG_TTL, SHORT_TTL_SUFFIX};
+use crate::txn_request::KeyAction;
+
+const LEASES: u64 = 3;
+const LEASE_TTL_MS: std::ops::Range<u64> = 10..600;
+
+/// Returns both keys of every account.
+pub(super) fn all_keys() -> Vec<String> {
+    (0..ACCOUNTS).flat_map(account_keys).collect()
+}
+
+/// Executes one random operation, and returns whether it was acknowledged.
+pub(super) async fn run_one(session: &Session, rng: &Rng) -> bool {
+    let first = rng.index(ACCOUNTS);
+    let second = (first + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
+    let (is_rename, amount) = (rng.permille(450), rng.range(1, 20).cast_signed());
+    let accounts = if is_rename { &[first][..] } else { &[first, second][..] };
+    let keys: Vec<String> = accounts.iter().copied().flat_map(account_keys).collect();
+    let decide = |values: &[Option<Bytes>]| rename_or_transfer(session, &keys, values, amount);
+    match rng.below(100) {
+        0..40 => {
+            let Some(seen) = session.read(&keys).await else { return false };
+            let values: Vec<_> = seen.iter().map(|read| read.value.clone().map(|value| value.0)).collect();
+            if values.iter().all(Option::is_none) {
+                return open(session).await;
+            }
+            let mut then = decide(&values);
+            if let Some((key, _)) = then.last().filter(|_| rng.permille(300)).cloned() {
+                then.push((key, Action::Expire { ttl_ms: LONG_TTL.as_secs() * 1000 }));
+            }
+            let lease = || if rng.permille(300) { write_lease(session, rng) } else { Vec::new() };
+            session.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
+        }
+        40..58 => session.closure(&keys, &decide).await,
+        58..72 => session.read(&all_keys()).await.is_some(),
+        72..75 => session.closure(&all_keys(), &|_| Vec::new()).await,
+        75..84 => session.read(&keys).await.is_some(),
+        84..94 => {
+            let then = [write_lease(session, rng), vec![(keys[0].clone(), Action::Get)]].concat();
+            session.one_shot(&[], &[], then, Vec::new()).await.is_some()
+        }
+        94..97 => session.plain(&lease_key(rng), Action::Get).await,
+        _ => session.plain(&keys[0], Action::Get).await,
+    }
+}
+
+/// Opens all accounts, unless another client has.
+async fn open(session: &Session) -> bool {
+    let keys = all_keys();
+    let puts = keys.iter().step_by(2).map(|key| put(session, key, OPENING_BALANCE)).collect();
+    session.one_shot(&keys, &vec![Default::default(); keys.len()], puts, Vec::new()).await.is_some()
+}
+
+/// Returns the writes that rename one account or transfer `amount` between two. `keys` has both keys of each.
+/// There are none if an account is missing, as it may seem to a closure.
+fn rename_or_transfer(
+    session: &Session,
+    keys: &[String],
+    values: &[Option<Bytes>],
+    amount: i64,
+) -> Vec<KeyAction> {
+    // The position of the account's key in `keys`, and its balance.
+    let find = |account: usize| {
+        (2 * account..2 * account + 2)
+            .find_map(|position| Some((position, balance(values.get(position)?.as_ref()?)?)))
+    };
+    match (find(0), find(1)) {
+        (Some((old, balance)), _) if keys.len() == 2 => {
+            vec![(keys[old].clone(), Action::Delete), put(session, &keys[1 - old], balance)]
+        }
+        (Some((from, source)), Some((to, target))) => {
+            vec![put(session, &keys[from], source - amount), put(session, &keys[to], target + amount)]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn put(session: &Session, key: &str, balance: i64) -> KeyAction {
+    (key.to_owned(), Action::Put { value: format!("{balance}@{};", session.unique()).into() })
+}
+
+fn lease_key(rng: &Rng) -> String {
+    format!("{LEASE_PREFIX}{}", rng.below(LEASES))
+}
+
+/// Returns actions that write a lease and read it back. The value after an append shows whether the lease had
+/// expired, and the watchers must see the same.
+fn write_lease(session: &Session, rng: &Rng) -> Vec<KeyAction> {
+    let (key, value) = (lease_key(rng), format!("{}{SHORT_TTL_SUFFIX}", session.unique()).into());
+    let write = if rng.permille(300) { Action::Put { value } } else { Action::Append { value } };
+    [write, Action::Expire { ttl_ms: rng.within(LEASE_TTL_MS) }, Action::Get]
+        .map(|action| (key.clone(), action))
+        .into()
+}

@@ -1,0 +1,230 @@
+//! A watcher that records everything it receives, and often stops and resumes from a serialized cursor.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_checker::history::{ByteString, HistoryLine};
+use flotilla_checker::txn::{
+    ACCOUNT_PREFIX, ACCOUNTS, Change, KEY_PREFIX, LEASE_PREFIX, LIST_PREFIX, WatchRecord, WatchView, Watched,
+    account_keys,
+};
+use flotilla_client::{
+    Client, ClientError, ErrorKind, ScanRange, Watch, WatchCursor, WatchEventKind, WatchItem, WatchOptions,
+};
+use flotilla_env::Rng;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::{RETRY_INTERVAL, TxnOptions};
+use crate::context::WorkloadContext;
+use crate::scan::scan_all_pages;
+
+/// How long a watcher runs at most before it stops.
+const RUN_TIME: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::from_secs(6);
+/// How long a watcher may differ from a scan in the end. A write with an unknown outcome may arrive late, and
+/// the event of an expiry comes only when the key is swept.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) struct Watcher {
+    options: Arc<TxnOptions>,
+    context: WorkloadContext,
+    client_number: u64,
+    range: ScanRange,
+    /// The keys whose events are recorded. A watcher of everything also gets those of other workloads.
+    prefix: String,
+    lists: bool,
+    finishing: CancellationToken,
+    rng: Rng,
+    /// The watcher's id in the history.
+    id: u64,
+    view: WatchView,
+    /// The serialized cursor to resume from. Without one, the watcher starts over.
+    saved_cursor: Option<Vec<u8>>,
+}
+
+impl Watcher {
+    pub fn new(
+        options: &Arc<TxnOptions>,
+        context: &WorkloadContext,
+        number: usize,
+        finishing: CancellationToken,
+    ) -> Self {
+        let rng = Rng::new(options.seed).fork("watcher", number as u64);
+        let prefix = match number % 4 {
+            0 | 1 => KEY_PREFIX.to_owned(),
+            2 => [LIST_PREFIX, ACCOUNT_PREFIX, LEASE_PREFIX][rng.index(3)].to_owned(),
+            _ => account_keys(rng.index(ACCOUNTS))[0].clone(),
+        };
+        let range = match number % 4 {
+            0 => ScanRange::All,
+            1 | 2 => ScanRange::Prefix(prefix.clone().into()),
+            _ => ScanRange::Key(prefix.clone().into()),
+        };
+        Self {
+            options: options.clone(),
+            context: context.clone(),
+            client_number: options.first_client + (options.writers() + number) as u64,
+            range,
+            prefix,
+            lists: number % 4 == 1,
+            finishing,
+            rng,
+            id: 0,
+            view: WatchView::default(),
+            saved_cursor: None,
+        }
+    }
+
+    /// Runs until the workload finishes and the watcher has recorded the final state.
+    pub async fn run(mut self) {
+        let never = CancellationToken::new();
+        let Some(client) = self.context.connect_until(self.client_number, &never).await else { return };
+        loop {
+            match Box::pin(self.watch_once(&client)).await {
+                Ok(true) => return,
+                Ok(false) => {
+                    let pause = sleep(self.rng.duration(self.options.watcher_pause.clone()));
+                    self.finishing.run_until_cancelled(pause).await;
+                }
+                Err(error) => {
+                    if error.kind() == ErrorKind::Compacted {
+                        self.record(Watched::Compacted);
+                        self.saved_cursor = None;
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Opens or resumes the watch and follows it for a while. Returns whether the watcher is done.
+    async fn watch_once(&mut self, client: &Client) -> Result<bool, ClientError> {
+        let mut watch = Box::pin(self.open(client)).await?;
+        let mut result = self.follow(&mut watch).await.map(|()| false);
+        if result.is_ok() && self.finishing.is_cancelled() {
+            result = Box::pin(self.settle(client, &mut watch)).await.map(|()| true);
+        }
+        self.record_cursor(&watch);
+        self.saved_cursor = watch.cursor().map(|cursor| cursor.to_bytes());
+        result
+    }
+
+    async fn open(&mut self, client: &Client) -> Result<Watch, ClientError> {
+        let from =
+            self.saved_cursor.as_ref().map(|bytes| WatchCursor::from_bytes(bytes).expect("a valid cursor"));
+        let progress_interval = Duration::from_millis(self.rng.one_of(&[300, 1000, 5000]));
+        let options = WatchOptions { from, progress_interval, ..WatchOptions::default() };
+        let (range, called_ns) = (self.range.clone(), self.context.stopwatch().now_ns());
+        let watch = match self.lists {
+            true => client.list_and_watch(range, options).await?,
+            false => client.watch(range, options).await?,
+        };
+        if self.saved_cursor.is_some() {
+            self.record(Watched::Resumed);
+        } else {
+            self.id = self.context.new_client_id();
+            self.record(Watched::Opened {
+                called_ns,
+                prefix: self.prefix.clone().into(),
+                lists: self.lists,
+                shards: client.registry().shards,
+                retention_ns: u64::try_from(self.options.retention.as_nanos()).unwrap_or(u64::MAX),
+            });
+        }
+        self.record_cursor(&watch);
+        Ok(watch)
+    }
+
+    /// Records items until it is time to stop, which may be between two events of one response.
+    async fn follow(&mut self, watch: &mut Watch) -> Result<(), ClientError> {
+        let stop_at = Instant::now() + self.rng.duration(RUN_TIME);
+        let mut syncs = self.rng.permille(500);
+        loop {
+            if std::mem::take(&mut syncs) {
+                self.sync(watch).await?;
+            }
+            let can_stop = watch.cursor().is_some();
+            if can_stop && self.rng.permille(10) {
+                return Ok(());
+            }
+            let item = tokio::select! {
+                biased;
+                () = self.finishing.cancelled() => return Ok(()),
+                () = sleep_until(stop_at), if can_stop => return Ok(()),
+                item = watch.next() => item?,
+            };
+            self.record_item(watch, item);
+            syncs = self.rng.permille(20);
+        }
+    }
+
+    /// Records items up to a sync.
+    async fn sync(&mut self, watch: &mut Watch) -> Result<(), ClientError> {
+        let called_ns = self.context.stopwatch().now_ns();
+        Box::pin(watch.sync()).await?;
+        loop {
+            match watch.next().await? {
+                WatchItem::Synced => break,
+                item => self.record_item(watch, item),
+            }
+        }
+        self.record(Watched::Synced { called_ns });
+        self.record_cursor(watch);
+        Ok(())
+    }
+
+    /// Catches up until the watcher agrees with a scan or the time is up, and records that scan.
+    async fn settle(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let rows = scan_all_pages(client, &self.prefix, 1000).await?.into_iter();
+            let versions: BTreeMap<_, _> =
+                rows.filter_map(|(key, row)| Some((ByteString(key), row.version?))).collect();
+            self.sync(watch).await?;
+            if self.view.difference(&versions).is_none() || Instant::now() >= deadline {
+                self.record(Watched::FinalState { versions });
+                return Ok(());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn record_item(&mut self, watch: &Watch, item: WatchItem) {
+        match item {
+            WatchItem::Event(event)
+                if self.range == ScanRange::All && !event.key.starts_with(KEY_PREFIX.as_bytes()) => {}
+            WatchItem::Event(event) => {
+                let change = match event.kind {
+                    WatchEventKind::Put => Change::Put(ByteString(event.value)),
+                    WatchEventKind::Delete => Change::Delete,
+                    WatchEventKind::Expired => Change::Expired,
+                };
+                self.record(Watched::Changed { key: ByteString(event.key), version: event.version, change });
+            }
+            WatchItem::Listed(row) => {
+                let (key, value) = (ByteString(row.key), ByteString(row.found.value));
+                self.record(Watched::Listed { key, version: row.found.version, value });
+            }
+            WatchItem::ListDone => {
+                self.record(Watched::ListDone);
+                self.record_cursor(watch);
+            }
+            WatchItem::Reset { shard } => self.record(Watched::Reset { shard: shard.get() }),
+            WatchItem::Progress | WatchItem::Synced => {}
+        }
+    }
+
+    fn record_cursor(&mut self, watch: &Watch) {
+        if let Some(cursor) = watch.cursor() {
+            let positions = cursor.positions().into_iter().map(|(shard, version)| (shard.get(), version));
+            self.record(Watched::Cursor { positions: positions.collect() });
+        }
+    }
+
+    fn record(&mut self, item: Watched) {
+        self.view.apply(&item);
+        let record = WatchRecord { watcher: self.id, at_ns: self.context.stopwatch().now_ns(), item };
+        self.context.sink().put(HistoryLine::Watch(record));
+    }
+}
