@@ -1,6 +1,6 @@
-//! Leader election with fencing tokens. The leader is whoever has created a key with a TTL, and the version
-//! of that write is its token. Each leader here stalls after a while, as in a long garbage collection, and
-//! then tries to write although another has taken over.
+//! Leader election with fencing tokens. The leader is the client that has created a key with a TTL, and the
+//! version of that write is its token. Each leader here stalls after a while, as in a long garbage
+//! collection, and then tries to write although another has taken over.
 //!
 //! Start a cluster with `make up`, then run `cargo run -p flotilla-examples --bin election` until Ctrl-C.
 

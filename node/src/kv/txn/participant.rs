@@ -25,7 +25,7 @@ use crate::kv::command_router::{CommandRouter, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, wrong_leader};
 
-/// The time of which a write throttle may take half before a `Prepare`.
+/// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);
 
 /// Implements `TxnService`.

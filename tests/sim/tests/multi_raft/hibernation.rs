@@ -16,7 +16,7 @@ fn members(nodes: &[u64]) -> BTreeSet<MemberId> {
     nodes.iter().copied().map(MemberId).collect()
 }
 
-/// Checks that the groups on `nodes` hibernate for good: there are no Raft messages, and nobody wakes.
+/// Checks that the groups on `nodes` hibernate for good: there are no Raft messages, and no replica wakes.
 async fn assert_stays_hibernating(cluster: &Cluster, nodes: &[u64]) {
     cluster.wait_for_hibernation(nodes).await;
     let activity =

@@ -42,7 +42,7 @@ async fn reads_of_32_groups_share_one_exchange_and_wake_no_group() {
 async fn replaced_leader_that_reaches_all_members_serves_no_read() {
     let cluster = Cluster::start_hibernating(1).await;
     cluster.wait_for_tick().await;
-    // Node 2 takes over between two ticks, and nobody tells node 1.
+    // Node 2 takes over between two ticks, and no message tells node 1.
     cluster.block_requests(2, 1);
     cluster.block_requests(3, 1);
     let from_leader = Some(pb::Vote { term: cluster.terms()[0], member: 1, committed: true });

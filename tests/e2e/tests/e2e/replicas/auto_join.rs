@@ -1,4 +1,4 @@
-//! Groups that nobody gave a gid: the setting `groups-per-node`, and `ctl join --count`.
+//! Groups whose gid is chosen automatically: the setting `groups-per-node`, and `ctl join --count`.
 
 use std::time::Duration;
 
