@@ -60,6 +60,12 @@ fn open(
             format!("migration {} is still running ({}); cancel it first", active.id, active.state());
         return Err(Refusal::new(RefusalKind::Conflict(active.id), message));
     }
+    // Groups may still be frozen, and abandoning the restore would create a config in spite of the pause.
+    if let Some(ended) = store.jobs().values().find(|job| job.pauses_moves) {
+        let (id, state) = (ended.id, ended.state());
+        let message = format!("migration {id} has ended ({state}), but its freeze has not; retry shortly");
+        return Err(Refusal::refused(message));
+    }
     let cluster = store.cluster();
     if cluster.groups.is_empty() {
         return Err(Refusal::invalid("no group has joined, so the data has nowhere to go; join one first"));
