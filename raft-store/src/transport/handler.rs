@@ -245,6 +245,10 @@ impl GroupHandler {
             );
             Status::data_loss(format!("the snapshot failed verification: {error}"))
         })?;
+        if self.commit_from_log(vote, data.meta.last_log_id).await? {
+            tracing::info!(replica = %self.replica.id(), "ignored a snapshot whose entries are in the log");
+            return Ok(pb::SnapshotReply { vote: begin.vote });
+        }
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;
         // The snapshot of a deposed leader is ignored.
@@ -258,5 +262,19 @@ impl GroupHandler {
             );
         }
         Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) })
+    }
+
+    /// Commits the log up to `last`, the last entry of a snapshot, if the log extends beyond that entry.
+    /// Returns whether it did, in which case the snapshot is not needed.
+    ///
+    /// A leader sends such a snapshot if the replies to its appends were lost. openraft would install it and
+    /// move its record of the submitted entries back to `last`, which one of its assertions forbids.
+    async fn commit_from_log(&self, vote: Vote, last: Option<LogId>) -> Result<bool, Status> {
+        if last.is_none() || self.peers.log.bounds().last <= last {
+            return Ok(false);
+        }
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+        Ok(self.raft.append_entries(request).await.map_err(stopped_status)?.is_success())
     }
 }

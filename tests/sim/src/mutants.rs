@@ -102,6 +102,11 @@ macro_rules! txn_flags {
 /// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
     match bug {
+        // Needs a deposed leader that still sends entries, which its followers then wrongly acknowledge.
+        Mutant::AckBeforeQuorum => {
+            "--classes pause,partition --with pause,partition --migrates false --admins 0 --txn-clients 0 \
+             --watchers 0"
+        }
         Mutant::StaleRead => "--with partition",
         // Needs many clients that read from the old leader what others have written through the new one.
         Mutant::LateAckConfirmsRead | Mutant::CheckIgnoresTerm => {
