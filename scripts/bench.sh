@@ -11,17 +11,19 @@
 #   ycsb         the YCSB workloads A to F on the same three systems
 #   large        one long run with several times more data than a node's memory limit
 #   transactions transactions beside puts and gets on the same systems, and the cost of watchers
+#   redis        the Redis protocol beside the Rust client and a replicated Valkey; writes lost in a kill
 #   moves        shard moves in a cluster of nine groups; the results are only printed
 #
-# Each of the first five saves its raw results as performance/PART.json beside the page, and rewrites its own
-# section and plot. `flotilla-lab bench page PAGE FILE...` draws them again without measuring.
+# Each of the first six saves its raw results as performance/PART.json beside the page, and rewrites its own
+# section. `flotilla-lab bench page PAGE FILE...` draws them again without measuring; for `redis`, that is
+# `scripts/bench-redis.py page PAGE FILE`.
 #
 #   BENCH_PAGE            Markdown file to update; "" for none (default: wiki/Performance.md)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
 #   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
 #   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
 #   BENCH_ETCD            etcd's binary (default: Debian testing's, or else the one on the PATH)
-#   BENCH_SECONDS         length of each run, except in `large` (default: 3)
+#   BENCH_SECONDS         length of each run, except in `large` (default: 3; in `redis`: 2)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
 #   BENCH_OPS             comparison: workloads (default: put,get,scan)
@@ -33,6 +35,7 @@
 #   BENCH_LARGE_MEMORY    large: memory limit of each node (default: 256MiB)
 #   BENCH_LARGE_SECONDS   large: length of the run (default: 600)
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
+#   BENCH_KILLS           redis: number of times that each system's primary is killed (default: 3)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
 
@@ -40,7 +43,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/release/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions moves"
+readonly ALL_PARTS="comparison groups ycsb large transactions redis moves"
 readonly PARTS=${BENCH_PARTS:-$ALL_PARTS} PEERS=${BENCH_PEERS-etcd redis}
 readonly PAGE=${BENCH_PAGE-wiki/Performance.md} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
@@ -150,15 +153,20 @@ wait_until_ready() {
     fail "$1 is not ready after $try attempts"
 }
 
-# measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
-measure() {
-    local results=$PARENT/bench-$part.json
-    "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results"
+# publish PROGRAM...: writes the results of the current part into the page with `PROGRAM... page`.
+publish() {
     if [ -n "$PAGE" ]; then
-        "$FLOTILLA-lab" bench page "$PAGE" "$results"
+        "$@" page "$PAGE" "$results"
+        mkdir -p "$(dirname "$PAGE")/performance"
         mv "$results" "$(dirname "$PAGE")/performance/$part.json"
     fi
     log "wrote the results of $part to ${PAGE:-$results}"
+}
+
+# measure SUBCOMMAND [FLAG...]: runs the benchmark of the current part, and publishes valid results.
+measure() {
+    "$FLOTILLA-lab" bench "$@" "${descriptions[@]}" --results "$results"
+    publish "$FLOTILLA-lab" bench
 }
 
 # compare_with_peers SUBCOMMAND [FLAG...]: starts the default cluster and the peers, and measures them.
@@ -216,6 +224,20 @@ run_transactions() {
         --watchers "${BENCH_WATCHERS:-1000}"
 }
 
+run_redis() {
+    local server benchmark
+    server=$(scripts/tool.sh redis-server) && benchmark=$(scripts/tool.sh redis-benchmark) &&
+        [[ $("$benchmark" --help || true) == *--duration* ]] || {
+        log "SKIPPING redis, which needs Valkey 9.1 or later; scripts/tool.sh installs it with micromamba"
+        return
+    }
+    start_cluster 0
+    scripts/bench-redis.py measure --flotilla "$FLOTILLA" --cluster "$dir/flotilla-0" --base-port "$BASE" \
+        --server "$server" --benchmark "$benchmark" --valkey-port "$REDIS_PORT" --results "$results" \
+        --seconds "${BENCH_SECONDS:-2}" --rounds "${BENCH_ROUNDS:-3}" --kills "${BENCH_KILLS:-3}"
+    publish scripts/bench-redis.py
+}
+
 run_moves() {
     local flags=(--moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}")
     start_cluster 0 --groups 9
@@ -224,7 +246,7 @@ run_moves() {
 }
 
 for part in ${PARTS//,/ }; do
-    descriptions=() started=$SECONDS
+    descriptions=() started=$SECONDS results=$PARENT/bench-$part.json
     "run_$part"
     stop_servers
     log "$part took $((SECONDS - started)) s"

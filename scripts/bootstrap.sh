@@ -288,6 +288,8 @@ check_clients() {
     require_tool openssl openssl "tests check the TLS listeners with it"
     python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv ||
         log "python3-venv is missing: the tests that use Python will be skipped"
+    have npm || have micromamba || apt_install npm ||
+        log "npm is missing: the test of ioredis will be skipped"
 }
 
 # Optional. Without chromium, the tests of the dashboard and of HTML reports are skipped.

@@ -9,8 +9,8 @@ use flotilla_node::PEER_PORT_OFFSET;
 
 use crate::exit;
 
-/// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. A third range of the same
-/// size is reserved, and the peer ports are in the fourth.
+/// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. The Redis ports are in a
+/// third range of the same size, and the peer ports in the fourth.
 const LISTENER_PORT_STRIDE: u16 = 100;
 /// The maximum number of nodes. With more, the gRPC and HTTP port ranges would overlap.
 pub const NODES_MAX: u32 = LISTENER_PORT_STRIDE as u32 - 1;
@@ -34,6 +34,8 @@ pub struct Ports {
     pub grpc: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
+    /// The address for Redis clients.
+    pub redis: SocketAddr,
     /// The gRPC address for other nodes.
     pub peer: SocketAddr,
 }
@@ -49,14 +51,19 @@ pub fn for_node(base: u16, node: u32) -> Ports {
         let port = u32::from(base) + u32::from(stride) + node;
         SocketAddr::from((Ipv4Addr::LOCALHOST, u16::try_from(port).unwrap_or(u16::MAX)))
     };
-    Ports { grpc: address_at(0), http: address_at(LISTENER_PORT_STRIDE), peer: address_at(PEER_PORT_OFFSET) }
+    Ports {
+        grpc: address_at(0),
+        http: address_at(LISTENER_PORT_STRIDE),
+        redis: address_at(2 * LISTENER_PORT_STRIDE),
+        peer: address_at(PEER_PORT_OFFSET),
+    }
 }
 
 /// Fails if a port of `node` is in use. If a Flotilla node is using it, the error names that node and its
 /// cluster.
 pub async fn check_free(base: u16, node: u32) -> Result<()> {
-    let Ports { grpc, http, peer } = for_node(base, node);
-    for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP"), (peer, "peer gRPC")] {
+    let Ports { grpc, http, redis, peer } = for_node(base, node);
+    for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP"), (redis, "Redis"), (peer, "peer gRPC")] {
         match bind(address).await {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -119,7 +126,8 @@ mod tests {
     #[test]
     fn ports_follow_documented_layout() {
         let ports = for_node(7100, 3);
-        assert_eq!((ports.grpc.port(), ports.http.port(), ports.peer.port()), (7103, 7203, 7403));
+        let addresses = [ports.grpc, ports.http, ports.redis, ports.peer];
+        assert_eq!(addresses.map(|address| address.port()), [7103, 7203, 7303, 7403]);
         let last = for_node(base_port_max(99) as u16, 99);
         assert_eq!((last.grpc.port(), last.peer.port()), (u16::MAX - 300, u16::MAX));
     }

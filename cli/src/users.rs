@@ -142,6 +142,9 @@ struct RoleGrants {
     /// Both --read and --write [default: none]
     #[arg(long, value_name = "PREFIX")]
     read_write: Vec<OsString>,
+    /// Running Lua scripts through the Redis protocol, on the keys that the user may use anyway
+    #[arg(long)]
+    script: bool,
     /// Everything: all keys, cluster administration, backups and users
     #[arg(long)]
     admin: bool,
@@ -154,13 +157,15 @@ impl RoleGrants {
         };
         let grants = on(Permission::Read, [self.read, self.read_write.clone()].concat())
             .chain(on(Permission::Write, [self.write, self.read_write].concat()))
+            .chain(self.script.then(|| Grant::new(Permission::Script, "")))
             .chain(self.admin.then(|| Grant::new(Permission::Admin, "")));
         Role { name: self.name, grants: grants.collect() }
     }
 
     fn into_nonempty_role(self) -> Result<Role> {
-        let missing =
-            || exit::usage_error("no grant is given; pass --read, --write, --read-write or --admin");
+        let missing = || {
+            exit::usage_error("no grant is given; pass --read, --write, --read-write, --script or --admin")
+        };
         Some(self.into_role()).filter(|role| !role.grants.is_empty()).ok_or_else(missing)
     }
 }

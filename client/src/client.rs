@@ -296,7 +296,7 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<WriteResult, ClientError> {
-        self.put_inner(key.into(), value.into(), 0).await
+        self.send_put(kv::Put { key: key.into(), value: value.into(), ..kv::Put::default() }).await
     }
 
     /// Like [`Client::put`], but the key expires after `ttl`.
@@ -322,13 +322,15 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<WriteResult, ClientError> {
-        self.put_inner(key.into(), value.into(), validate::ttl_ms(ttl)?).await
+        let ttl_ms = validate::ttl_ms(ttl)?;
+        self.send_put(kv::Put { key: key.into(), value: value.into(), ttl_ms, expires_at_ms: 0 }).await
     }
 
     /// Atomically appends `suffix` to the value of `key` and returns the key's new version.
     ///
     /// A missing key is created with `suffix` as its value. An existing key keeps its TTL. The resulting
-    /// value may be up to 8 MiB. Automatic retries never append twice.
+    /// value may be up to 8 MiB. Automatic retries never append twice. To learn the new length, send the
+    /// append with [`Client::execute`] and read [`Reply::length`].
     ///
     /// # Errors
     /// The same as [`Client::put`], and [`ClientError::Refused`] with [`Code::TooLarge`] if the resulting
@@ -478,6 +480,13 @@ impl Client {
         status::cluster_status(self).await
     }
 
+    /// Asks every node in the cached registry which groups it leads, and returns their gids by node id. A
+    /// node that does not respond within the client's timeout is left out.
+    #[doc(hidden)]
+    pub async fn led_groups(&self) -> std::collections::BTreeMap<u64, Vec<u64>> {
+        status::led_groups(self).await
+    }
+
     /// Fetches a digest of the data of each replica of group `gid`, to check the replicas for divergence.
     ///
     /// Replicas with the same applied index must have the same digest. A replica that does not respond is
@@ -567,8 +576,8 @@ impl Client {
         }
     }
 
-    async fn put_inner(&self, key: Bytes, value: Bytes, ttl_ms: u64) -> Result<WriteResult, ClientError> {
-        Ok(WriteResult::from(&self.send_write(Kind::Put(kv::Put { key, value, ttl_ms })).await?.1))
+    pub(crate) async fn send_put(&self, put: kv::Put) -> Result<WriteResult, ClientError> {
+        Ok(WriteResult::from(&self.send_write(Kind::Put(put)).await?.1))
     }
 
     pub(crate) async fn send_cas(&self, cas: kv::CompareAndSet) -> Result<CasResult, ClientError> {

@@ -65,7 +65,10 @@ pub(crate) async fn find_new_leaders(
 }
 
 /// Returns the groups that the target node leads.
-async fn list_leaders(context: &ClientContext, target: &AttemptTarget) -> Result<Vec<u64>, EndpointError> {
+pub(crate) async fn list_leaders(
+    context: &ClientContext,
+    target: &AttemptTarget,
+) -> Result<Vec<u64>, EndpointError> {
     let request = context.connections.request(ListLeadersRequest {}, target.remaining());
     Ok(rpc(target, context.connections.kv(&target.address)?.list_leaders(request)).await?.gids)
 }

@@ -164,6 +164,14 @@ impl Scan {
         }
     }
 
+    /// Restricts a scan that has not started to the keys of one shard.
+    #[doc(hidden)]
+    pub fn in_shard(mut self, shard: ShardId) -> Self {
+        self.sources.iter_mut().for_each(|source| source.shards.retain(|other| *other == shard));
+        self.sources.retain(|source| !source.shards.is_empty());
+        self
+    }
+
     /// Returns the next page of keys and values, or `None` at the end of the scan. A page is never empty.
     ///
     /// The client's timeout applies to each call. The method is cancel-safe: after an error, or if its future

@@ -1,5 +1,6 @@
 //! Collects the status of all nodes and the digests of a group's replicas.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::client::Client;
 use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::EndpointError;
+use crate::failover::list_leaders;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::rpc;
 
@@ -99,6 +101,17 @@ pub(crate) async fn fetch_node_status(
 ) -> Result<GetStatusResponse, EndpointError> {
     let request = context.connections.request(GetStatusRequest { gid: None }, target.remaining());
     rpc(target, context.connections.kv(&target.address)?.get_status(request)).await
+}
+
+pub(crate) async fn led_groups(client: &Client) -> BTreeMap<u64, Vec<u64>> {
+    let (context, deadline) = (client.context(), client.deadline());
+    let requests = client.registry().nodes.clone().into_iter().map(|record| async move {
+        let target =
+            AttemptTarget { gid: 0, address: record.address.into(), deadline, maybe_duplicate: false };
+        Some((record.node, list_leaders(context, &target).await.ok()?))
+    });
+    let responses = stream::iter(requests).buffer_unordered(CONCURRENT_NODES_MAX);
+    responses.filter_map(std::future::ready).collect().await
 }
 
 pub(crate) async fn digests(client: &Client, gid: u64) -> Vec<ReplicaDigest> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, CompareAndSet, Expire};
+use flotilla_proto::kv_v1::{Code, CompareAndSet, Expire, Put};
 use flotilla_types::Bytes;
 
 use crate::{CasResult, Client, ClientError, Expected, WriteResult, validate};
@@ -21,7 +21,35 @@ impl Client {
         key: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Option<WriteResult>, ClientError> {
-        self.send_expire(Expire { key: key.into(), ttl_ms: validate::ttl_ms(ttl)? }).await
+        self.send_expire(Expire { key: key.into(), ttl_ms: validate::ttl_ms(ttl)?, expires_at_ms: 0 }).await
+    }
+
+    /// Like [`Client::expire`], but the key expires at the Unix time `expires_at_ms`, in milliseconds.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`].
+    pub async fn expire_at(
+        &self,
+        key: impl Into<Bytes>,
+        expires_at_ms: u64,
+    ) -> Result<Option<WriteResult>, ClientError> {
+        self.send_expire(expire_at(key.into(), expires_at_ms)).await
+    }
+
+    /// Like [`Client::put`], but the key expires at the Unix time `expires_at_ms`, in milliseconds.
+    ///
+    /// That time is compared with the shard's replicated time, which follows the leader's clock. If it has
+    /// passed, the key is deleted. Unlike a TTL, it does not move when the call is delayed or repeated.
+    ///
+    /// # Errors
+    /// The same as [`Client::put`].
+    pub async fn put_until(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expires_at_ms: u64,
+    ) -> Result<WriteResult, ClientError> {
+        self.send_put(put_until(key.into(), value.into(), expires_at_ms)).await
     }
 
     /// Removes the TTL of `key`, if it has one. Returns `None` if the key does not exist.
@@ -31,7 +59,7 @@ impl Client {
     /// # Errors
     /// The same as [`Client::put`].
     pub async fn persist(&self, key: impl Into<Bytes>) -> Result<Option<WriteResult>, ClientError> {
-        self.send_expire(Expire { key: key.into(), ttl_ms: 0 }).await
+        self.send_expire(Expire { key: key.into(), ..Expire::default() }).await
     }
 
     /// Like [`Client::compare_and_set`], but the new value expires after `ttl`.
@@ -53,4 +81,14 @@ impl Client {
         let reply = self.send_write(Kind::Expire(expire)).await?.1;
         Ok((reply.code() == Code::Ok).then(|| WriteResult::from(&reply)))
     }
+}
+
+/// Returns a put with an expiry time. In the protocol 0 means "never", so it becomes 1, which has passed too.
+pub(crate) fn put_until(key: Bytes, value: Bytes, expires_at_ms: u64) -> Put {
+    Put { key, value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) }
+}
+
+/// Like [`put_until`], for an expire.
+pub(crate) fn expire_at(key: Bytes, expires_at_ms: u64) -> Expire {
+    Expire { key, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) }
 }

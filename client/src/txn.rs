@@ -29,12 +29,18 @@ impl Ops {
 
     /// Adds a write that sets `key` to `value` and removes its TTL.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms: 0 }))
+        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ..kv::Put::default() }))
     }
 
     /// Like [`Ops::put`], but the key expires after `ttl`, or after 1 ms if `ttl` is shorter.
     pub fn put_with_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) -> Self {
-        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms: nonzero_ms(ttl) }))
+        let ttl_ms = nonzero_ms(ttl);
+        self.push(Kind::Put(kv::Put { key: key.into(), value: value.into(), ttl_ms, expires_at_ms: 0 }))
+    }
+
+    /// Like [`Ops::put`], but the key expires at a Unix time in milliseconds. See [`Client::put_until`].
+    pub fn put_until(self, key: impl Into<Bytes>, value: impl Into<Bytes>, expires_at_ms: u64) -> Self {
+        self.push(Kind::Put(crate::ttl::put_until(key.into(), value.into(), expires_at_ms)))
     }
 
     /// Adds a write that appends `suffix` to the value of `key`. A missing key counts as empty.
@@ -56,12 +62,17 @@ impl Ops {
     /// Adds a write that makes `key` expire after `ttl`, or after 1 ms if `ttl` is shorter. A missing key
     /// does not fail the transaction.
     pub fn expire(self, key: impl Into<Bytes>, ttl: Duration) -> Self {
-        self.push(Kind::Expire(kv::Expire { key: key.into(), ttl_ms: nonzero_ms(ttl) }))
+        self.push(Kind::Expire(kv::Expire { key: key.into(), ttl_ms: nonzero_ms(ttl), expires_at_ms: 0 }))
+    }
+
+    /// Like [`Ops::expire`], but the key expires at a Unix time in milliseconds. See [`Client::put_until`].
+    pub fn expire_at(self, key: impl Into<Bytes>, expires_at_ms: u64) -> Self {
+        self.push(Kind::Expire(crate::ttl::expire_at(key.into(), expires_at_ms)))
     }
 
     /// Adds a write that removes the TTL of `key`. A missing key does not fail the transaction.
     pub fn persist(self, key: impl Into<Bytes>) -> Self {
-        self.push(Kind::Expire(kv::Expire { key: key.into(), ttl_ms: 0 }))
+        self.push(Kind::Expire(kv::Expire { key: key.into(), ..kv::Expire::default() }))
     }
 
     /// Returns the number of operations.

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     fn put(key: usize, value: usize) -> Op {
-        let put = Put { key: vec![b'k'; key].into(), value: vec![b'v'; value].into(), ttl_ms: 0 };
+        let put = Put { key: vec![b'k'; key].into(), value: vec![b'v'; value].into(), ..Put::default() };
         Op { kind: Some(Kind::Put(put)) }
     }
 

@@ -28,6 +28,9 @@ pub struct ReadResult {
     pub version: u64,
     /// The key's remaining TTL, or `None` if it has none or does not exist.
     pub ttl: Option<Duration>,
+    /// The Unix time in milliseconds at which that TTL ends. Passing it to
+    /// [`Client::put_until`](crate::Client::put_until) replaces the value and keeps the expiry time.
+    pub expires_at_ms: Option<u64>,
     /// The number of the latest config in which group `gid` owned the shard.
     pub config: u64,
     /// The group that served the request.
@@ -109,7 +112,8 @@ impl From<Reply> for ReadResult {
     fn from(reply: Reply) -> Self {
         let (exists, ttl) = (reply.code() == Code::Ok, ttl(&reply));
         let value = exists.then(|| reply.value.unwrap_or_default());
-        Self { value, version: reply.version, ttl, config: reply.config, gid: reply.gid }
+        let expires_at_ms = (reply.expires_at_ms != 0).then_some(reply.expires_at_ms);
+        Self { value, version: reply.version, ttl, expires_at_ms, config: reply.config, gid: reply.gid }
     }
 }
 

@@ -26,6 +26,6 @@ COPY --from=build /dist/share/doc/ /usr/local/share/doc/
 USER 10001:10001
 VOLUME /var/lib/flotilla
 # Clients (gRPC), HTTP, and other nodes.
-EXPOSE 7101 7201 7401
+EXPOSE 7101 7201 7301 7401
 ENTRYPOINT ["flotilla"]
 CMD ["--help"]

@@ -1,8 +1,8 @@
 //! The gateway: APIs for clients that know nothing of shards, groups and leaders. Every node runs one.
 //!
 //! ```text
-//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)
-//!             \               /
+//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)    Redis
+//!             \               /________________/
 //!                  Gateway            permissions, deadlines, per-connection limits
 //!             /       |       \
 //!         small     large     watch           flotilla-client: routing, retries, write ids
@@ -37,6 +37,7 @@ mod lock;
 pub mod metrics;
 mod network;
 mod operations;
+pub mod redis;
 pub mod relay;
 mod scan;
 #[cfg(test)]

@@ -182,7 +182,7 @@ impl RequestMetrics {
     }
 }
 
-/// The requests of a gateway's users, by protocol. Cheap to clone.
+/// The requests of a gateway's gRPC and HTTP users. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayMetrics {
     /// The calls of `flotilla.v1.Kv`.

@@ -17,6 +17,25 @@ use crate::translate::{Operation, txn_op};
 /// What each comparison and operation of a transaction adds to its size, for the work of applying it.
 const TXN_OP_BYTES: usize = 256;
 
+/// What a read does if its connection has no memory for the reply within a second.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Memory {
+    /// It fails.
+    Required,
+    /// It goes on. This is for protocols that reply in order, where later replies may hold the memory until
+    /// this one has been sent. Such a protocol must start no requests while the memory is used up.
+    Preferred,
+}
+
+impl Memory {
+    async fn wait(self, call: &Call, bytes: usize, deadline: Instant) -> Result<(), Error> {
+        call.wait_for_memory(bytes, deadline).await.or_else(|error| match self {
+            Self::Required => Err(error),
+            Self::Preferred => Ok(()),
+        })
+    }
+}
+
 impl Gateway {
     /// Reads a key.
     ///
@@ -24,6 +43,23 @@ impl Gateway {
     /// Fails if the request is invalid or not permitted, or if it cannot be served before the deadline.
     pub async fn get(&self, call: &Call, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
         call.caller.check_key(Permission::Read, &request.key)?;
+        let read = self.read_key(call, &request, Memory::Required).await?;
+        let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
+            found: true,
+            value: call.quota.track(value),
+            version: read.version,
+            ttl_ms,
+        }))
+    }
+
+    /// Reads a key. The caller must check the user's permission, and count the value against `call.quota`.
+    pub(crate) async fn read_key(
+        &self,
+        call: &Call,
+        request: &v1::GetRequest,
+        memory: Memory,
+    ) -> Result<ReadResult, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
         let _turn = call.turn(Work::GatewayRead, deadline).await?;
@@ -34,8 +70,10 @@ impl Gateway {
                 Size::Small => None,
                 Size::Large => Some(call.turn(Work::GatewayLarge, deadline).await?),
             };
-            call.wait_for_memory(value_bytes, deadline).await?;
-            let read = match self.read(&request, size, deadline).await? {
+            if memory == Memory::Required || size == Size::Large {
+                memory.wait(call, value_bytes, deadline).await?;
+            }
+            let read = match self.read(request, size, deadline).await? {
                 Err(error) if size == Size::Small && error.kind() == ErrorKind::Refused(Code::TooLarge) => {
                     size = Size::Large;
                     continue;
@@ -45,14 +83,8 @@ impl Gateway {
             value_bytes = read.value.as_ref().map_or(0, Bytes::len);
             call.quota.record_read(value_bytes, true);
             // Other reads may have taken the memory meanwhile. The value is dropped then, and read again.
-            if call.quota.has_memory(value_bytes) {
-                let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-                return Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
-                    found: true,
-                    value: call.quota.track(value),
-                    version: read.version,
-                    ttl_ms,
-                }));
+            if memory == Memory::Preferred || call.quota.has_memory(value_bytes) {
+                return Ok(read);
             }
         }
     }
@@ -145,10 +177,21 @@ impl Gateway {
         Ok(O::response(self.write(call, kind, idempotency_key).await?))
     }
 
-    /// Executes a write or a transaction.
+    /// Executes a write or a transaction, if the user may.
     async fn write(&self, call: &Call, kind: Kind, idempotency_key: String) -> Result<Reply, Error> {
         let op = Op { kind: Some(kind) };
         call.caller.check_op(&op)?;
+        self.execute(call, op, idempotency_key, Memory::Required).await
+    }
+
+    /// Executes a write or a transaction. The caller must check the user's permissions.
+    pub(crate) async fn execute(
+        &self,
+        call: &Call,
+        op: Op,
+        idempotency_key: String,
+        memory: Memory,
+    ) -> Result<Reply, Error> {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
         let (keys, reads) = match &op.kind {
@@ -167,7 +210,7 @@ impl Gateway {
         };
         let _turn = call.turn(work, deadline).await?;
         if reads {
-            call.wait_for_memory(0, deadline).await?;
+            memory.wait(call, 0, deadline).await?;
         }
         let mut client = self.client(size, deadline)?;
         if !idempotency_key.is_empty() {

@@ -11,6 +11,7 @@ use flotilla_auth::Permission;
 use flotilla_client::{ScanOptions, ScanRange, ScannedKey};
 use flotilla_env::quota::Reservation;
 use flotilla_proto::v1;
+use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -39,6 +40,8 @@ pub struct Scan {
     end: Bytes,
     after: Bytes,
     keys_only: bool,
+    /// The only shard to read, or `None` for all.
+    shard: Option<ShardId>,
     /// The number of keys that the request's limit still allows.
     remaining: usize,
     /// The merge of the groups, from the first page on.
@@ -70,6 +73,7 @@ impl Gateway {
             end,
             after: Bytes::copy_from_slice(&after),
             keys_only,
+            shard: None,
             remaining: usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
             rows: None,
             pending: VecDeque::new(),
@@ -88,6 +92,11 @@ impl Gateway {
 }
 
 impl Scan {
+    /// Restricts a scan that has not started to the keys of one shard.
+    pub(crate) fn in_shard(self, shard: ShardId) -> Self {
+        Self { shard: Some(shard), ..self }
+    }
+
     /// Returns the next page, or `None` at the end. A page is never empty.
     ///
     /// The future holds a turn that other connections may wait for, so it must be polled whether or not the
@@ -128,7 +137,11 @@ impl Scan {
                 let page = if self.remaining <= PAGE_ROWS_MAX { self.remaining + 2 } else { PAGE_ROWS_MAX };
                 let keys_only = self.keys_only;
                 let range = ScanRange::Range { start: self.start.clone(), end: self.end.clone() };
-                client.scan(range, ScanOptions { page, keys_only, ..ScanOptions::default() })
+                let rows = client.scan(range, ScanOptions { page, keys_only, ..ScanOptions::default() });
+                match self.shard {
+                    Some(shard) => rows.in_shard(shard),
+                    None => rows,
+                }
             });
             rows.set_timeout(client.timeout());
             let Some(page) = Box::pin(rows.next_page_with_expiry()).await? else { return Ok(false) };

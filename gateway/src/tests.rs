@@ -24,7 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Counts the bytes sent to the silent node: on the connection for small requests, and on the other one.
 #[derive(Clone, Default)]
-struct SilentPeer(Arc<[AtomicUsize; 2]>);
+pub(crate) struct SilentPeer(Arc<[AtomicUsize; 2]>);
 
 impl SilentPeer {
     fn take_counts(&self) -> [usize; 2] {
@@ -55,7 +55,7 @@ impl Network for SilentPeer {
 }
 
 /// Returns a gateway that learns of its cluster after `delay`.
-fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
+pub(crate) fn gateway(delay: Duration) -> (Gateway, SilentPeer) {
     let node = NodeRecord {
         node: 2,
         address: "client:2".into(),

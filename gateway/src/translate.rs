@@ -66,7 +66,7 @@ impl Operation for v1::PutRequest {
     fn into_op(self) -> Result<(Kind, String), Error> {
         let Self { key, value, ttl_ms, idempotency_key } = self;
         check_ttl(ttl_ms)?;
-        Ok((Kind::Put(kv::Put { key, value, ttl_ms }), idempotency_key))
+        Ok((Kind::Put(kv::Put { key, value, ttl_ms, expires_at_ms: 0 }), idempotency_key))
     }
 
     fn response(reply: Reply) -> v1::PutResponse {
@@ -155,13 +155,13 @@ impl Operation for v1::ExpireRequest {
         let Self { key, change, idempotency_key } = self;
         let kind = match change {
             None | Some(Change::Clear(false)) => Kind::Get(kv::Get { key }),
-            Some(Change::Clear(true)) => Kind::Expire(kv::Expire { key, ttl_ms: 0 }),
+            Some(Change::Clear(true)) => Kind::Expire(kv::Expire { key, ..kv::Expire::default() }),
             Some(Change::TtlMs(0)) => {
                 return Err(Error::invalid("ttl_ms is 0: use at least 1, or set clear to remove the TTL"));
             }
             Some(Change::TtlMs(ttl_ms)) => {
                 check_ttl(ttl_ms)?;
-                Kind::Expire(kv::Expire { key, ttl_ms })
+                Kind::Expire(kv::Expire { key, ttl_ms, expires_at_ms: 0 })
             }
         };
         Ok((kind, idempotency_key))

@@ -20,7 +20,7 @@ const MEMORY_LIMIT_BYTES_UNKNOWN: usize = 4096 * MIB;
 /// The part of the memory limit that each replica needs. Its Raft instance and its database take up to half
 /// of this, outside the budgets.
 const MEMORY_BYTES_PER_REPLICA: usize = 4 * MIB;
-/// The open files that a node needs without any replica. Its listeners may take five eighths of the limit.
+/// The open files that a node needs without any replica. Its listeners may take 11/16 of the limit.
 const OPEN_FILES_BASE: u64 = 256;
 /// The open files that each replica adds: RocksDB's minimum, and the files of a snapshot transfer.
 const OPEN_FILES_PER_REPLICA: u64 = 24;

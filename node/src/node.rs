@@ -9,6 +9,7 @@ use std::time::Duration;
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
 use flotilla_env::quota::NodeQuota;
+use flotilla_env::redis_listener::RedisListener;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::bootstrap_v1::InitResponse;
 use flotilla_proto::kv_v1::GetStatusResponse;
@@ -115,6 +116,10 @@ impl Node {
         let mut listener = env.network.listen(options.listen).await?;
         let mut peer_listener = env.network.listen(peer_listen).await.map_err(NodeError::PeerListen)?;
         peer_listener.set_peer_port();
+        let redis = match options.redis {
+            Some(address) => Some(RedisListener::bind(address).await?),
+            None => None,
+        };
         let quota = Arc::new(NodeQuota::with_reply_bytes(Budgets::new(&options.settings).reply_bytes));
         listener.set_quota(quota.clone());
         peer_listener.set_quota(quota.clone());
@@ -126,7 +131,7 @@ impl Node {
         });
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
         let spawner = env.spawner.clone();
-        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr)?;
+        let wiring = Wiring::new(options, env, store.clone(), local_addr, peer_addr, redis)?;
         let (fatal_sender, fatal) = watch::channel(None);
         let stop_serving = spawner.token().child_token();
         // Serve first: the check for a copied data directory may call this node itself.

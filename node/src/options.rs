@@ -35,6 +35,11 @@ pub struct NodeOptions {
     pub peer_advertise: Option<String>,
     /// The HTTP listen address, for health, readiness, metrics and the REST API; `None` disables HTTP.
     pub http: Option<SocketAddr>,
+    /// The listen address for the Redis protocol; `None` disables it. Port 0 selects a free port.
+    pub redis: Option<SocketAddr>,
+    /// The `host:port` at which Redis clients reach this node. `None` derives it from `redis`, in the same
+    /// way as `peer_advertise` from `peer_listen`.
+    pub redis_advertise: Option<String>,
     /// The nodes through which this node finds the controller, and on which `flotilla init` creates it, with
     /// their peer addresses.
     pub controllers: Vec<(NodeId, String)>,
@@ -64,6 +69,8 @@ pub(crate) struct NodeIdentity {
     pub address: String,
     /// The address that is advertised to other nodes.
     pub peer_address: String,
+    /// The address that is advertised to Redis clients; empty if the node does not serve them.
+    pub redis_address: String,
     /// See [`NodeOptions::version`].
     pub version: &'static str,
 }
@@ -312,12 +319,37 @@ impl NodeOptions {
     /// Returns the client address and the peer address to advertise, given the addresses of the listeners.
     pub fn advertised(&self, listen: SocketAddr, peer_listen: SocketAddr) -> (String, String) {
         let address = self.advertise.clone().unwrap_or_else(|| listen.to_string());
-        let has_own_ip = peer_listen.ip() != listen.ip() && !peer_listen.ip().is_unspecified();
-        let peer_address = self.peer_advertise.clone().unwrap_or_else(|| match address.rsplit_once(':') {
-            Some((host, _)) if !has_own_ip => format!("{host}:{}", peer_listen.port()),
-            _ => peer_listen.to_string(),
-        });
-        (address, peer_address)
+        (address, self.peer_advertise.clone().unwrap_or_else(|| self.default_advertised(peer_listen)))
+    }
+
+    /// Returns the address to advertise to Redis clients, given the address of their listener.
+    pub(crate) fn advertised_for_redis(&self, redis: SocketAddr) -> String {
+        self.redis_advertise.clone().unwrap_or_else(|| self.default_advertised(redis))
+    }
+
+    /// Returns the port of `listener` on the host that is advertised to clients, or `listener` itself if it
+    /// has an IP address of its own.
+    fn default_advertised(&self, listener: SocketAddr) -> String {
+        let address = self.advertise.clone().unwrap_or_else(|| self.listen.to_string());
+        let has_own_ip = listener.ip() != self.listen.ip() && !listener.ip().is_unspecified();
+        match address.rsplit_once(':') {
+            Some((host, _)) if !has_own_ip => format!("{host}:{}", listener.port()),
+            _ => listener.to_string(),
+        }
+    }
+
+    /// Checks that an address for Redis clients is usable, and that the node listens for them.
+    fn validate_redis_address(&self) -> Result<(), OptionsError> {
+        let Some(address) = &self.redis_advertise else { return Ok(()) };
+        check(
+            "redis_advertise",
+            address,
+            self.redis.is_some(),
+            "has no effect without --redis; set that too",
+        )?;
+        let problem = "clients cannot connect to a wildcard address; set --redis-advertise to the HOST:PORT \
+                       at which they reach --redis";
+        check("redis_advertise", address, !is_wildcard_address(address), problem)
     }
 
     /// Checks that the peer addresses are usable, and that no client address stands in for one.
@@ -384,6 +416,7 @@ impl NodeOptions {
             check("controllers", address, !is_wildcard_address(address), problem)?;
         }
         self.validate_peer_addresses()?;
+        self.validate_redis_address()?;
         self.settings.validate()
     }
 }

@@ -9,8 +9,9 @@
 //! The replicated time is not set back. The reset adds the excursion to [`ShardClock::offset_ms`], and the
 //! time continues from its current value as `leader's clock + offset`. No row changes, so an expired key
 //! stays expired, and a key that got its TTL during or after the excursion keeps what remains of it. For a
-//! key that got its TTL earlier, the excursion counts as time that has passed. Only expiry times are in this
-//! shifted time. Write ids, replies, the status and dumps use Unix time.
+//! key that got its TTL earlier, the excursion counts as time that has passed. That also holds if the
+//! key was given a Unix expiry time, which then moves earlier. Only stored expiry times are in this shifted
+//! time. Operations, write ids, replies, the status and dumps use Unix time.
 //!
 //! # Sessions
 //!
@@ -78,7 +79,7 @@ impl ShardKv {
 }
 
 impl ShardState {
-    /// Converts a leader's timestamp to replicated time. 0, which means "no timestamp", stays 0.
+    /// Converts a leader's timestamp or an expiry time to replicated time. 0, which means "none", stays 0.
     pub(crate) fn to_replicated_ms(&self, now_ms: u64) -> u64 {
         if now_ms == 0 { 0 } else { now_ms.saturating_add(self.clock.offset_ms) }
     }

@@ -27,11 +27,17 @@ impl Hash {
         self.bytes(&number.to_le_bytes())
     }
 
+    fn expiry(self, expires_at_ms: u64) -> Self {
+        if expires_at_ms == 0 { self } else { self.number(11).number(expires_at_ms) }
+    }
+
     // The patterns name every field, so that a new field does not compile until it is hashed.
     fn op(self, op: &Kind) -> Self {
         match op {
             Kind::Get(Get { key }) => self.number(1).bytes(key),
-            Kind::Put(Put { key, value, ttl_ms }) => self.number(2).bytes(key).bytes(value).number(*ttl_ms),
+            Kind::Put(Put { key, value, ttl_ms, expires_at_ms }) => {
+                self.number(2).bytes(key).bytes(value).number(*ttl_ms).expiry(*expires_at_ms)
+            }
             Kind::Append(Append { key, suffix }) => self.number(3).bytes(key).bytes(suffix),
             Kind::Delete(Delete { key }) => self.number(4).bytes(key),
             Kind::CompareAndSet(CompareAndSet { key, expected, new, ttl_ms }) => {
@@ -50,7 +56,9 @@ impl Hash {
             Kind::Increment(Increment { key, delta, ttl_ms }) => {
                 self.number(7).bytes(key).bytes(&delta.to_le_bytes()).number(*ttl_ms)
             }
-            Kind::Expire(Expire { key, ttl_ms }) => self.number(8).bytes(key).number(*ttl_ms),
+            Kind::Expire(Expire { key, ttl_ms, expires_at_ms }) => {
+                self.number(8).bytes(key).number(*ttl_ms).expiry(*expires_at_ms)
+            }
             Kind::Txn(Txn { then_ops, compares, else_ops }) => {
                 let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
                 if else_ops.is_empty() { hash } else { hash.number(10).ops(else_ops) }

@@ -69,7 +69,7 @@ impl ShardKv {
             Some(row) => match visibility(&row, time_ms, now_ms) {
                 Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(vec![shard])),
                 Visibility::Expired => absent,
-                Visibility::Live => row.read_at(time_ms.max(now_ms)),
+                Visibility::Live => row.read_at(time_ms.max(now_ms), state.clock.offset_ms),
             },
         };
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))

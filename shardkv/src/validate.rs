@@ -9,7 +9,7 @@ use flotilla_types::limits::{
 use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
-use crate::api::op::{Expected, Kind};
+use crate::api::op::{Expected, Expire, Kind, Put};
 use crate::api::txn::{AttemptId, Commit, Condition, Vote};
 use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
@@ -188,6 +188,10 @@ fn check_cross_shard_size(bytes: usize) -> Result<(), Reply> {
 // Validates one operation, and returns the total size of its key and values.
 fn check_op(op: &Kind) -> Result<usize, Reply> {
     let (key, values): (_, [&[u8]; 2]) = match op {
+        Kind::Put(Put { ttl_ms: 1.., expires_at_ms: 1.., .. })
+        | Kind::Expire(Expire { ttl_ms: 1.., expires_at_ms: 1.., .. }) => {
+            return invalid("the operation has both ttl_ms and expires_at_ms; set only one of them");
+        }
         Kind::Get(get) => (&get.key, [b"", b""]),
         Kind::Put(put) => (&put.key, [&put.value, b""]),
         Kind::Append(append) => (&append.key, [&append.suffix, b""]),

@@ -15,6 +15,10 @@ const FORMAT_FINGERPRINTED: u8 = 2;
 const FORMAT_FULL: u8 = 3;
 /// The bit of a stored code that holds [`OpResult::created`].
 const CREATED_BIT: u8 = 0x80;
+/// The bit of a stored code that says that the result stores [`OpResult::expires_at_ms`].
+const EXPIRY_BIT: u8 = 0x40;
+/// The bit of a stored code that says that the result stores [`OpResult::length`].
+const LENGTH_BIT: u8 = 0x20;
 /// The `value_len` that marks an absent value in a session row.
 const NO_VALUE_LEN: u32 = u32::MAX;
 
@@ -68,10 +72,16 @@ impl DataRow {
         self.expires_at_ms != 0 && self.expires_at_ms <= time_ms
     }
 
-    /// Returns the reply to a get at `time_ms`, when the key must not have expired.
-    pub(crate) fn read_at(&self, time_ms: u64) -> Reply {
-        let ttl_ms = self.expires_at_ms.saturating_sub(time_ms);
-        Reply { value: Some(self.value.clone()), version: self.version, ttl_ms, ..Reply::ok() }
+    /// Returns the reply to a get at `time_ms`, when the key must not have expired. `offset_ms` is by how
+    /// much the shard's replicated time is ahead of Unix time.
+    pub(crate) fn read_at(&self, time_ms: u64, offset_ms: u64) -> Reply {
+        Reply {
+            value: Some(self.value.clone()),
+            version: self.version,
+            ttl_ms: self.expires_at_ms.saturating_sub(time_ms),
+            expires_at_ms: self.expires_at_ms.saturating_sub(offset_ms),
+            ..Reply::ok()
+        }
     }
 }
 
@@ -84,6 +94,9 @@ impl DataRow {
 ///
 /// Format 3 is used only if the reply does not fit that layout. It adds `value_len(4) value` after the first
 /// version, and `ttl(8)` after every value. A row without a fingerprint cannot store these fields.
+///
+/// In every format, a result ends with `expires_at(8)` and `length(8)` if they are not 0. A bit of its code
+/// marks each of them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionRow {
     /// The sequence number of the lane's last write to this shard.
@@ -113,21 +126,29 @@ pub struct OpResult {
     pub ttl_ms: u64,
     /// Whether the operation created its key.
     pub created: bool,
+    /// The key's expiry time in the reply, as Unix milliseconds.
+    pub expires_at_ms: u64,
+    /// The value's length in the reply to an append.
+    pub length: u64,
 }
 
 impl OpResult {
     fn from_reply(reply: &Reply) -> Self {
-        let Reply { version, ttl_ms, created, .. } = *reply;
-        Self { code: reply.code(), version, value: reply.value.clone(), ttl_ms, created }
+        let Reply { version, ttl_ms, created, expires_at_ms, length, .. } = *reply;
+        let (code, value) = (reply.code(), reply.value.clone());
+        Self { code, version, value, ttl_ms, created, expires_at_ms, length }
     }
 
     fn into_reply(self) -> Reply {
-        let Self { code, version, value, ttl_ms, created } = self;
-        Reply { code: code.into(), version, value, ttl_ms, created, ..Reply::default() }
+        let Self { code, version, value, ttl_ms, created, expires_at_ms, length } = self;
+        let code = code.into();
+        Reply { code, version, value, ttl_ms, created, expires_at_ms, length, ..Reply::default() }
     }
 
     fn encode(&self, out: &mut Vec<u8>, has_value: bool, has_ttl: bool) {
-        out.push(code_byte(self.code) | if self.created { CREATED_BIT } else { 0 });
+        let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
+        let optional = bit(EXPIRY_BIT, self.expires_at_ms != 0) | bit(LENGTH_BIT, self.length != 0);
+        out.push(code_byte(self.code) | bit(CREATED_BIT, self.created) | optional);
         out.extend_from_slice(&self.version.to_be_bytes());
         if has_value {
             let value = self.value.as_deref();
@@ -139,14 +160,21 @@ impl OpResult {
         if has_ttl {
             out.extend_from_slice(&self.ttl_ms.to_be_bytes());
         }
+        for number in [self.expires_at_ms, self.length].into_iter().filter(|number| *number != 0) {
+            out.extend_from_slice(&number.to_be_bytes());
+        }
     }
 
     fn decode(input: &mut Decoder<'_>, has_value: bool, has_ttl: bool) -> Option<Self> {
         let (byte, version) = (input.byte()?, input.u64()?);
-        let (code, created) = (code_from_byte(byte & !CREATED_BIT)?, byte & CREATED_BIT != 0);
+        let code = code_from_byte(byte & !(CREATED_BIT | EXPIRY_BIT | LENGTH_BIT))?;
         let len = if has_value { input.u32()? } else { NO_VALUE_LEN };
         let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
-        Some(Self { code, version, value, ttl_ms: if has_ttl { input.u64()? } else { 0 }, created })
+        let ttl_ms = if has_ttl { input.u64()? } else { 0 };
+        let mut optional =
+            |bit: u8| if byte & bit == 0 { Some(0) } else { input.u64().filter(|number| *number != 0) };
+        let (expires_at_ms, length) = (optional(EXPIRY_BIT)?, optional(LENGTH_BIT)?);
+        Some(Self { code, version, value, ttl_ms, created: byte & CREATED_BIT != 0, expires_at_ms, length })
     }
 }
 

@@ -156,15 +156,15 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
-        let time_ms = self.txn.state.time_ms;
+        let (time_ms, offset_ms) = (self.txn.state.time_ms, self.txn.state.clock.offset_ms);
         Ok(match self.live_row(key)? {
             None => self.no_key(),
-            Some(row) => row.read_at(time_ms),
+            Some(row) => row.read_at(time_ms, offset_ms),
         })
     }
 
     fn put(&mut self, put: &Put) -> Result<Reply, EngineError> {
-        let expires_at_ms = match self.expiry(put.ttl_ms) {
+        let expires_at_ms = match self.expiry(put.ttl_ms, put.expires_at_ms) {
             Ok(at) => at,
             Err(refusal) => return Ok(refusal),
         };
@@ -194,13 +194,13 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             copy
         });
         value.extend_from_slice(&append.suffix);
-        Ok(self.set(&append.key, Some((value.freeze(), expires_at_ms))))
+        Ok(Reply { length: len as u64, ..self.set(&append.key, Some((value.freeze(), expires_at_ms))) })
     }
 
     fn increment(&mut self, increment: &Increment) -> Result<Reply, EngineError> {
         let Increment { key, delta, ttl_ms } = increment;
         let (old, expiry) = match self.live_row(key)? {
-            None => (Some(0), self.expiry(*ttl_ms)),
+            None => (Some(0), self.expiry(*ttl_ms, 0)),
             Some(row) => (parse_integer(&row.value), Ok(row.expires_at_ms)),
         };
         let Some(old) = old else {
@@ -223,10 +223,12 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn expire(&mut self, expire: &Expire) -> Result<Reply, EngineError> {
         let Some(row) = self.live_row(&expire.key)? else { return Ok(self.no_key()) };
         let value = row.value.clone();
-        Ok(match self.expiry(expire.ttl_ms) {
-            Ok(at_ms) => Reply { ttl_ms: expire.ttl_ms, ..self.set(&expire.key, Some((value, at_ms))) },
-            Err(refusal) => refusal,
-        })
+        let written = match self.expiry(expire.ttl_ms, expire.expires_at_ms) {
+            Ok(at_ms) => self.set(&expire.key, Some((value, at_ms))),
+            Err(refusal) => return Ok(refusal),
+        };
+        let Reply { ttl_ms, expires_at_ms, .. } = self.get(&expire.key)?;
+        Ok(Reply { ttl_ms, expires_at_ms, ..written })
     }
 
     fn compare_and_set(&mut self, cas: &CompareAndSet) -> Result<Reply, EngineError> {
@@ -244,7 +246,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             return Ok(Reply { code: Code::CompareFailed.into(), version, ..Reply::default() });
         }
         match (&cas.new, version) {
-            (Some(new), _) => match self.expiry(cas.ttl_ms) {
+            (Some(new), _) => match self.expiry(cas.ttl_ms, 0) {
                 Ok(expires_at_ms) => Ok(self.set(&cas.key, Some((new.clone(), expires_at_ms)))),
                 Err(refusal) => Ok(refusal),
             },
@@ -255,13 +257,14 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         }
     }
 
-    // Returns the expiry time of a value written now, or 0 if it has no TTL. A TTL needs a timestamped
-    // command: without one the shard's time may be hours old, and the key would expire as soon as the time
-    // advances.
-    fn expiry(&self, ttl_ms: u64) -> Result<u64, Reply> {
-        match ttl_ms {
-            0 => Ok(0),
-            ttl if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
+    // Returns the replicated time at which a value written now expires, or 0 if it never does. Both forms
+    // need a timestamped command, because without one the shard's time may be hours old. A key with a TTL
+    // would expire as soon as the time advances, and one whose Unix expiry time has passed would stay.
+    fn expiry(&self, ttl_ms: u64, unix_ms: u64) -> Result<u64, Reply> {
+        match (ttl_ms, unix_ms) {
+            (0, 0) => Ok(0),
+            (0, at) if self.txn.has_timestamp => Ok(self.txn.state.to_replicated_ms(at)),
+            (ttl, _) if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
             _ => Err(Reply::refused(
                 Code::NotReady,
                 "cannot set a TTL during clock skew: the leader's clock has jumped or differs from a quorum's; \
@@ -289,8 +292,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         Ok(self.stored_row(key)?.filter(|row| !row.is_expired(time_ms)))
     }
 
-    // Stages a new value and expiry time, or a deletion, under the next version. The key must already be
-    // staged.
+    // Stages a new value and expiry time, or a deletion, under the next version. A value that has already
+    // expired is staged as a deletion. The key must already be staged.
     fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
         if self.txn.is_watched()
@@ -304,7 +307,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         let version = self.counter;
         staged.version = version;
         let existed = staged.exists.unwrap_or_else(|| staged.location.is_live(self.txn.state.time_ms));
-        staged.row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
+        let row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
+        staged.row = row.filter(|row| !row.is_expired(self.txn.state.time_ms));
         staged.exists = Some(staged.row.is_some());
         Reply { version, created: !existed && staged.row.is_some(), ..Reply::ok() }
     }

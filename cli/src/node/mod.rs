@@ -33,7 +33,7 @@ A flag overrides its environment variable, which overrides the file given with -
     certs_dir = \"/etc/flotilla/certs\"
     listen = \"10.0.0.1:7101\"
     controllers = [\"1=10.0.0.1:7401\", \"2=10.0.0.2:7401\", \"3=10.0.0.3:7401\"]
-    # Optional: advertise, peer_listen, peer_advertise, http, zone, insecure
+    # Optional: advertise, peer_listen, peer_advertise, http, redis, redis_advertise, zone, insecure
 
     [settings]
     # Any flag under \"Node settings\", with _ in place of -
@@ -80,6 +80,13 @@ pub struct NodeArgs {
     /// HTTP listen address for the key-value and backup APIs, health checks and metrics [default: disabled]
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "IP:PORT")]
     http: Option<SocketAddr>,
+    /// Listen address for Redis clients [default: disabled]
+    #[arg(long, env = "FLOTILLA_REDIS", value_name = "IP:PORT")]
+    redis: Option<SocketAddr>,
+    /// Address at which Redis Cluster clients reach this node [default: the Redis port on the advertised
+    /// host, or on the IP address of --redis if that differs from --listen]
+    #[arg(long, env = "FLOTILLA_REDIS_ADVERTISE", value_name = "HOST:PORT")]
+    redis_advertise: Option<String>,
     /// Peer addresses of the nodes through which to find the controller, and on which `flotilla init` creates
     /// it (required)
     #[arg(long, env = "FLOTILLA_CONTROLLERS", value_name = "N=HOST:PORT,...", value_delimiter = ',')]

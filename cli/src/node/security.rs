@@ -26,6 +26,7 @@ pub fn load(options: &NodeOptions, certs_dir: Option<&Path>, insecure: bool) -> 
                 ("--listen", Some(options.listen)),
                 ("--peer-listen", Some(peer_listen)),
                 ("--http", options.http),
+                ("--redis", options.redis),
             ];
             let mut listeners = listeners.into_iter().filter_map(|(flag, address)| Some((flag, address?)));
             match listeners.find(|(_, address)| !address.ip().to_canonical().is_loopback()) {

@@ -156,6 +156,8 @@ struct SettingsFile {
     peer_listen: Option<SocketAddr>,
     peer_advertise: Option<String>,
     http: Option<SocketAddr>,
+    redis: Option<SocketAddr>,
+    redis_advertise: Option<String>,
     controllers: Vec<String>,
     zone: Option<String>,
     certs_dir: Option<PathBuf>,
@@ -182,6 +184,8 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         peer_listen: args.peer_listen.or(file.peer_listen),
         peer_advertise: args.peer_advertise.or(file.peer_advertise),
         http: args.http.or(file.http),
+        redis: args.redis.or(file.redis),
+        redis_advertise: args.redis_advertise.or(file.redis_advertise),
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
         zone: args.zone.or(file.zone).unwrap_or_default(),
         enforce_access: certs_dir.is_some(),
@@ -189,7 +193,12 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         log: None,
         settings,
     };
-    for (name, address) in [("advertise", &options.advertise), ("peer_advertise", &options.peer_advertise)] {
+    let advertised = [
+        ("advertise", &options.advertise),
+        ("peer_advertise", &options.peer_advertise),
+        ("redis_advertise", &options.redis_advertise),
+    ];
+    for (name, address) in advertised {
         let checked = address.as_deref().map_or(Ok(()), endpoints::validate);
         checked.map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
     }

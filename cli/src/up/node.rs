@@ -105,6 +105,7 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
     command.arg("node").arg("--node").arg(node.to_string());
     command.arg("--cluster").arg(record.cluster.to_string()).arg("--dir").arg(data);
     command.arg("--listen").arg(ports.grpc.to_string()).arg("--http").arg(ports.http.to_string());
+    command.arg("--redis").arg(ports.redis.to_string());
     command.arg("--peer-listen").arg(ports.peer.to_string());
     command.arg("--controllers").arg(controllers.join(","));
     command.env_remove("FLOTILLA_CERTS_DIR").env_remove("FLOTILLA_INSECURE");

@@ -18,12 +18,13 @@ pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detache
         return print_json(dir, nodes);
     }
     let record = &dir.record;
-    let mut rows = table([">node", "gRPC", "HTTP", ">pid", "log"]);
+    let mut rows = table([">node", "gRPC", "HTTP", "Redis", ">pid", "log"]);
     for local in nodes {
         rows.add_row([
             local.node.to_string(),
             local.ports.grpc.to_string(),
             local.ports.http.to_string(),
+            local.ports.redis.to_string(),
             local.process().1.pid().to_string(),
             relative_path(&log_file(&dir.node_dir(local.node))),
         ]);
@@ -61,6 +62,13 @@ fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> 
     for command in ["put greeting hello", "get greeting", "status", "ctl query"] {
         text += &format!("  {program} {command}\n");
     }
+    if let Some(first) = nodes.first() {
+        let tls = match dir.record.secure {
+            true => r#" --tls --cacert "$FLOTILLA_CA_CERT" --cert "$FLOTILLA_CERT" --key "$FLOTILLA_KEY""#,
+            false => "",
+        };
+        text += &format!("  redis-cli -p {}{tls} get greeting\n", first.ports.redis.port());
+    }
     let dir_flag = if is_default_dir(dir.path()) {
         String::new()
     } else {
@@ -90,6 +98,7 @@ fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
             "pid": local.process().1.pid(),
             "grpc": local.ports.grpc.to_string(),
             "http": local.ports.http.to_string(),
+            "redis": local.ports.redis.to_string(),
             "peer": local.ports.peer.to_string(),
             "dir": dir.node_dir(local.node),
             "started": local.is_new(),

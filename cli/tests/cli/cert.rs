@@ -144,6 +144,7 @@ fn node_without_tls_listens_beyond_loopback_only_with_insecure() {
         ("--listen 0.0.0.0:0 --advertise a:2", "--listen 0.0.0.0:0"),
         ("--listen 127.0.0.1:0 --peer-listen 0.0.0.0:0", "--peer-listen 0.0.0.0:0"),
         ("--listen 127.0.0.1:0 --http 0.0.0.0:0", "--http 0.0.0.0:0"),
+        ("--listen 127.0.0.1:0 --redis 0.0.0.0:0", "--redis 0.0.0.0:0"),
     ] {
         assert_node_fails(&format!("--node 1 {flags}"), EXIT_USAGE, &[named, "--certs-dir", "--insecure"]);
         assert_node_fails(&format!("--node 1 {flags} --insecure"), EXIT_FAILURE, &["/dev/null"]);

@@ -266,6 +266,10 @@ fn node_refuses_to_advertise_a_wildcard_address() {
             "--listen 127.0.0.1:7 --peer-advertise 0.0.0.0:8 --controllers 1=a:1",
             ["wildcard", "--peer-advertise"],
         ),
+        (
+            "--listen 127.0.0.1:7 --redis 127.0.0.1:9 --redis-advertise 0.0.0.0:9 --controllers 1=a:1",
+            ["wildcard", "--redis-advertise"],
+        ),
     ] {
         let arguments: Vec<&str> = node.into_iter().chain(flags.split(' ')).collect();
         assert_fails(&arguments, EXIT_USAGE, &expected);

@@ -6,8 +6,9 @@ use std::time::Duration;
 use crate::fake::{
     Behavior, FakeCluster, TIME_MS, closed_port, connect, hinted, now_ms, ok, options, refuse, try_connect,
 };
-use flotilla_client::{CasResult, ClientError, ErrorKind, Expected};
+use flotilla_client::{CasResult, ClientError, ErrorKind, Expected, Ops};
 use flotilla_env::{Clock, Environment};
+use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, WriteId};
 use flotilla_types::Bytes;
 
@@ -74,6 +75,20 @@ async fn increment_reply_without_an_integer_is_retried() {
     });
     let result = connect(&[&node]).await.increment("k", -4).await.unwrap();
     assert_eq!((result.value, result.ttl), (-4, Some(Duration::from_millis(9))));
+}
+
+#[tokio::test]
+async fn expiry_times_are_sent_and_returned_and_zero_does_not_mean_never() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(|_, command| Behavior::Reply(Reply { ttl_ms: 9, expires_at_ms: 70, ..ok(command) }));
+    let client = connect(&[&node]).await;
+    client.put_until("k", "v", 70).await.unwrap();
+    client.expire_at("k", 0).await.unwrap();
+    let sent: Vec<_> = node.received().into_iter().map(|command| command.op.unwrap()).collect();
+    assert!(matches!(&sent[0].kind, Some(Kind::Put(put)) if (put.ttl_ms, put.expires_at_ms) == (0, 70)));
+    assert!(matches!(&sent[1].kind, Some(Kind::Expire(it)) if (it.ttl_ms, it.expires_at_ms) == (0, 1)));
+    assert_eq!(Ops::new().put_until("k", "v", 70).expire_at("k", 0), Ops::from(sent));
+    assert_eq!(client.read("k").await.unwrap().expires_at_ms, Some(70));
 }
 
 #[tokio::test]

@@ -53,8 +53,9 @@ impl Drop for Entry {
     }
 }
 
-/// Runs `call` and logs it. `describe` supplies the outcome if the handler did not.
-pub(crate) async fn record<T>(
+/// Runs `call` and logs it, also if it is cancelled. `describe` supplies the outcome if the handler did not.
+/// Only a protocol that does not pass through the layer needs to call this.
+pub async fn record<T>(
     caller: Caller,
     action: String,
     call: impl Future<Output = T>,

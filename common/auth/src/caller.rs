@@ -175,6 +175,38 @@ impl Caller {
         })
     }
 
+    /// Checks that the caller's credential is still accepted.
+    ///
+    /// # Errors
+    /// Returns `UNAUTHENTICATED` if not.
+    pub fn check_credential(&self) -> Result<(), Status> {
+        self.session.as_ref().map_or(Ok(()), |session| session.check())
+    }
+
+    /// Checks that the caller may run scripts. The keys that a script uses need their own checks.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_script(&self) -> Result<(), Status> {
+        self.check("run a script", |rights| {
+            if rights.allows_scripts() { Ok(()) } else { Err("run scripts".to_owned()) }
+        })
+    }
+
+    /// Returns the prefixes of the keys that the caller may read. They ascend, and none starts with another.
+    /// A caller who may read all keys gets the empty prefix.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check_credential`].
+    pub fn readable_prefixes(&self) -> Result<Vec<Vec<u8>>, Status> {
+        let mut prefixes = vec![Vec::new()];
+        self.check("list keys", |rights| {
+            prefixes = rights.readable_prefixes();
+            Ok(())
+        })?;
+        Ok(prefixes)
+    }
+
     /// Checks that the caller is an admin.
     ///
     /// # Errors

@@ -38,9 +38,10 @@ pub mod table;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use flotilla_env::tls::Tls;
+use flotilla_env::tls::{Certificate, Tls};
 pub use flotilla_proto::ctrl_v1::access::Permission;
 use flotilla_proto::ctrl_v1::{AccessRules, Registry};
 pub use flotilla_proto::identity::is_denial;
@@ -49,7 +50,7 @@ use tonic::Status;
 
 pub use crate::caller::Caller;
 use crate::credential::Credential;
-use crate::policy::{Policy, Users};
+use crate::policy::{Policy, Users, unauthenticated};
 pub use crate::reflection::client_descriptors;
 pub use crate::table::Level;
 
@@ -63,6 +64,20 @@ pub enum Port {
     Peer,
     /// The HTTP port.
     Http,
+}
+
+/// What a caller presents to [`Access::authenticate`].
+#[derive(Clone, Copy)]
+pub enum Login<'a> {
+    /// A token.
+    Token {
+        /// The name that the token's user must have. `None` accepts any.
+        user: Option<&'a [u8]>,
+        /// The token's text.
+        token: &'a [u8],
+    },
+    /// A client certificate that TLS has verified.
+    Certificate(&'a Certificate),
 }
 
 /// The access control of one node. Cheap to clone.
@@ -125,15 +140,38 @@ impl Access {
         });
     }
 
-    /// Returns the caller that `token` identifies, for a protocol that does not pass through the layer.
+    /// Returns whether callers need credentials.
+    pub fn is_enforced(&self) -> bool {
+        self.0.enforce
+    }
+
+    /// Returns the caller of a connection from `address` that has not logged in. It passes no check, unless
+    /// the node does not enforce access control.
+    pub fn anonymous(&self, address: Option<SocketAddr>) -> Caller {
+        if self.0.enforce { Caller::anonymous(self) } else { Caller::open(false, address) }
+    }
+
+    /// Returns the caller that `login` identifies, for a protocol that does not pass through the layer.
+    /// `address` is where the caller connected from. A denial is logged.
     ///
     /// # Errors
-    /// Returns `UNAUTHENTICATED` if the token belongs to no enabled user, and `UNAVAILABLE` if the node has
-    /// no rules yet.
-    pub fn authenticate_token(&self, token: &str) -> Result<Caller, Status> {
+    /// Returns `UNAUTHENTICATED` if the credential belongs to no enabled user or to another one than `login`
+    /// names, and `UNAVAILABLE` if the node has no rules yet.
+    pub fn authenticate(&self, login: Login<'_>, address: Option<SocketAddr>) -> Result<Caller, Status> {
+        const ACTION: &str = "authenticate";
         if !self.0.enforce {
-            return Ok(Caller::open(false, None));
+            return Ok(Caller::open(false, address));
         }
-        Caller::admit(self, Credential::token(token.as_bytes()), None, None, Level::User, "authenticate")
+        let (credential, user) = match login {
+            Login::Token { user, token } => (Credential::token(token), user),
+            Login::Certificate(certificate) => (Credential::certificate(certificate), None),
+        };
+        let caller = Caller::admit(self, credential, None, address, Level::User, ACTION)?;
+        if user.is_some_and(|user| user != caller.name().as_bytes()) {
+            let status = unauthenticated("the token belongs to another user than the one that was named");
+            self.0.denials.log(caller.credential(), address, ACTION, &status);
+            return Err(status);
+        }
+        Ok(caller)
     }
 }

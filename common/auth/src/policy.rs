@@ -46,6 +46,7 @@ static ALL_RIGHTS: LazyLock<Rights> = LazyLock::new(|| Rights {
 
 struct RolePrefixes {
     is_admin: bool,
+    runs_scripts: bool,
     read: Prefixes,
     write: Prefixes,
 }
@@ -56,7 +57,10 @@ struct Prefixes(Vec<Vec<u8>>);
 impl Prefixes {
     fn new(role: &Role, permission: Permission) -> Self {
         let grants = role.grants.iter().filter(|grant| grant.permission() == permission);
-        let mut prefixes: Vec<Vec<u8>> = grants.map(|grant| grant.prefix.clone()).collect();
+        Self::covering(grants.map(|grant| grant.prefix.clone()).collect())
+    }
+
+    fn covering(mut prefixes: Vec<Vec<u8>>) -> Self {
         prefixes.sort();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
         Self(prefixes)
@@ -73,6 +77,7 @@ impl Users {
     pub fn new(rules: &AccessRules) -> Self {
         let index = |role: &Role| RolePrefixes {
             is_admin: role.grants.iter().any(|grant| grant.permission() == Permission::Admin),
+            runs_scripts: role.grants.iter().any(|grant| grant.permission() == Permission::Script),
             read: Prefixes::new(role, Permission::Read),
             write: Prefixes::new(role, Permission::Write),
         };
@@ -96,8 +101,17 @@ impl Rights {
         self.roles.iter().find_map(|role| match permission {
             Permission::Read => role.read.find(key),
             Permission::Write => role.write.find(key),
-            Permission::Admin | Permission::Unspecified => None,
+            Permission::Admin | Permission::Script | Permission::Unspecified => None,
         })
+    }
+
+    pub fn allows_scripts(&self) -> bool {
+        self.is_admin || self.roles.iter().any(|role| role.runs_scripts)
+    }
+
+    /// Returns the prefixes that the roles allow to read. They ascend, and none starts with another.
+    pub fn readable_prefixes(&self) -> Vec<Vec<u8>> {
+        Prefixes::covering(self.roles.iter().flat_map(|role| role.read.0.iter().cloned()).collect()).0
     }
 
     pub fn allows_key(&self, permission: Permission, key: &[u8]) -> bool {
@@ -181,7 +195,7 @@ impl Policy {
     }
 }
 
-fn unauthenticated(reason: &str) -> Status {
+pub(crate) fn unauthenticated(reason: &str) -> Status {
     Status::unauthenticated(format!("{ACCESS_DENIED}{reason}"))
 }
 

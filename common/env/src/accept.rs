@@ -6,6 +6,8 @@
 //!   HTTP/2 preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake
 //!   never completes. Instead, the timeout starts again whenever the connection makes progress
 //!   ([`KeepAlive`]), and a connection that is in use is evicted only after those that are not.
+//!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
+//!   connections of a pool long before they use them.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
 //!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
 //! * Each connection gets a [`ClientQuota`], and is closed if the quota says so.
@@ -15,7 +17,8 @@
 //!   requests has been authenticated. That has no timeout, because health checks need no credentials.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -47,8 +50,21 @@ pub(crate) struct ConnectionLimits {
     handshake_bytes: usize,
     /// The time allowed for the handshake.
     handshake_timeout: Duration,
-    /// Whether progress restarts `handshake_timeout`.
-    keep_alive: bool,
+    /// What `handshake_timeout` applies to, besides the TLS handshake.
+    timed: Timed,
+    /// What a port without TLS sends to a client that it refuses.
+    refusal: &'static [u8],
+}
+
+/// What a port's handshake timeout limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Timed {
+    /// The time until the handshake's bytes have arrived.
+    Handshake,
+    /// The time between two steps of progress.
+    Progress,
+    /// Nothing.
+    Nothing,
 }
 
 /// The limits of the clients' gRPC port. The HTTP/2 preface is 24 bytes long.
@@ -57,7 +73,8 @@ pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     fd_limit_divisor: 3,
     handshake_bytes: 24,
     handshake_timeout: Duration::from_secs(10),
-    keep_alive: false,
+    timed: Timed::Handshake,
+    refusal: b"",
 };
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
@@ -69,7 +86,16 @@ pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     fd_limit_divisor: 8,
     handshake_bytes: usize::MAX,
     handshake_timeout: Duration::from_secs(30),
-    keep_alive: true,
+    timed: Timed::Progress,
+    refusal: b"",
+};
+/// The limits of the Redis port.
+pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
+    fd_limit_divisor: 16,
+    handshake_bytes: 1,
+    timed: Timed::Nothing,
+    refusal: b"-ERR max number of clients reached\r\n",
+    ..GRPC_LIMITS
 };
 
 impl ConnectionLimits {
@@ -136,6 +162,10 @@ impl Acceptor {
                 false => "",
             };
             self.warn(&format!("connection limit reached: refusing a new connection{hint}"), None);
+            if self.tls.is_none() {
+                // The socket does not block, and its buffer is empty.
+                drop(stream.into_std().and_then(|mut stream| stream.write(self.limits.refusal)));
+            }
             return None;
         }
         // Nagle's algorithm would delay small responses by 40 ms.
@@ -144,14 +174,14 @@ impl Acceptor {
         let permit = ConnectionPermit::acquire(&self.open, quota, self.needs_credentials);
         self.pending.push_back(Arc::downgrade(&permit));
         self.prune_pending();
-        let limits = self.limits;
+        let (limits, local_address) = (self.limits, stream.local_addr().ok());
         let Some((tls, port)) = self.tls.clone() else {
-            return Some(Connection::new(Box::new(stream), permit, limits));
+            return Some(Connection::new(Box::new(stream), local_address, permit, limits));
         };
         self.tls_handshakes.spawn(async move {
             let handshake = timeout(limits.handshake_timeout, Box::pin(listen::accept(tls, port, stream)));
             let (stream, certificate) = permit.evicted.run_until_cancelled(handshake).await?.ok()??;
-            let connection = Connection::new(stream, permit, limits);
+            let connection = Connection::new(stream, local_address, permit, limits);
             Some(Connection { certificate, expects_plaintext: false, ..connection })
         });
         None
@@ -286,9 +316,10 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// An accepted connection.
-pub(crate) struct Connection {
+/// An accepted connection. Its reads and writes fail once it has timed out or been evicted.
+pub struct Connection {
     stream: Box<dyn Socket>,
+    local_address: Option<SocketAddr>,
     /// The certificate that the client presented in the TLS handshake.
     certificate: Option<Certificate>,
     /// Whether the port has no TLS and nothing has been read yet.
@@ -303,24 +334,45 @@ pub(crate) struct Connection {
 struct Handshake {
     /// The number of bytes still to be received.
     bytes: usize,
-    timeout: Pin<Box<Sleep>>,
+    timeout: Option<Pin<Box<Sleep>>>,
     keep_alive: Option<KeepAlive>,
 }
 
 impl Connection {
-    fn new(stream: Box<dyn Socket>, permit: Arc<ConnectionPermit>, limits: ConnectionLimits) -> Self {
+    fn new(
+        stream: Box<dyn Socket>,
+        local_address: Option<SocketAddr>,
+        permit: Arc<ConnectionPermit>,
+        limits: ConnectionLimits,
+    ) -> Self {
         let evicted = Box::pin(permit.evicted.clone().cancelled_owned());
         let handshake = Some(Handshake {
             bytes: limits.handshake_bytes,
-            timeout: Box::pin(sleep(limits.handshake_timeout)),
-            keep_alive: limits.keep_alive.then(KeepAlive::default),
+            timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
+            keep_alive: (limits.timed == Timed::Progress).then(KeepAlive::default),
         });
-        Self { stream, certificate: None, expects_plaintext: true, permit, evicted, handshake }
+        Self { stream, local_address, certificate: None, expects_plaintext: true, permit, evicted, handshake }
+    }
+
+    /// Returns the connection's share of the node's memory and CPU.
+    pub fn quota(&self) -> &ClientQuota {
+        &self.permit.quota
+    }
+
+    /// Returns the certificate that the client presented, if any.
+    pub fn certificate(&self) -> Option<&Certificate> {
+        self.certificate.as_ref()
+    }
+
+    /// Returns the address to which the client connected.
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        self.local_address
     }
 
     // Restarts the timeout of an HTTP connection if `is_progress` returns true.
     fn keep_alive(&mut self, is_progress: impl FnOnce(&mut KeepAlive) -> bool) {
-        if let Some(Handshake { keep_alive: Some(keep_alive), timeout, .. }) = &mut self.handshake
+        if let Some(Handshake { keep_alive: Some(keep_alive), timeout: Some(timeout), .. }) =
+            &mut self.handshake
             && is_progress(keep_alive)
         {
             timeout.as_mut().reset(Instant::now() + HTTP_LIMITS.handshake_timeout);
@@ -331,7 +383,8 @@ impl Connection {
     // Fails once the handshake has timed out or the connection is evicted. Writes and flushes check this too,
     // because a server that is blocked on writing a response does not read.
     fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut Box<dyn Socket>> {
-        let expired = self.handshake.as_mut().is_some_and(|it| it.timeout.as_mut().poll(cx).is_ready());
+        let timeout = self.handshake.as_mut().and_then(|handshake| handshake.timeout.as_mut());
+        let expired = timeout.is_some_and(|timeout| timeout.as_mut().poll(cx).is_ready());
         // Polling takes a lock. An established connection skips it, unless its eviction had already begun.
         let is_safe = self.permit.is_established() && self.permit.counted.load(Ordering::Acquire);
         let evicted = !is_safe && self.evicted.as_mut().poll(cx).is_ready();
@@ -402,8 +455,8 @@ impl AsyncWrite for Connection {
 
 /// What the requests of one connection have in common.
 #[derive(Clone)]
-pub(crate) struct ConnectionInfo {
-    pub quota: ClientQuota,
+pub struct ConnectionInfo {
+    pub(crate) quota: ClientQuota,
     certificate: Option<Certificate>,
 }
 
@@ -507,6 +560,24 @@ mod tests {
         tokio::time::pause();
         tokio::time::advance(GRPC_LIMITS.handshake_timeout).await;
         assert_eq!(connection.read_u8().await.expect_err("timed out").kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn silent_redis_connection_does_not_time_out_and_a_refused_one_is_told_why() {
+        let mut acceptor = acceptor(ConnectionLimits { connections: 1, ..REDIS_LIMITS }).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        tokio::time::pause();
+        tokio::time::advance(2 * REDIS_LIMITS.handshake_timeout).await;
+        client.write_u8(1).await.expect("write");
+        connection.read_u8().await.expect("the connection is still open");
+
+        let mut refused = TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");
+        let mut reply = Vec::new();
+        tokio::select! {
+            _ = acceptor.next() => panic!("a connection above the limit was admitted"),
+            read = refused.read_to_end(&mut reply) => assert_eq!(read.expect("read"), reply.len()),
+        }
+        assert_eq!(reply, REDIS_LIMITS.refusal);
     }
 
     #[tokio::test]

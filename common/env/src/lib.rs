@@ -29,6 +29,7 @@ pub mod net;
 pub mod pausable_process;
 pub mod quota;
 mod rate_limiter;
+pub mod redis_listener;
 pub mod rng;
 pub mod tls;
 

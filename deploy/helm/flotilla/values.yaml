@@ -22,6 +22,10 @@ tls:
   # Secret with ca.crt, client-root.crt and client-root.key, for the init job only. The default is FULLNAME-root.
   rootSecret: ""
 
+redis:
+  # Serve the Redis protocol on port 7301.
+  enabled: true
+
 # A job that creates the cluster and its first groups. It changes nothing in an existing cluster.
 init:
   enabled: true

@@ -42,9 +42,9 @@ pub async fn keep_registered(
     topology: Topology,
     random: Arc<dyn Random>,
 ) -> Result<(), NodeError> {
-    let NodeIdentity { cluster, node, disk, address, peer_address, .. } = identity;
+    let NodeIdentity { cluster, node, disk, address, peer_address, redis_address, .. } = identity;
     let (cluster, node, disk) = (cluster.to_string(), node.get(), disk.get());
-    let register = Register { cluster, node, disk, address, peer_address, zone };
+    let register = Register { cluster, node, disk, address, peer_address, redis_address, zone };
     let mut topology_rx = topology.watch();
     let (mut backoff, mut first_refusal, mut logged) = (BACKOFF, None, None);
     loop {
@@ -114,9 +114,11 @@ fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     registry.revision > revision && record.is_none_or(|record| !is_recorded(record, own))
 }
 
-/// Returns whether `record` has the disk id and both addresses of `request`.
+/// Returns whether `record` has the disk id and all addresses of `request`.
 pub fn is_recorded(record: &NodeRecord, request: &Register) -> bool {
-    record.disk == request.disk && record.addresses() == [&request.address, &request.peer_address]
+    record.disk == request.disk
+        && record.addresses() == [&request.address, &request.peer_address]
+        && record.redis_address == request.redis_address
 }
 
 #[cfg(test)]
@@ -138,5 +140,7 @@ mod tests {
         assert!(is_superseded(&registry(6, 3, "b:1"), &own, 5), "another process has the node id");
         assert!(is_superseded(&Registry { revision: 6, ..Registry::default() }, &own, 5), "it was removed");
         assert!(!is_superseded(&Registry::default(), &own, 0));
+        let with_redis = Register { redis_address: "a:3".to_owned(), ..own };
+        assert!(is_superseded(&registry(6, 7, "a:1"), &with_redis, 5), "the Redis address is missing");
     }
 }

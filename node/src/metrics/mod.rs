@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
+use flotilla_gateway::redis::RedisMetrics;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
@@ -42,6 +43,8 @@ pub struct Sources {
     /// The requests that this node's replicas have answered.
     pub requests: Arc<RequestMetrics>,
     pub gateway: GatewayMetrics,
+    /// `None` if the node has no Redis port.
+    pub redis: Option<Arc<RedisMetrics>>,
     pub jobs: JobCache,
     pub migrations: MigrationMetrics,
     pub transactions: Transactions,
@@ -102,7 +105,7 @@ impl Collector for Sources {
         let now_ms = self.status.store.clock_ms();
         let report = self.status.full_report(None);
         let page = &mut Page::new(encoder);
-        requests::encode(page, &self.requests, &self.gateway)?;
+        requests::encode(page, &self.requests, &self.gateway, self.redis.as_deref())?;
         transactions::encode(page, &self.transactions)?;
         watches::encode(page, &self.watches)?;
         replicas::encode(page, &self.status, &report)?;

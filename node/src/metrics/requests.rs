@@ -3,13 +3,20 @@
 use std::fmt;
 
 use flotilla_gateway::metrics::{GatewayMetrics, Operation, Outcome, RequestMetrics};
+use flotilla_gateway::redis::RedisMetrics;
 
 use super::page::{Page, label};
 
 /// Every possible series exists from the start, because `rate()` does not see a counter's first increment.
-pub fn encode(page: &mut Page<'_>, replicas: &RequestMetrics, gateway: &GatewayMetrics) -> fmt::Result {
+pub fn encode(
+    page: &mut Page<'_>,
+    replicas: &RequestMetrics,
+    gateway: &GatewayMetrics,
+    redis: Option<&RedisMetrics>,
+) -> fmt::Result {
     encode_replicas(page, replicas)?;
-    encode_gateway(page, gateway)
+    encode_gateway(page, gateway, redis)?;
+    redis.map_or(Ok(()), |redis| encode_redis(page, redis))
 }
 
 fn is_lock(operation: Operation) -> bool {
@@ -37,12 +44,28 @@ fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Resul
     )
 }
 
-fn encode_gateway(page: &mut Page<'_>, gateway: &GatewayMetrics) -> fmt::Result {
+fn encode_redis(page: &mut Page<'_>, redis: &RedisMetrics) -> fmt::Result {
+    page.gauge("flotilla_redis_connections", "Open connections of Redis clients.", redis.connections())?;
+    page.counters(
+        "flotilla_redis_commands_total",
+        "Commands that Redis clients have sent.",
+        redis.commands().map(|(command, count)| (label("command", command), count)),
+    )
+}
+
+fn encode_gateway(
+    page: &mut Page<'_>,
+    gateway: &GatewayMetrics,
+    redis: Option<&RedisMetrics>,
+) -> fmt::Result {
     let is_http = |operation| !is_lock(operation) && operation != Operation::CompareAndSet;
-    let grpc = Operation::ALL.map(|operation| ("grpc", operation, &gateway.grpc));
-    let http = Operation::ALL.map(|operation| ("http", operation, &gateway.http));
-    let all: Vec<_> =
-        grpc.into_iter().chain(http.into_iter().filter(|(_, operation, _)| is_http(*operation))).collect();
+    let grpc = Operation::ALL.map(|operation| ("grpc", operation, &*gateway.grpc));
+    let http = Operation::ALL.map(|operation| ("http", operation, &*gateway.http));
+    let http = http.into_iter().filter(|(_, operation, _)| is_http(*operation));
+    let redis = Operation::ALL.into_iter().filter_map(|operation| {
+        Some(("redis", operation, redis.filter(|redis| redis.has_operation(operation))?.requests()))
+    });
+    let all: Vec<_> = grpc.into_iter().chain(http).chain(redis).collect();
     page.gauge(
         "flotilla_gateway_watches",
         "Open watches of the gateway's users.",

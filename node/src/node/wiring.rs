@@ -9,7 +9,9 @@ use std::sync::Arc;
 use flotilla_auth::Access;
 use flotilla_env::Environment;
 use flotilla_env::quota::NodeQuota;
+use flotilla_env::redis_listener::RedisListener;
 use flotilla_gateway::metrics::RequestMetrics;
+use flotilla_gateway::redis::{NodeInfo, RedisServer};
 use flotilla_raft_store::{RaftServer, Store};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -89,6 +91,9 @@ pub(super) struct Wiring {
     request_metrics: Arc<RequestMetrics>,
     traffic: TrafficHistory,
     recovery_blocker: Arc<parking_lot::Mutex<String>>,
+    redis: Option<RedisServer>,
+    /// `None` once it is being served.
+    redis_listener: Option<RedisListener>,
 }
 
 impl Wiring {
@@ -98,13 +103,17 @@ impl Wiring {
         store: Arc<Store>,
         local_addr: SocketAddr,
         peer_addr: SocketAddr,
+        redis_listener: Option<RedisListener>,
     ) -> Result<Self, NodeError> {
         let (address, peer_address) = options.advertised(local_addr, peer_addr);
+        let redis_address = redis_listener.as_ref().map(|it| options.advertised_for_redis(it.address()));
+        let redis_address = redis_address.unwrap_or_default();
         let env = options.settings.with_backup_paths(env);
         let cluster = options.cluster;
         let (disk, process) = (store.identity().disk, env.random.next_u64());
         let NodeOptions { node, version, .. } = options;
-        let identity = NodeIdentity { cluster, node, disk, process, address, peer_address, version };
+        let identity =
+            NodeIdentity { cluster, node, disk, process, address, peer_address, redis_address, version };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
         let access = Access::new(options.enforce_access);
@@ -142,8 +151,12 @@ impl Wiring {
             setting_fallbacks: options.settings.cluster_fallbacks(),
             budgets: Arc::new(limits::by_name(&options.settings)),
         };
+        let gateway = crate::server::gateway::create(&identity, &topology, &env);
+        let redis_info = NodeInfo { node, version, fsyncs: !options.settings.unsafe_no_fsync };
         Ok(Self {
-            gateway: crate::server::gateway::create(&identity, &topology, &env),
+            redis: redis_listener.is_some().then(|| RedisServer::new(&gateway, access.clone(), redis_info)),
+            redis_listener,
+            gateway,
             raft: RaftServer::new(cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
@@ -240,7 +253,7 @@ impl Wiring {
 
     /// Opens the replicas and starts the background tasks.
     pub async fn start(
-        self,
+        mut self,
         peer_addr: SocketAddr,
         quota: Arc<NodeQuota>,
         fatal: FatalErrorSender,
@@ -249,6 +262,10 @@ impl Wiring {
         self.status.disk.start(&self.env.spawner, self.env.failpoints.clone());
         let manager = self.replica_manager();
         manager.open_existing().await?;
+        if let Some((server, listener)) = self.redis.clone().zip(self.redis_listener.take()) {
+            let stop = self.replicas.shutdown_token().clone();
+            self.env.spawner.spawn(server.serve(listener, self.env.tls.clone(), quota.clone(), stop));
+        }
         if let Some(address) = self.options.http {
             let server = HttpServer {
                 env: self.env.clone(),
@@ -465,6 +482,7 @@ impl Wiring {
             status: self.status.clone(),
             requests: self.request_metrics.clone(),
             gateway: self.gateway.metrics().clone(),
+            redis: self.redis.as_ref().map(RedisServer::metrics),
             jobs: self.jobs.clone(),
             migrations: self.migration_metrics.clone(),
             transactions: self.transactions.clone(),

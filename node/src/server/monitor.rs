@@ -108,6 +108,8 @@ fn describe(options: &NodeOptions) -> serde_json::Value {
         "peer_listen": options.peer_listen_address(),
         "peer_advertise": options.peer_advertise,
         "http": options.http,
+        "redis": options.redis,
+        "redis_advertise": options.redis_advertise,
         "controllers": controllers,
         "zone": options.zone,
         "secure": options.enforce_access,

@@ -62,6 +62,8 @@ async fn start_nodes(dirs: &[TempDir]) -> Vec<Node> {
             peer_listen: Some(peer_addresses[index]),
             peer_advertise: None,
             http: None,
+            redis: None,
+            redis_advertise: None,
             controllers: controllers.clone(),
             zone: String::new(),
             enforce_access: false,
@@ -255,7 +257,7 @@ impl TestCluster {
 }
 
 pub fn put(key: &str, value: &str, ttl_ms: u64) -> op::Kind {
-    op::Kind::Put(Put { key: to_bytes(key), value: to_bytes(value), ttl_ms })
+    op::Kind::Put(Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, expires_at_ms: 0 })
 }
 
 pub fn to_bytes(text: &str) -> Bytes {

@@ -58,7 +58,7 @@ fn bytes(text: &'static str) -> Bytes {
 fn operations_match_proto() {
     use kv::op::{Expected, Kind};
     let get = kv::Get { key: bytes("k") };
-    let put = kv::Put { key: bytes("k"), value: bytes("v"), ttl_ms: 1 };
+    let put = kv::Put { key: bytes("k"), value: bytes("v"), ttl_ms: 1, expires_at_ms: 2 };
     let append = kv::Append { key: bytes("k"), suffix: bytes("v") };
     let delete = kv::Delete { key: bytes("k") };
     let cas = |expected| kv::CompareAndSet { key: bytes("k"), expected, new: Some(bytes("n")), ttl_ms: 1 };
@@ -67,7 +67,7 @@ fn operations_match_proto() {
     assert_matches_proto("flotilla.kv.v1.Append", &append);
     assert_matches_proto("flotilla.kv.v1.Delete", &delete);
     let increment = kv::Increment { key: bytes("k"), delta: -3, ttl_ms: 1 };
-    let expire = kv::Expire { key: bytes("k"), ttl_ms: 1 };
+    let expire = kv::Expire { key: bytes("k"), ttl_ms: 1, expires_at_ms: 2 };
     assert_matches_proto("flotilla.kv.v1.Increment", &increment);
     assert_matches_proto("flotilla.kv.v1.Expire", &expire);
     let idempotency_key = kv::IdempotencyKey { key: bytes("k"), user: "u".to_owned() };
@@ -113,6 +113,8 @@ fn replies_match_proto() {
         ttl_ms: 7,
         created: true,
         no_quorum: true,
+        expires_at_ms: 8,
+        length: 9,
     };
     assert_matches_proto("flotilla.kv.v1.Reply", &reply);
     assert_matches_proto(
@@ -242,7 +244,15 @@ fn controller_messages_match_proto() {
     let (cluster, address, zone) = ("c".to_owned(), "a:1".to_owned(), "z".to_owned());
     assert_matches_proto(
         "flotilla.ctrl.v1.Register",
-        &ctrl::Register { cluster, node: 1, disk: 2, address, peer_address: "a:2".to_owned(), zone },
+        &ctrl::Register {
+            cluster,
+            node: 1,
+            disk: 2,
+            address,
+            peer_address: "a:2".to_owned(),
+            zone,
+            redis_address: "a:3".to_owned(),
+        },
     );
     assert_matches_proto(
         "flotilla.ctrl.v1.Report",
@@ -300,8 +310,15 @@ fn registry_matches_proto() {
     };
     assert_matches_proto("flotilla.ctrl.v1.GroupRecord", &group);
     let (address, zone) = ("a:1".to_owned(), "z".to_owned());
-    let node =
-        ctrl::NodeRecord { node: 1, address, peer_address: "a:2".to_owned(), zone, disk: 2, drained: true };
+    let node = ctrl::NodeRecord {
+        node: 1,
+        address,
+        peer_address: "a:2".to_owned(),
+        zone,
+        disk: 2,
+        drained: true,
+        redis_address: "a:3".to_owned(),
+    };
     assert_matches_proto("flotilla.ctrl.v1.NodeRecord", &node);
     let cluster = "c".to_owned();
     let settings = ctrl::ClusterSettings {

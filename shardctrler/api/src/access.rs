@@ -50,6 +50,9 @@ pub enum Permission {
     Write = 2,
     /// Allows everything, including cluster administration. Its prefix is always empty.
     Admin = 3,
+    /// Allows running Lua scripts, which can use only the keys that other grants allow. Its prefix is always
+    /// empty.
+    Script = 4,
 }
 
 /// Whether a user is admitted.
@@ -311,6 +314,7 @@ impl Permission {
             Self::Read => "read",
             Self::Write => "write",
             Self::Admin => "admin",
+            Self::Script => "script",
         }
     }
 }
@@ -410,7 +414,7 @@ impl From<Change> for AccessChange {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.permission(), &self.prefix[..]) {
-            (Permission::Admin, []) => f.write_str("admin"),
+            (permission @ (Permission::Admin | Permission::Script), []) => f.write_str(permission.name()),
             (permission, []) => write!(f, "{} all keys", permission.name()),
             (permission, prefix) => write!(f, "{} \"{}\"", permission.name(), prefix.escape_ascii()),
         }

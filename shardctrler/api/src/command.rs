@@ -128,6 +128,9 @@ pub struct Register {
     /// The address at which other nodes reach the node, as `host:port`.
     #[prost(string, tag = "6")]
     pub peer_address: String,
+    /// The address at which Redis clients reach the node, as `host:port`. Empty if it has no Redis listener.
+    #[prost(string, tag = "7")]
+    pub redis_address: String,
     /// The node's failure domain, of up to 64 bytes. May be empty.
     #[prost(string, tag = "5")]
     pub zone: String,

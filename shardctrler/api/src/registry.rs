@@ -139,6 +139,9 @@ pub struct NodeRecord {
     /// The address at which other nodes reach the node, as `host:port`.
     #[prost(string, tag = "5")]
     pub peer_address: String,
+    /// The address at which Redis clients reach the node, as `host:port`. Empty if it has no Redis listener.
+    #[prost(string, tag = "6")]
+    pub redis_address: String,
     /// The node's failure domain. May be empty.
     #[prost(string, tag = "3")]
     pub zone: String,

@@ -163,10 +163,14 @@ fn add_role(rules: &mut AccessRules, new: &Role) -> Result<(), Refusal> {
 
 fn check_grant(grant: &Grant) -> Result<(), Refusal> {
     ensure(grant.permission() != Permission::Unspecified, || {
-        format!("permission {} is unknown; use read, write or admin", grant.permission)
+        format!("permission {} is unknown; use read, write, script or admin", grant.permission)
     })?;
     ensure(grant.permission() != Permission::Admin || grant.prefix.is_empty(), || {
         "admin applies to the whole cluster, so its prefix must be empty; use read and write for a prefix"
+            .into()
+    })?;
+    ensure(grant.permission() != Permission::Script || grant.prefix.is_empty(), || {
+        "script names no keys, so its prefix must be empty; read and write say which keys a script may use"
             .into()
     })?;
     ensure(grant.prefix.len() <= PREFIX_BYTES_MAX, || {

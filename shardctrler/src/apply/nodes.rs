@@ -38,6 +38,7 @@ pub(crate) fn register(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Register) -> C
         node: request.node,
         address: request.address.clone(),
         peer_address: request.peer_address.clone(),
+        redis_address: request.redis_address.clone(),
         zone: request.zone.clone(),
         disk: request.disk,
         drained: txn.registry.node(request.node).is_some_and(|known| known.drained),
@@ -192,6 +193,9 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     ensure(request.peer_address != request.address, || {
         format!("peer_address: {} is also the client address; correct --peer-advertise", request.address)
     })?;
+    if !request.redis_address.is_empty() {
+        check_address("redis_address", &request.redis_address, "--redis-advertise")?;
+    }
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
         format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())
     })?;

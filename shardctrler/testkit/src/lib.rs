@@ -244,7 +244,7 @@ pub fn register(node: u64, disk: u64) -> Kind {
         disk,
         address: format!("10.0.0.{node}:7100"),
         peer_address: format!("10.0.0.{node}:7400"),
-        zone: String::new(),
+        ..Register::default()
     })
 }
 

@@ -189,7 +189,7 @@ fn late_duplicate_does_not_bring_back_a_revoked_token() {
 #[test]
 fn invalid_changes_are_refused_with_their_reason() {
     use Code::{AlreadyExists, Invalid, NotFound};
-    use Permission::{Admin, Read, Unspecified, Write};
+    use Permission::{Admin, Read, Script, Unspecified, Write};
     let mut cluster = Cluster::with_alice();
     let short_hash = Change::AddToken(NewToken { user: "alice".into(), hash: vec![1; 31] });
     let long_prefix = "p".repeat(PREFIX_BYTES_MAX + 1);
@@ -210,6 +210,7 @@ fn invalid_changes_are_refused_with_their_reason() {
         (Change::RevokeRole(user_role("alice", "nope")), NotFound, "does not have role nope"),
         (Change::AddRole(role("app", &[])), AlreadyExists, "role grant"),
         (Change::AddRole(role("r", &[(Admin, "p")])), Invalid, "whole cluster"),
+        (Change::AddRole(role("r", &[(Script, "p")])), Invalid, "script names no keys"),
         (Change::AddRole(role("r", &[(Unspecified, "")])), Invalid, "permission 0"),
         (Change::Grant(role("app", &[(Write, "w"), (Read, &long_prefix)])), Invalid, "limit is 1024"),
         (Change::Revoke(role("app", &[(Read, "app/"), (Read, "app")])), NotFound, "no grant read \"app\""),

@@ -34,7 +34,7 @@ fn register() -> impl Strategy<Value = Kind> {
     let address = prop_oneof![9 => (1u64..9).prop_map(|n| format!("h{n}:1")), 1 => any::<String>()];
     (cluster, 0u64..6, 0u64..4, address, name_string()).prop_map(|(cluster, node, disk, address, zone)| {
         let peer_address = format!("peer-{address}");
-        Kind::Register(Register { cluster, node, disk, address, peer_address, zone })
+        Kind::Register(Register { cluster, node, disk, address, peer_address, zone, ..Register::default() })
     })
 }
 

@@ -147,7 +147,9 @@ impl StoryRunner {
                 let drained = if n.drained { " drained" } else { "" };
                 let is_default = n.peer_address == format!("10.0.0.{}:7400", n.node);
                 let peer = if is_default { String::new() } else { format!(" peer {}", n.peer_address) };
-                format!("n{} at {}{peer} zone {:?} disk {}{drained}", n.node, n.address, n.zone, n.disk)
+                let redis = if n.redis_address.is_empty() { "" } else { " redis " };
+                let addresses = format!("{}{peer}{redis}{}", n.address, n.redis_address);
+                format!("n{} at {addresses} zone {:?} disk {}{drained}", n.node, n.zone, n.disk)
             })
             .collect::<Vec<_>>()
             .join("\n")
@@ -258,6 +260,7 @@ fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>>
         disk: keyword_arg(args, "disk", node.saturating_add(100))?,
         address: keyword_arg(args, "address", format!("10.0.0.{node}:7100"))?,
         peer_address: keyword_arg(args, "peer", format!("10.0.0.{node}:7400"))?,
+        redis_address: keyword_arg(args, "redis", String::new())?,
         zone: keyword_arg(args, "zone", String::new())?,
     })
 }

@@ -94,13 +94,18 @@ pub struct Put {
     /// The value: 0 to 8 MiB of arbitrary bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
-    /// The time to live in milliseconds of the shard's replicated time. 0 means that the key never expires.
+    /// The time to live in milliseconds of the shard's replicated time. If this and `expires_at_ms` are 0,
+    /// the key never expires.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
+    /// The Unix time in milliseconds at which the key expires, or 0 if not set. If the shard's replicated
+    /// time has reached it, the key is deleted. Setting both this and `ttl_ms` is refused with `Invalid`.
+    #[prost(uint64, tag = "4")]
+    pub expires_at_ms: u64,
 }
 
 /// Appends to a key's value and keeps its TTL. A missing key counts as empty. The reply is `Ok` with the new
-/// version.
+/// version and the value's new length.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Append {
     /// The key: 1 to 4096 arbitrary bytes.
@@ -173,7 +178,11 @@ pub struct Expire {
     /// The key: 1 to 4096 arbitrary bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The time to live in milliseconds, from now. 0 means that the key never expires.
+    /// The time to live in milliseconds, from now. If this and `expires_at_ms` are 0, the key never expires.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
+    /// The Unix time in milliseconds at which the key expires, or 0 if not set. If the shard's replicated
+    /// time has reached it, the key is deleted. Setting both this and `ttl_ms` is refused with `Invalid`.
+    #[prost(uint64, tag = "3")]
+    pub expires_at_ms: u64,
 }

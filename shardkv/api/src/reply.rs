@@ -140,6 +140,13 @@ pub struct Reply {
     /// Whether the request failed on a replica that has no quorum. The node sets it, never the state machine.
     #[prost(bool, tag = "14")]
     pub no_quorum: bool,
+    /// The Unix time in milliseconds at which the key expires, if `ttl_ms` is set, and otherwise 0. A put or
+    /// an expire with this `expires_at_ms` gives a key exactly the same expiry time.
+    #[prost(uint64, tag = "15")]
+    pub expires_at_ms: u64,
+    /// The length of the value in bytes after an append. 0 for other operations.
+    #[prost(uint64, tag = "16")]
+    pub length: u64,
 }
 
 impl Reply {

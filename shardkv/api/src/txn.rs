@@ -212,6 +212,9 @@ pub struct Intent {
     /// The total size of the stored values of the locked keys.
     #[prost(uint32, tag = "10")]
     pub touched_bytes: u32,
+    /// The shard's replicated time minus Unix time when the locks were taken, in milliseconds.
+    #[prost(uint64, tag = "11")]
+    pub offset_ms: u64,
 }
 
 impl Intent {

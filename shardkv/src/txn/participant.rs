@@ -169,6 +169,7 @@ impl ShardTxn<'_, '_> {
             expiring_keys: expiring_keys.into_iter().collect(),
             next_expiry_ms: expiries.into_iter().min().unwrap_or(0),
             touched_bytes: u32::try_from(stager.touched_bytes()).unwrap_or(u32::MAX),
+            offset_ms: self.state.clock.offset_ms,
         })
     }
 
@@ -177,12 +178,14 @@ impl ShardTxn<'_, '_> {
         Ok(Vote { intent: intent.id(self.shard), evaluation })
     }
 
-    // Calls `stage` with the shard's time set back to when `intent` was prepared.
+    // Calls `stage` with the shard's time set back to when `intent` was prepared. The offset is set back too,
+    // or after a clock reset a Unix expiry time that had passed for the vote could be in the future.
     fn at_time_of<T>(&mut self, intent: &Intent, stage: impl FnOnce(&Self) -> T) -> T {
-        let current = (self.state.time_ms, self.has_timestamp);
-        (self.state.time_ms, self.has_timestamp) = (intent.time_ms, intent.prepared_at_ms != 0);
+        let current = (self.state.time_ms, self.state.clock.offset_ms, self.has_timestamp);
+        (self.state.time_ms, self.state.clock.offset_ms) = (intent.time_ms, intent.offset_ms);
+        self.has_timestamp = intent.prepared_at_ms != 0;
         let staged = stage(self);
-        (self.state.time_ms, self.has_timestamp) = current;
+        (self.state.time_ms, self.state.clock.offset_ms, self.has_timestamp) = current;
         staged
     }
 

@@ -39,15 +39,18 @@ fn small_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![8 => 0u32..4, 1 => any::<u32>()]
 }
 
+/// A TTL and a Unix expiry time. Usually only one of them is set.
+fn expiry() -> BoxedStrategy<(u64, u64)> {
+    prop_oneof![6 => (number(), Just(0u64)), 3 => (Just(0u64), number()), 1 => (number(), number())].boxed()
+}
+
 // The strategies are boxed because their value trees would otherwise overflow the stack.
 fn single_op() -> BoxedStrategy<op::Kind> {
     prop_oneof![
         bytes().prop_map(|key| op::Kind::Get(op::Get { key })),
-        (bytes(), bytes(), number()).prop_map(|(key, value, ttl_ms)| op::Kind::Put(op::Put {
-            key,
-            value,
-            ttl_ms
-        })),
+        (bytes(), bytes(), expiry()).prop_map(|(key, value, (ttl_ms, expires_at_ms))| {
+            op::Kind::Put(op::Put { key, value, ttl_ms, expires_at_ms })
+        }),
         (bytes(), bytes()).prop_map(|(key, suffix)| op::Kind::Append(op::Append { key, suffix })),
         bytes().prop_map(|key| op::Kind::Delete(op::Delete { key })),
         (bytes(), number(), number()).prop_map(|(key, delta, ttl_ms)| cluster::increment(
@@ -55,7 +58,9 @@ fn single_op() -> BoxedStrategy<op::Kind> {
             delta.cast_signed(),
             ttl_ms
         )),
-        (bytes(), number()).prop_map(|(key, ttl_ms)| cluster::expire(&key, ttl_ms)),
+        (bytes(), expiry()).prop_map(|(key, (ttl_ms, expires_at_ms))| {
+            op::Kind::Expire(op::Expire { key, ttl_ms, expires_at_ms })
+        }),
         (bytes(), prop::option::of(bytes()), number(), number()).prop_map(|(key, new, version, ttl_ms)| {
             let expected = (version > 2).then_some(op::Expected::Version(version));
             op::Kind::CompareAndSet(op::CompareAndSet { key, expected, new, ttl_ms })

@@ -16,7 +16,9 @@ use flotilla_shardkv::api::{
 use flotilla_shardkv::rows::{KeySpace, RowKey};
 use flotilla_shardkv::{Action, KvLimits};
 use flotilla_shardkv_testkit::cluster::txn::txn;
-use flotilla_shardkv_testkit::cluster::{Replica, append, atomic, cas, delete, expire, get, invariants, put};
+use flotilla_shardkv_testkit::cluster::{
+    Replica, append, atomic, cas, delete, expire, get, invariants, put, put_until,
+};
 use flotilla_types::{
     ConfigNum, Engine, GroupId, PerformanceHints, ShardConfig, ShardId, StateMachine, Txn, WriteBatch,
     WriteOp, shard_of_key,
@@ -584,4 +586,14 @@ proptest! {
         prop_assert_eq!(read_all(source, 0, 0, 1), Err(Code::WrongGroup));
         prop_assert_eq!(retained(target), retained(source));
     }
+}
+
+#[test]
+fn put_event_has_the_unix_expiry_time_and_one_that_has_passed_is_a_delete() {
+    let mut shard = Shard::watched(UNLIMITED);
+    let now_ms = shard.cluster.now_ms;
+    shard.run(put_until(b"a", b"1", now_ms + 10));
+    shard.run(put_until(b"a", b"2", now_ms));
+    let events = read_all(&shard.serving().leader, 0, 0, 1).unwrap();
+    assert_eq!((show(&events).as_str(), events[0].expires_at_ms), ("1:a=1 2:Delete(a)", now_ms + 10));
 }

@@ -5,6 +5,7 @@ mod bounded_work;
 mod clock_reset;
 mod convergence;
 mod coordinator;
+mod expiry_times;
 mod feed;
 mod idempotency;
 mod increment_and_expire;

@@ -62,9 +62,17 @@ fn key() -> impl Strategy<Value = RowKey> {
 
 fn op_result() -> impl Strategy<Value = OpResult> {
     let code = prop_oneof![Just(Code::Ok), Just(Code::NoKey), Just(Code::CompareFailed)];
-    let ttl_ms = prop_oneof![3 => Just(0), 1 => any::<u64>()];
-    (code, any::<u64>(), prop::option::of(bytes()), ttl_ms, any::<bool>()).prop_map(
-        |(code, version, value, ttl_ms, created)| OpResult { code, version, value, ttl_ms, created },
+    let number = || prop_oneof![3 => Just(0u64), 1 => any::<u64>()];
+    (code, any::<u64>(), prop::option::of(bytes()), (number(), number(), number()), any::<bool>()).prop_map(
+        |(code, version, value, (ttl_ms, expires_at_ms, length), created)| OpResult {
+            code,
+            version,
+            value,
+            ttl_ms,
+            created,
+            expires_at_ms,
+            length,
+        },
     )
 }
 

@@ -22,6 +22,11 @@ fn key() -> impl Strategy<Value = usize> {
     0..KEYS.len()
 }
 
+/// Times that have passed, that pass during a schedule, or that are far away.
+fn expiry_ms() -> impl Strategy<Value = u64> {
+    prop_oneof![4 => cluster::START_MS - 40..cluster::START_MS + 100, 1 => Just(u64::MAX)]
+}
+
 fn single_op() -> impl Strategy<Value = OpKind> {
     let value = prop::collection::vec(any::<u8>(), 0..4);
     prop_oneof![
@@ -42,6 +47,8 @@ fn single_op() -> impl Strategy<Value = OpKind> {
         3 => (key(), prop_oneof![4 => -3i64..4, 1 => Just(i64::MAX)], prop_oneof![Just(0), 1u64..50])
             .prop_map(|(key, delta, ttl)| cluster::increment(KEYS[key], delta, ttl)),
         2 => (key(), prop_oneof![Just(0), 1u64..50]).prop_map(|(key, ttl)| cluster::expire(KEYS[key], ttl)),
+        1 => (key(), expiry_ms()).prop_map(|(key, at_ms)| cluster::put_until(KEYS[key], b"5", at_ms)),
+        1 => (key(), expiry_ms()).prop_map(|(key, at_ms)| cluster::expire_at(KEYS[key], at_ms)),
     ]
 }
 

@@ -158,7 +158,14 @@ async fn write_expiring(client: &Client, keys: u32, after: Duration) -> Result<I
         }
         let put = |number| {
             let key = Bytes::from(format!("{{bench-expiry-{batch}}}{number}"));
-            Op { kind: Some(Kind::Put(Put { key, value: "value".into(), ttl_ms: ttl.as_millis() as u64 })) }
+            Op {
+                kind: Some(Kind::Put(Put {
+                    key,
+                    value: "value".into(),
+                    ttl_ms: ttl.as_millis() as u64,
+                    expires_at_ms: 0,
+                })),
+            }
         };
         client
             .txn(Ops::from((0..KEYS_PER_BATCH).map(put).collect::<Vec<_>>()))

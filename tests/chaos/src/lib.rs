@@ -96,6 +96,8 @@ pub struct ChaosOptions {
     pub history_path: Option<PathBuf>,
     /// Whether to run the admin workload, which joins and removes groups and moves shards and replicas.
     pub moves: bool,
+    /// Whether most clients speak the Redis protocol. The run then has no watchers.
+    pub redis: bool,
     /// The object store for continuous cloud migrations. `None` disables migrations.
     pub store: Option<ObjectStoreOptions>,
     /// The minimum number of acknowledged operations per second before the first fault. The run must also
@@ -123,6 +125,8 @@ pub struct ChaosReport {
     pub verdicts: Vec<String>,
     /// What the transactions across shards and the watchers covered, such as `txns_committed`.
     pub txn_counts: BTreeMap<String, u64>,
+    /// The requests of the Redis clients. See [`flotilla_workload::RedisTarget::counts`].
+    pub redis_counts: BTreeMap<String, u64>,
     /// Throughput and outage statistics.
     pub availability: AvailabilityStats,
     /// Counts of the client operations by outcome.
@@ -157,6 +161,7 @@ impl ChaosOptions {
         let flags = [
             (self.require_all_faults, " --require-all-faults"),
             (!self.moves, " --no-moves"),
+            (self.redis, " --redis"),
             (self.loopback, " --loopback"),
             (self.disable_fsync, " --self-check"),
         ];

@@ -5,11 +5,26 @@
 //! unknown compare-and-delete, which the checkers already support. The one difference is that expiry is not a
 //! write: it increments the shard's write counter only while the shard is watched, and a read may find the
 //! key absent before that.
+//!
+//! A value that was written with a Unix expiry time names that time, so that any later read can be checked.
 
 use crate::history::{Action, ByteString, Expected, OpOutcome, Operation};
 
 /// The `reason` that marks an unknown operation as an expiry.
 const EXPIRY_REASON: &str = "TTL expiry";
+
+/// What precedes the expiry time in a value that names one.
+const EXPIRY_TIME_MARKER: &str = " until ";
+
+/// Returns a value that starts with `token` and names the Unix time in milliseconds at which it expires.
+pub fn value_until(token: &str, expires_at_ms: u64) -> ByteString {
+    format!("{token}{EXPIRY_TIME_MARKER}{expires_at_ms}").into_bytes().into()
+}
+
+/// Returns the expiry time of a value that [`value_until`] returned, and `None` for any other value.
+pub fn named_expiry_ms(value: &[u8]) -> Option<u64> {
+    std::str::from_utf8(value).ok()?.rsplit_once(EXPIRY_TIME_MARKER)?.1.parse().ok()
+}
 
 /// Returns an operation that lets `value` expire at any time from `from_ns` on. `client` must not be used for
 /// any other operation.

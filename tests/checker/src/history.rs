@@ -170,6 +170,13 @@ pub struct OpReply {
     /// The group that replied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gid: Option<u64>,
+    /// The length of the value after an append, if the API reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub length: Option<u64>,
+    /// The Unix time in milliseconds at which the value of a get expires, or 0 if it never does. `None` if
+    /// the API does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 /// A fault that was injected.

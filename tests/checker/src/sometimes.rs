@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 70] = [
+pub const ALL: [SometimesAssertion; 72] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -34,6 +34,8 @@ pub const ALL: [SometimesAssertion; 70] = [
     sometimes("dedup_hits", "a duplicate write received the reply cached in its session"),
     sometimes("session_expired_refused", "a write was refused because its session had expired"),
     sometimes("increments", "a counter was incremented"),
+    sometimes("lengths_checked", "the length in the reply to an append was compared with a read"),
+    sometimes("expiry_times_checked", "a read returned a value that was written with a Unix expiry time"),
     sometimes("repeats", "a write was repeated with its idempotency key and got the first result"),
     sometimes("late_writes", "a completed write was replayed later by another sender"),
     sometimes("txns_committed", "a transaction of the list-append or bank workload committed"),

@@ -218,7 +218,14 @@ impl RandomClient {
             Action::Get => {
                 let read = self.client.read(key).await?;
                 let (value, version) = (read.value.map(ByteString), Some(read.version));
-                Ok(OpReply { value, done: true, version, config: Some(read.config), gid: Some(read.gid) })
+                Ok(OpReply {
+                    value,
+                    done: true,
+                    version,
+                    config: Some(read.config),
+                    gid: Some(read.gid),
+                    ..OpReply::default()
+                })
             }
             Action::Put { value } => Ok(write_response(self.client.put(key, value.0.clone()).await?)),
             Action::Append { value } => Ok(write_response(self.client.append(key, value.0.clone()).await?)),
@@ -259,5 +266,5 @@ fn to_client_expected(expected: &Expected) -> flotilla_client::Expected {
 
 fn write_response(write_response: WriteResult) -> OpReply {
     let WriteResult { version, config, gid } = write_response;
-    OpReply { value: None, done: true, version: Some(version), config: Some(config), gid: Some(gid) }
+    OpReply { done: true, version: Some(version), config: Some(config), gid: Some(gid), ..OpReply::default() }
 }

@@ -25,7 +25,7 @@ pub fn append(id: WriteId, key: &str, suffix: &str) -> CommandRequest {
 
 /// Builds a put with the given write id.
 pub fn put(id: WriteId, key: impl Into<Bytes>, value: impl Into<Bytes>) -> CommandRequest {
-    command(Some(id), Kind::Put(Put { key: key.into(), value: value.into(), ttl_ms: 0 }))
+    command(Some(id), Kind::Put(Put { key: key.into(), value: value.into(), ..Put::default() }))
 }
 
 /// Builds a get.

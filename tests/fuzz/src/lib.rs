@@ -18,6 +18,7 @@
 //! | [`dump`] | a dump's files, manifest and plan |
 //! | [`topology`] | the file in which a node caches the topology |
 //! | [`import`] | an input file of `flotilla import` |
+//! | [`redis`] | the bytes that a Redis client sends |
 //!
 //! Targets for private decoders live in the crates that own them: `flotilla_raft_store::fuzzing` for Raft
 //! messages, the log and snapshots, and `flotilla_objstore::fuzz_xml` for object store responses.
@@ -32,6 +33,7 @@ pub mod dump;
 pub mod history;
 pub mod import;
 pub mod kv;
+pub mod redis;
 pub mod rows;
 pub mod schedule;
 pub mod seeds;

@@ -213,6 +213,7 @@ fn controller_commands() -> Vec<ctrl::Command> {
             disk: 7,
             address: "h:1".into(),
             peer_address: "h:2".into(),
+            redis_address: "h:3".into(),
             zone: "z".into(),
         }),
     ];

@@ -86,6 +86,10 @@ pub struct ChaosArgs {
     /// Disable the admin workload, which joins and removes groups and moves shards and replicas
     #[arg(long)]
     no_moves: bool,
+    /// Make four of five clients speak the Redis protocol: single commands, pipelines, MGET, MULTI, WATCH and
+    /// EVAL. The run then has no watchers
+    #[arg(long)]
+    redis: bool,
     /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are
     /// read from AWS_ENDPOINT_URL (http only), AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "BUCKET")]
@@ -184,6 +188,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
         dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
         history_path: args.history.clone(),
         moves: !args.no_moves,
+        redis: args.redis,
         throughput_min: if args.self_check {
             0.0
         } else {
@@ -241,6 +246,10 @@ fn print_outcome(
         output::line(format_args!("skipped {line}"))?;
     }
     print_totals(outcome)?;
+    if options.redis {
+        let counts = outcome.redis_counts.iter().map(|(name, count)| format!("{count} {name}"));
+        output::line(format_args!("Redis requests: {}", counts.collect::<Vec<_>>().join(", ")))?;
+    }
     if !outcome.migrations.is_empty() {
         let counts = outcome.migrations.iter().map(|(state, count)| format!("{count} {state}"));
         output::line(format_args!("cloud migrations: {}", counts.collect::<Vec<_>>().join(", ")))?;
@@ -307,6 +316,7 @@ fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) ->
         "unknown": load_stats.unknown,
         "admin_changes": admin_changes,
         "transactions": outcome.txn_counts,
+        "redis": outcome.redis_counts,
         "per_second": availability.per_second,
         "baseline_per_second": availability.baseline_per_second,
         "one_node_down_per_second": availability.one_node_down_per_second,

@@ -3,6 +3,7 @@
 use flotilla_checker::history::{Fault, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
+use flotilla_checker::invariants::reply_fields;
 use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, report, txn};
 
 use crate::migration_workload;
@@ -98,6 +99,10 @@ pub fn check(
     let verdicts = check_history_with_limits(history, &limits);
     violations.extend(verdicts.violations().cloned());
     violations.extend(check_enough_decided(&verdicts.per_checker));
+    let replies = reply_fields::check(history, world.plan.excursions);
+    world.count("lengths_checked", replies.lengths);
+    world.count("expiry_times_checked", replies.expiry_times);
+    violations.extend(replies.violations);
     let mut other_checks = vec!["non-vacuity", "panic"];
     if healed_ns.is_some() {
         // The convergence check has already verified that the shards cover the key space.

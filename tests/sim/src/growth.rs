@@ -67,7 +67,7 @@ pub(crate) async fn finish(world: &World, client: &Client) -> Result<(), RunErro
 }
 
 /// Undoes the drains that the admins have left behind, and returns the registry.
-async fn undrain_all(client: &Client) -> Result<Registry, ClientError> {
+pub(crate) async fn undrain_all(client: &Client) -> Result<Registry, ClientError> {
     let registry = client.admin().registry().await?;
     for record in registry.nodes.iter().filter(|record| record.drained) {
         client.admin().drain(record.node, true).await?;

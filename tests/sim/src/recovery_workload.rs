@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::growth::undrain_all;
 use crate::net::{HostId, address};
 use crate::recovery_txns::RecoveryTxns;
 use crate::restore_workload::last_dump;
@@ -113,6 +114,13 @@ pub(crate) async fn lose_quorum_and_recover(
     world.ignore_hosts(BTreeSet::new());
     heal(world);
     if is_recovering {
+        // A group that had a replica on every node cannot get them all back while one is drained.
+        let undrain = async {
+            while undrain_all(client).await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        Box::pin(timeout(STEP_TIMEOUT, undrain)).await.map_err(|_| violation("a drain cannot be undone"))?;
         recovery = Box::pin(wait_for_phase(&operator, RecoveryPhase::Done)).await?;
     }
     stop.cancel();

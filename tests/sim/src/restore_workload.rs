@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_checker::expiry::named_expiry_ms;
 use flotilla_checker::history::{ByteString, NodeView};
 use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_client::{Client, ClientError, ErrorKind, ScanRange, WatchCursor, WatchItem, WatchOptions};
@@ -28,6 +29,7 @@ use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::RowKind;
+use flotilla_shardkv::export::ExportRow;
 use flotilla_types::{EngineError, GroupId, Reader};
 use flotilla_workload::{WorkloadContext, has_short_ttl};
 use tokio::time::{Instant, sleep, timeout};
@@ -243,14 +245,19 @@ fn find_mismatch(world: &World, dump: &DumpContents) -> Option<String> {
 /// Exports the rows of every shard from the group leaders.
 fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     let mut rows = Rows::new();
-    let mut shards = 0;
+    let (mut shards, mut wrong_expiries) = (0, Vec::new());
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::find_leader(views, *gid) else { continue };
         let group = world.host(node).with_node(|node| node.replicas().shard_group(GroupId(*gid))).flatten();
         let Some(group) = group else { continue };
         let checkpoint = group.export_checkpoint().map_err(|error| error.to_string())?;
-        let read = checkpoint.read(|state_machine, reader| export(state_machine, reader, &mut rows));
+        let read = checkpoint
+            .read(|state_machine, reader| export(state_machine, reader, &mut rows, &mut wrong_expiries));
         shards += read.map_err(|error| error.to_string())?;
+    }
+    // A clock reset moves expiry times earlier.
+    if let Some(row) = wrong_expiries.first().filter(|_| !world.plan.excursions) {
+        return Err(format!("a row does not have the expiry time that its value names: {row:?}"));
     }
     match shards == world.shards() {
         true => Ok(rows),
@@ -258,13 +265,21 @@ fn read_all_rows(world: &World, views: &[NodeView]) -> Result<Rows, String> {
     }
 }
 
-fn export(state_machine: &ShardKv, reader: &dyn Reader, rows: &mut Rows) -> Result<u32, EngineError> {
+fn export(
+    state_machine: &ShardKv,
+    reader: &dyn Reader,
+    rows: &mut Rows,
+    wrong_expiries: &mut Vec<ExportRow>,
+) -> Result<u32, EngineError> {
     let mut shards = 0;
     for exported in state_machine.exportable_shards() {
         shards += 1;
         for row in state_machine.export(reader, exported.shard, b"", b"") {
             let row = row?;
             if row.kind == RowKind::Data {
+                if named_expiry_ms(&row.value).is_some_and(|named| named != row.expires_at_ms) {
+                    wrong_expiries.push(row.clone());
+                }
                 rows.insert(ByteString(row.key), (row.version, ByteString(row.value)));
             }
         }

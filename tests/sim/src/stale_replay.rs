@@ -44,8 +44,8 @@ pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
 /// Sends the registration that produced `record` to every controller node again.
 pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     let register = {
-        let NodeRecord { node, address, peer_address, zone, disk, .. } = record;
-        Register { cluster: CLUSTER.to_string(), node, disk, address, peer_address, zone }
+        let NodeRecord { node, address, peer_address, redis_address, zone, disk, .. } = record;
+        Register { cluster: CLUSTER.to_string(), node, disk, address, peer_address, redis_address, zone }
     };
     let env = world.client_env(REGISTRATION_REPLAY_CLIENT);
     for controller in 1..=world.plan.controllers {

@@ -471,6 +471,8 @@ impl World {
             peer_listen: None,
             peer_advertise: None,
             http: None,
+            redis: None,
+            redis_advertise: None,
             controllers: controllers.map(|node| (NodeId(node), peer_address(node))).collect(),
             zone: String::new(),
             enforce_access: self.plan.users,

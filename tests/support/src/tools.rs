@@ -54,6 +54,24 @@ pub fn promtool() -> Option<PathBuf> {
     find("promtool")
 }
 
+/// Returns the path of `redis-server`, `redis-cli` or `redis-benchmark`, which may be Valkey's. If it is
+/// unavailable, reports the test as skipped and returns `None`.
+pub fn redis(program: &str) -> Option<PathBuf> {
+    find(program)
+}
+
+/// Returns the path of a Python that has redis-py, Django and `limits`. If it is unavailable, reports the
+/// test as skipped and returns `None`.
+pub fn python_with_redis() -> Option<PathBuf> {
+    find("python-redis")
+}
+
+/// Returns the path of a Node.js that has ioredis. If it is unavailable, reports the test as skipped and
+/// returns `None`.
+pub fn node_with_ioredis() -> Option<PathBuf> {
+    find("node-ioredis")
+}
+
 fn find(tool: &str) -> Option<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/tool.sh");
     let run = Command::new("bash").arg(script).arg(tool).stderr(Stdio::inherit()).output().unwrap();

@@ -10,6 +10,7 @@ use flotilla_env::Environment;
 use tokio_util::sync::CancellationToken;
 
 use crate::gateway::GatewayClient;
+use crate::redis::{RedisClient, RedisTarget};
 use crate::sink::HistorySink;
 use crate::stopwatch::Stopwatch;
 
@@ -27,6 +28,7 @@ pub struct WorkloadContext {
     stopwatch: Stopwatch,
     sink: Arc<dyn HistorySink>,
     next_client_id: Arc<AtomicU64>,
+    redis: Option<Arc<RedisTarget>>,
 }
 
 impl WorkloadContext {
@@ -45,7 +47,21 @@ impl WorkloadContext {
             stopwatch,
             sink,
             next_client_id: Arc::new(AtomicU64::new(1)),
+            redis: None,
         }
+    }
+
+    /// Makes four of every five clients speak the Redis protocol to `target`, in all workloads that use the
+    /// gateway. Their connections are real sockets, so this does not work in the simulator.
+    #[must_use]
+    pub fn with_redis(self, target: Option<Arc<RedisTarget>>) -> Self {
+        Self { redis: target, ..self }
+    }
+
+    /// Returns the Redis client for the client at `index` in `workload`, if it is to have one.
+    pub(crate) fn redis(&self, workload: &'static str, index: usize, seed: u64) -> Option<RedisClient> {
+        let target = self.redis.clone().filter(|_| !index.is_multiple_of(5))?;
+        Some(RedisClient::new(target, workload, flotilla_env::Rng::new(seed).fork(workload, index as u64)))
     }
 
     /// Returns the run's clock.

@@ -7,6 +7,8 @@ use flotilla_client::{
     CasResult, Client, ClientError, Expected as ClientExpected, IncrementResult, ReadResult, VersionedValue,
     WriteResult,
 };
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Append, Op};
 
 use crate::stopwatch::Stopwatch;
 
@@ -52,9 +54,17 @@ pub(crate) fn error_outcome(error: &ClientError) -> OpOutcome {
 async fn call_client(client: &Client, key: &str, action: &Action) -> Result<OpReply, ClientError> {
     let key = key.to_owned();
     Ok(match action {
-        Action::Get => read(client.read(key).await?),
+        Action::Get => {
+            let found = client.read(key).await?;
+            let expires_at_ms = found.value.as_ref().map(|_| found.expires_at_ms.unwrap_or(0));
+            OpReply { expires_at_ms, ..read(found) }
+        }
         Action::Put { value } => written(client.put(key, value.0.clone()).await?),
-        Action::Append { value } => written(client.append(key, value.0.clone()).await?),
+        Action::Append { value } => {
+            let append = Kind::Append(Append { key: key.into(), suffix: value.0.clone() });
+            let reply = client.execute(Op { kind: Some(append) }).await?;
+            OpReply { length: Some(reply.length), ..written(WriteResult::from(&reply)) }
+        }
         Action::Delete => client.delete(key).await?.map(written).unwrap_or_default(),
         Action::Increment { delta } => incremented(client.increment(key, *delta).await?),
         Action::Expire { ttl_ms: 0 } => client.persist(key).await?.map(written).unwrap_or_default(),
@@ -82,7 +92,7 @@ pub(crate) fn to_client_expected(expected: &Expected) -> ClientExpected {
 /// Converts a row returned by a transaction or a scan into the reply of a read.
 pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
     let VersionedValue { value, version, config, gid } = row;
-    read(ReadResult { value: Some(value), version, ttl: None, config, gid })
+    read(ReadResult { value: Some(value), version, ttl: None, expires_at_ms: None, config, gid })
 }
 
 fn read(read: ReadResult) -> OpReply {
@@ -93,6 +103,7 @@ fn read(read: ReadResult) -> OpReply {
         version: Some(version),
         config: Some(config),
         gid: Some(gid),
+        ..OpReply::default()
     }
 }
 
@@ -102,5 +113,5 @@ pub(crate) fn incremented(result: IncrementResult) -> OpReply {
 
 pub(crate) fn written(written: WriteResult) -> OpReply {
     let WriteResult { version, config, gid } = written;
-    OpReply { value: None, done: true, version: Some(version), config: Some(config), gid: Some(gid) }
+    OpReply { done: true, version: Some(version), config: Some(config), gid: Some(gid), ..OpReply::default() }
 }

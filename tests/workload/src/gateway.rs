@@ -265,5 +265,5 @@ fn op_reply(response: Response) -> OpReply {
 /// The gateway names no group or config, and no version for an absent key or a failed comparison.
 fn reply(done: bool, version: u64, value: Option<Bytes>) -> OpReply {
     let version = (version != 0).then_some(version);
-    OpReply { value: value.map(ByteString), done, version, config: None, gid: None }
+    OpReply { value: value.map(ByteString), done, version, ..OpReply::default() }
 }

@@ -7,6 +7,7 @@
 //!                         |  or a transaction within one shard               (shard_txn, txn_request)
 //!                         |  repeat some writes with an idempotency key      (repeat)
 //!                         |  or send the request to any node's gateway       (gateway)
+//!                         |  or to any node's Redis port                     (redis)
 //!                         |  timestamp the call and the return               (stopwatch)
 //!                         v
 //!                       HistorySink                                          (sink)
@@ -46,6 +47,7 @@ mod generator;
 mod keys;
 mod options;
 mod rate_limit;
+mod redis;
 mod repeat;
 mod scan;
 mod shard_txn;
@@ -58,6 +60,7 @@ mod txn_request;
 mod worker;
 mod worker_pool;
 
+pub use self::redis::RedisTarget;
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
 pub use final_reads::{FinalReadError, final_reads};

@@ -7,6 +7,9 @@
 //! The workload therefore uses two kinds of TTL. A value with a short TTL may disappear at any time, and a
 //! value with a long TTL must survive the run. The first kind has a marker suffix, so that the final reads
 //! can wait for it to expire, as it must once all clocks are correct.
+//!
+//! Some puts of both kinds have a Unix expiry time instead: one that has already passed, or a distant one
+//! that the value names.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,6 +27,8 @@ use flotilla_env::Rng;
 const SHORT_TTL: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
 /// A TTL that outlasts any run.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(24 * 3600);
+/// A Unix time in milliseconds that no clock of a run reaches.
+const DISTANT_MS: u64 = 9_999_999_999_000;
 /// The suffix that marks exactly the values with a short TTL.
 pub(crate) const SHORT_TTL_SUFFIX: &str = "!";
 
@@ -61,9 +66,19 @@ pub(crate) async fn execute_ttl_op(
         }
         _ => return execute(client, stopwatch, client_id, key, Action::Get).await,
     };
+    // This choice draws nothing from `rng`, so that recorded seeds keep their operations.
+    let checksum: u64 = token.bytes().map(u64::from).sum();
     let value = ByteString::from(format!("{token}{suffix}").into_bytes());
+    let (value, expires_at_ms) = match (ttl == LONG_TTL, checksum % 4) {
+        (true, 0 | 1) => (expiry::value_until(token, DISTANT_MS + checksum), Some(DISTANT_MS + checksum)),
+        (false, 0) => (value, Some(1)),
+        _ => (value, None),
+    };
     let called_ns = stopwatch.now_ns();
-    let result = client.put_with_ttl(key.to_owned(), value.0.clone(), ttl).await;
+    let result = match expires_at_ms {
+        Some(at_ms) => client.put_until(key.to_owned(), value.0.clone(), at_ms).await,
+        None => client.put_with_ttl(key.to_owned(), value.0.clone(), ttl).await,
+    };
     let timestamps = (called_ns, stopwatch.now_ns());
     let outcome = result.map_or_else(|error| error_outcome(&error), |write| OpOutcome::Ok(written(write)));
     history_operation(client_id, key, Action::Put { value }, timestamps, outcome)

@@ -36,6 +36,11 @@ impl TxnRequest {
         Self { compares, then, otherwise }
     }
 
+    /// Returns the actions that run if the comparisons have `succeeded`, or if they have not.
+    pub fn branch(&self, succeeded: bool) -> &[KeyAction] {
+        if succeeded { &self.then } else { &self.otherwise }
+    }
+
     pub fn is_read_only(&self) -> bool {
         self.then.iter().chain(&self.otherwise).all(|(_, action)| *action == Action::Get)
     }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use flotilla_checker::history::{Action, HistoryLine, OpOutcome, Operation};
+use flotilla_checker::describe;
+use flotilla_checker::history::{Action, ByteString, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_client::Client;
 use tokio::time::{Duration, Instant};
 
@@ -10,20 +11,30 @@ use crate::context::WorkloadContext;
 use crate::execute::execute;
 use crate::gateway::GatewayClient;
 use crate::generator::{LastValues, random_action, random_counter_action, random_txn};
-use crate::keys::KeyPool;
+use crate::keys::{Key, KeyPool};
 use crate::options::WorkloadOptions;
+use crate::redis::{RedisClient, find_reordered};
 use crate::repeat::execute_repeatedly;
 use crate::scan::scan;
-use crate::shard_txn::execute_shard_txn;
+use crate::shard_txn::{execute_shard_txn, to_operations, to_request};
 use crate::ttl::{execute_ttl_op, expiry_operation};
+use crate::txn_request::KeyAction;
 use crate::worker_pool::{WorkerControl, WorkloadStats};
 use flotilla_env::Rng;
+
+/// The shares of a Redis client's requests, per mille, that are transactions and pipelines.
+const REDIS_TXN_PER_MILLE: u64 = 200;
+const REDIS_PIPELINE_PER_MILLE: u64 = 300;
+/// The maximum number of commands in a pipeline.
+const PIPELINE_COMMANDS_MAX: u64 = 6;
 
 /// The parameters and shared handles of one worker.
 pub(crate) struct Worker {
     pub number: u64,
     /// Set if the worker sends its requests through the gateway.
     pub gateway: Option<GatewayClient>,
+    /// Set if the worker speaks the Redis protocol.
+    pub redis: Option<RedisClient>,
     pub options: Arc<WorkloadOptions>,
     pub context: WorkloadContext,
     pub keys: Arc<KeyPool>,
@@ -37,6 +48,8 @@ enum OpKind {
     /// A write that succeeded in a later call with its idempotency key.
     Repeated,
     Txn,
+    /// One or more commands of a Redis client.
+    Pipeline,
     Scan,
     Ttl,
 }
@@ -90,6 +103,18 @@ impl Worker {
         let timeout =
             short_timeout.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
         let client = &client.with_timeout(timeout);
+        if let Some(redis) = &self.redis {
+            if !rng.permille(REDIS_TXN_PER_MILLE) {
+                return (
+                    OpKind::Pipeline,
+                    Box::pin(self.run_pipeline(redis, &token, short_timeout, rng)).await,
+                );
+            }
+            let actions = self.random_txn(client, self.keys.random_key(rng), &token, last_values, rng);
+            let called_ns = stopwatch.now_ns();
+            let result = Box::pin(redis.txn(&to_request(&actions), short_timeout)).await;
+            return (OpKind::Txn, to_operations(client_id, actions, (called_ns, stopwatch.now_ns()), result));
+        }
         // A separate generator, so that these choices do not shift the others.
         let extra = &Rng::new(options.seed).fork("counters and repeats", (self.number << 32) ^ op_index);
         if extra.permille(options.counter_per_mille.into()) {
@@ -113,9 +138,7 @@ impl Worker {
         }
         let key = self.keys.random_key(rng);
         if rng.permille(options.txn_per_mille.into()) {
-            let same_shard_keys = self.keys.same_shard_keys(&key, client.registry().shards, rng);
-            let actions =
-                random_txn(options, [vec![key], same_shard_keys].concat(), &token, last_values, rng);
+            let actions = self.random_txn(client, key, &token, last_values, rng);
             if let Some(gateway) = &self.gateway {
                 let executed = gateway.execute(stopwatch, client_id, actions, &token, timeout).await;
                 return (OpKind::Txn, executed.operations);
@@ -124,6 +147,56 @@ impl Worker {
         }
         let action = random_action(options, &key, &token, last_values, rng);
         self.run_single(client, client_id, &key.name, action, &token, extra).await
+    }
+
+    /// Draws the actions of a transaction on `key` and other keys of its shard.
+    fn random_txn(
+        &self,
+        client: &Client,
+        key: Key,
+        token: &str,
+        last_values: &LastValues,
+        rng: &Rng,
+    ) -> Vec<KeyAction> {
+        let same_shard_keys = self.keys.same_shard_keys(&key, client.registry().shards, rng);
+        random_txn(&self.options, [vec![key], same_shard_keys].concat(), token, last_values, rng)
+    }
+
+    /// Sends one Redis command or a pipeline, and records a violation if its commands were reordered.
+    async fn run_pipeline(
+        &self,
+        redis: &RedisClient,
+        token: &str,
+        short_timeout: Option<Duration>,
+        rng: &Rng,
+    ) -> Vec<Operation> {
+        let length =
+            if rng.permille(REDIS_PIPELINE_PER_MILLE) { rng.range(2, PIPELINE_COMMANDS_MAX) } else { 1 };
+        let (mut actions, mut append_only) = (Vec::new(), Vec::<ByteString>::new());
+        for index in 0..length {
+            let (key, action) = if rng.permille(150) {
+                (self.keys.counter_key(), random_counter_action(rng))
+            } else {
+                // Without earlier values, every swap expects an absent key.
+                let (key, token) = (self.keys.random_key(rng), format!("{token}-{index}"));
+                let action = random_action(&self.options, &key, &token, &LastValues::default(), rng);
+                (key, action)
+            };
+            append_only.extend(key.append_only.then(|| key.name.clone().into()));
+            // The reply to `PERSIST` does not tell whether the key exists, and no command is such a swap.
+            let has_no_command =
+                matches!(action, Action::Expire { ttl_ms: 0 } | Action::Swap { new: None, .. });
+            actions.push((key.name, if has_no_command { Action::Get } else { action }));
+        }
+        let operations = redis.pipeline(&self.context, actions, short_timeout).await;
+        if let Some(pair) = find_reordered(&operations, |key| append_only.contains(key)) {
+            let message =
+                format!("a get and a write of one pipeline were reordered:{}", describe::operations(pair));
+            let (at_ns, key) = (self.context.stopwatch().now_ns(), Some(pair[0].key.clone()));
+            let violation = Violation { at_ns, check: "pipeline-order".to_owned(), message, key };
+            self.context.sink().put(HistoryLine::Violation(violation));
+        }
+        operations
     }
 
     /// Executes an action on one key. Some writes are repeated with `token` as their idempotency key.
@@ -186,7 +259,7 @@ impl Worker {
             }
             OpKind::Txn if !operations.iter().all(is_ok) => stats.increment("shard_txns_else"),
             OpKind::Txn if operations.len() > 1 => stats.increment("shard_txns_done"),
-            OpKind::Txn | OpKind::Ttl | OpKind::Single => {}
+            OpKind::Txn | OpKind::Ttl | OpKind::Single | OpKind::Pipeline => {}
         }
     }
 
@@ -203,7 +276,7 @@ impl Worker {
     }
 }
 
-fn is_ok(operation: &Operation) -> bool {
+pub(crate) fn is_ok(operation: &Operation) -> bool {
     matches!(operation.outcome, OpOutcome::Ok(_))
 }
 

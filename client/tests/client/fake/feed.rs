@@ -15,6 +15,7 @@ use super::{FakeCluster, FakeNodeState, SHARDS, hinted, refuse};
 const PAGE_EVENTS_MAX: usize = 5;
 
 /// A fake node's reaction to a poll.
+#[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 pub enum PollBehavior {
     Serve,
     Respond(ChangesResponse),

@@ -81,7 +81,7 @@ fn operations(key: &'static str) -> Vec<(Op, bool, bool)> {
         (Kind::Put(Put { key: key(), ..Default::default() }), false, true),
         (Kind::Append(Append { key: key(), ..Default::default() }), false, true),
         (Kind::Delete(Delete { key: key() }), false, true),
-        (Kind::Expire(Expire { key: key(), ttl_ms: 1 }), false, true),
+        (Kind::Expire(Expire { key: key(), ttl_ms: 1, expires_at_ms: 0 }), false, true),
         (Kind::Increment(Increment { key: key(), ..Default::default() }), true, true),
         (cas(None), false, true),
         (cas(Some(Expected::Version(1))), false, true),
@@ -126,6 +126,16 @@ fn lock_needs_write_permission_and_the_migration_lock_needs_an_admin() {
     assert_eq!(allowed("writer"), [true, false, false]);
     assert_eq!(allowed("both"), [true, true, false]);
     assert_eq!(allowed("admin"), [true, true, true]);
+}
+
+#[test]
+fn scripts_need_their_own_permission_which_allows_no_key() {
+    let access = secure();
+    assert_eq!(["both", "admin"].map(|user| caller(&access, user).check_script().is_ok()), [false, true]);
+    access.set_rules(&rules(&[("scripter", &[(Permission::Script, b"")])]));
+    let scripter = caller(&access, "scripter");
+    assert!(scripter.check_script().is_ok() && scripter.check_admin().is_err());
+    assert!([Permission::Read, Permission::Write].iter().all(|it| scripter.check_key(*it, b"k").is_err()));
 }
 
 #[test]

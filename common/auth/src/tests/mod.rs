@@ -13,7 +13,7 @@ use flotilla_proto::ctrl_v1::{AccessRules, NodeRecord, Registry, RemovedDisk};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::{Access, Caller, Permission, Port};
+use crate::{Access, Caller, Login, Permission, Port};
 
 const REVOKED_SERIAL: &str = "bad";
 const REMOVED_NODE: u64 = 9;
@@ -53,7 +53,7 @@ fn secure() -> Access {
 }
 
 fn caller(access: &Access, name: &str) -> Caller {
-    access.authenticate_token(name).expect("a user")
+    access.authenticate(Login::Token { user: None, token: name.as_bytes() }, None).expect("a user")
 }
 
 /// The credentials of a request.

@@ -11,7 +11,7 @@ use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tonic::Status;
@@ -26,6 +26,9 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 /// The limit on the headers of a request that is refused anyway.
 const REFUSED_HEAD_BYTES_MAX: usize = 16 * 1024;
 
+/// The read buffer of a Redis connection. Applications keep many idle ones, and larger reads bypass it.
+const REDIS_READ_BUFFER_BYTES: usize = 512;
+
 /// The kind of a listener.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Port {
@@ -35,6 +38,8 @@ pub(crate) enum Port {
     Peer,
     /// HTTP/1.1, with an optional client certificate.
     Http,
+    /// The Redis protocol, with an optional client certificate.
+    Redis,
 }
 
 /// Performs the handshake on a new connection, and returns the connection and the client's certificate. If it
@@ -48,6 +53,10 @@ pub(crate) async fn accept(
     let mut first = [0];
     // A connection that closes without a byte is the health check of a load balancer.
     socket.peek(&mut first).await.ok().filter(|read| *read > 0)?;
+    if first != [HANDSHAKE_RECORD] && port == Port::Redis {
+        drop(refuse_redis(socket, &remote).await);
+        return None;
+    }
     if first != [HANDSHAKE_RECORD] {
         let reason = "the server requires TLS, but the client sent plaintext; connect with the cluster's CA \
                       certificate (--ca-cert, or https:// for HTTP), and start every node with --certs-dir";
@@ -56,7 +65,11 @@ pub(crate) async fn accept(
     }
     let generation = tls.generation();
     let acceptor = TlsAcceptor::from(config(&tls.loaded(), port)?);
-    let stream = match acceptor.accept(buffered(socket)).into_fallible().await {
+    let socket = match port {
+        Port::Redis => BufReader::with_capacity(REDIS_READ_BUFFER_BYTES, socket),
+        _ => buffered(socket),
+    };
+    let stream = match acceptor.accept(socket).into_fallible().await {
         Ok(stream) => stream,
         Err((error, mut socket)) => {
             let failure = failure::explain(&error, Remote::Client, tls.ca_cert())?;
@@ -85,7 +98,9 @@ pub(crate) async fn accept(
 
 fn check_subject(port: Port, certificate: Option<Certificate>) -> Result<Option<Certificate>, String> {
     match (port, certificate.as_ref().map(|certificate| &certificate.subject)) {
-        (Port::Client | Port::Http, _) | (Port::Peer, Some(Subject::Node(_))) => Ok(certificate),
+        (Port::Client | Port::Http | Port::Redis, _) | (Port::Peer, Some(Subject::Node(_))) => {
+            Ok(certificate)
+        }
         (Port::Peer, _) => {
             Err("this is a node's peer port, which demands the certificate of a node; use the \
                                 node's client address in --endpoints"
@@ -102,7 +117,11 @@ fn config(loaded: &Loaded, port: Port) -> Option<Arc<ServerConfig>> {
         .expect("the provider supports the default versions")
         .with_client_cert_verifier(loaded.client_verifier(port == Port::Peer))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-    config.alpn_protocols = vec![if port == Port::Http { b"http/1.1".to_vec() } else { b"h2".to_vec() }];
+    config.alpn_protocols = match port {
+        Port::Client | Port::Peer => vec![b"h2".to_vec()],
+        Port::Http => vec![b"http/1.1".to_vec()],
+        Port::Redis => Vec::new(),
+    };
     // A resumed session would skip the verification of the client's certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -130,6 +149,17 @@ async fn refuse(socket: Box<dyn Socket>, is_http2: bool, reason: String, remote:
     // Over TLS a dialer waits for the server's settings, so the server cannot wait to detect the protocol.
     let builder = if is_http2 { builder.http2_only() } else { builder };
     drop(builder.serve_connection(TokioIo::new(socket), service).await);
+}
+
+/// Tells a Redis client that has sent plaintext to use TLS, in an error reply.
+async fn refuse_redis(mut socket: TcpStream, remote: &str) -> std::io::Result<()> {
+    let reason = "the server requires TLS, but the client sent plaintext; connect with TLS and the cluster's \
+                  CA certificate (rediss://, or redis-cli --tls --cacert)";
+    let message = HandshakeFailure(reason.to_owned()).to_string();
+    failure::warn(&message, Some(remote));
+    socket.write_all(format!("-ERR {message}\r\n").as_bytes()).await?;
+    socket.shutdown().await?;
+    tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
 }
 
 /// Logs the cause if `bytes`, the first that a listener without TLS has received, start a TLS handshake.

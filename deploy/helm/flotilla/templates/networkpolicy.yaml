@@ -13,6 +13,9 @@ spec:
     - ports:
         - port: 7101
         - port: 7201
+        {{- if .Values.redis.enabled }}
+        - port: 7301
+        {{- end }}
     - ports:
         - port: 7401
       from:

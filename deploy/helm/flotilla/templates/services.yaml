@@ -12,6 +12,9 @@ spec:
   ports:
     - {name: grpc, port: 7101, targetPort: grpc}
     - {name: http, port: 7201, targetPort: http}
+    {{- if .Values.redis.enabled }}
+    - {name: redis, port: 7301, targetPort: redis}
+    {{- end }}
     - {name: peer, port: 7401, targetPort: peer}
 ---
 # The address for clients. It leads to the nodes that are ready.
@@ -26,3 +29,6 @@ spec:
   ports:
     - {name: grpc, port: 7101, targetPort: grpc}
     - {name: http, port: 7201, targetPort: http}
+    {{- if .Values.redis.enabled }}
+    - {name: redis, port: 7301, targetPort: redis}
+    {{- end }}

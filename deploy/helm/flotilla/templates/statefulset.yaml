@@ -50,6 +50,9 @@ spec:
             - --dir=/var/lib/flotilla
             - --listen={{ .Values.listenAddress }}:7101
             - --http={{ .Values.listenAddress }}:7201
+            {{- if .Values.redis.enabled }}
+            - --redis={{ .Values.listenAddress }}:7301
+            {{- end }}
             - --advertise=$(POD_NAME).{{ $domain }}:7101
             {{- range list 1 2 3 }}
             - --controllers={{ . }}={{ $name }}-{{ . }}.{{ $domain }}:7401
@@ -85,6 +88,9 @@ spec:
           ports:
             - {name: grpc, containerPort: 7101}
             - {name: http, containerPort: 7201}
+            {{- if .Values.redis.enabled }}
+            - {name: redis, containerPort: 7301}
+            {{- end }}
             - {name: peer, containerPort: 7401}
           # Recovering a large Raft log after a crash may take minutes.
           startupProbe:

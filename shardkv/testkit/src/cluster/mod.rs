@@ -233,7 +233,7 @@ impl TestCluster {
         let initial = ShardConfig { num: 0, shards: vec![0; shards as usize] };
         Self {
             shards,
-            now_ms: 1_000_000,
+            now_ms: START_MS,
             has_trusted_clocks: true,
             groups: Vec::new(),
             configs: vec![initial],
@@ -381,10 +381,17 @@ impl TestCluster {
     }
 }
 
+/// The clock of a new [`TestCluster`].
+pub const START_MS: u64 = 1_000_000;
+
 // Shorthands for building operations.
 
 pub fn put(key: &[u8], value: &[u8], ttl_ms: u64) -> OpKind {
-    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms })
+    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms, expires_at_ms: 0 })
+}
+
+pub fn put_until(key: &[u8], value: &[u8], expires_at_ms: u64) -> OpKind {
+    OpKind::Put(op::Put { key: to_bytes(key), value: to_bytes(value), ttl_ms: 0, expires_at_ms })
 }
 
 pub fn append(key: &[u8], suffix: &[u8]) -> OpKind {
@@ -413,7 +420,11 @@ pub fn increment(key: &[u8], delta: i64, ttl_ms: u64) -> OpKind {
 }
 
 pub fn expire(key: &[u8], ttl_ms: u64) -> OpKind {
-    OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms })
+    OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms, expires_at_ms: 0 })
+}
+
+pub fn expire_at(key: &[u8], expires_at_ms: u64) -> OpKind {
+    OpKind::Expire(op::Expire { key: to_bytes(key), ttl_ms: 0, expires_at_ms })
 }
 
 /// Returns a transaction without comparisons.

@@ -54,6 +54,8 @@ pub struct ModelReply {
     pub value: Option<Vec<u8>>,
     pub version: u64,
     pub ttl_ms: u64,
+    pub expires_at_ms: u64,
+    pub length: u64,
     pub created: bool,
     pub results: Vec<ModelReply>,
 }
@@ -65,6 +67,8 @@ impl From<&Reply> for ModelReply {
             value: reply.value.as_ref().map(|value| value.to_vec()),
             version: reply.version,
             ttl_ms: reply.ttl_ms,
+            expires_at_ms: reply.expires_at_ms,
+            length: reply.length,
             created: reply.created,
             results: reply.results.iter().map(ModelReply::from).collect(),
         }
@@ -72,7 +76,7 @@ impl From<&Reply> for ModelReply {
 }
 
 fn model_reply(code: Code, version: u64) -> ModelReply {
-    ModelReply { code, value: None, version, ttl_ms: 0, created: false, results: Vec::new() }
+    ModelReply { code, version, ..ModelReply::from(&Reply::default()) }
 }
 
 impl ModelReply {
@@ -151,6 +155,7 @@ impl ShardModel {
             Some(value) => ModelReply {
                 value: Some(value.bytes.clone()),
                 ttl_ms: value.expires_at_ms.saturating_sub(self.time_ms),
+                expires_at_ms: value.expires_at_ms,
                 ..model_reply(Code::Ok, value.version)
             },
         }
@@ -170,14 +175,15 @@ impl ShardModel {
     fn run(&mut self, op: &OpKind) -> ModelReply {
         match op {
             OpKind::Get(get) => self.get(&get.key),
-            OpKind::Put(put) => self.set(&put.key, put.value.to_vec(), put.ttl_ms),
+            OpKind::Put(put) => {
+                self.set(&put.key, put.value.to_vec(), self.expiry(put.ttl_ms, put.expires_at_ms))
+            }
             OpKind::Append(append) => {
                 let old = self.live(&append.key).cloned();
                 let (bytes, expires_at_ms) =
                     old.map_or((Vec::new(), 0), |old| (old.bytes, old.expires_at_ms));
-                let outcome = self.set(&append.key, [&bytes[..], &append.suffix[..]].concat(), 0);
-                self.keys.get_mut(&append.key[..]).expect("just set").expires_at_ms = expires_at_ms;
-                outcome
+                let new = [&bytes[..], &append.suffix[..]].concat();
+                ModelReply { length: new.len() as u64, ..self.set(&append.key, new, expires_at_ms) }
             }
             OpKind::Delete(delete) => match self.live(&delete.key) {
                 None => model_reply(Code::NoKey, self.counter),
@@ -195,7 +201,7 @@ impl ShardModel {
                     (false, _, old) => {
                         model_reply(Code::CompareFailed, old.map_or(self.counter, |old| old.version))
                     }
-                    (true, Some(new), _) => self.set(&cas.key, new.to_vec(), cas.ttl_ms),
+                    (true, Some(new), _) => self.set(&cas.key, new.to_vec(), self.expiry(cas.ttl_ms, 0)),
                     (true, None, Some(_)) => self.remove(&cas.key),
                     (true, None, None) => model_reply(Code::Ok, self.counter),
                 }
@@ -204,7 +210,10 @@ impl ShardModel {
             OpKind::Expire(expire) => match self.live(&expire.key).map(|old| old.bytes.clone()) {
                 None => model_reply(Code::NoKey, self.counter),
                 Some(old) => {
-                    ModelReply { ttl_ms: expire.ttl_ms, ..self.set(&expire.key, old, expire.ttl_ms) }
+                    let written =
+                        self.set(&expire.key, old, self.expiry(expire.ttl_ms, expire.expires_at_ms));
+                    let ModelReply { ttl_ms, expires_at_ms, .. } = self.get(&expire.key);
+                    ModelReply { ttl_ms, expires_at_ms, ..written }
                 }
             },
             OpKind::Txn(txn) => self.txn(txn, None),
@@ -213,13 +222,14 @@ impl ShardModel {
 
     fn increment(&mut self, key: &[u8], delta: i64, ttl_ms: u64) -> ModelReply {
         let old = self.get(key);
-        let (text, ttl_ms) = old.value.map_or((b"0".to_vec(), ttl_ms), |text| (text, old.ttl_ms));
+        let (text, expires_at_ms) =
+            old.value.map_or((b"0".to_vec(), self.expiry(ttl_ms, 0)), |text| (text, old.expires_at_ms));
         let number = String::from_utf8_lossy(&text).parse::<i64>().ok();
         let Some(number) = number.filter(|number| number.to_string().as_bytes() == text) else {
             return model_reply(Code::NotAnInteger, 0);
         };
         let Some(sum) = number.checked_add(delta) else { return model_reply(Code::Overflow, 0) };
-        let created = self.set(key, sum.to_string().into_bytes(), ttl_ms).created;
+        let created = self.set(key, sum.to_string().into_bytes(), expires_at_ms).created;
         ModelReply { created, ..self.get(key) }
     }
 
@@ -318,9 +328,15 @@ impl ShardModel {
         self.time_ms = now_ms;
     }
 
-    fn set(&mut self, key: &[u8], bytes: Vec<u8>, ttl_ms: u64) -> ModelReply {
+    fn expiry(&self, ttl_ms: u64, expires_at_ms: u64) -> u64 {
+        if ttl_ms == 0 { expires_at_ms } else { self.time_ms + ttl_ms }
+    }
+
+    fn set(&mut self, key: &[u8], bytes: Vec<u8>, expires_at_ms: u64) -> ModelReply {
+        if (1..=self.time_ms).contains(&expires_at_ms) {
+            return self.remove(key);
+        }
         self.counter += 1;
-        let expires_at_ms = if ttl_ms == 0 { 0 } else { self.time_ms + ttl_ms };
         let created = self.live(key).is_none();
         self.keys.insert(key.to_vec(), Value { bytes, version: self.counter, expires_at_ms });
         ModelReply { created, ..model_reply(Code::Ok, self.counter) }

@@ -2,6 +2,7 @@
 //! was reopened from its rows, so each test covers restarts and snapshots too.
 
 mod commit;
+mod expiry_times;
 mod lifecycle;
 mod limits;
 mod locks;

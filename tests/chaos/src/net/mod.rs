@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   node 1 --> proxy --> peer port of node 2
-//!   client --> proxy --> client port of node 2
+//!   client --> proxy --> client port or Redis port of node 2
 //! ```
 //!
 //! Every node advertises the addresses of its TCP proxies, so all peer and client traffic passes through one.

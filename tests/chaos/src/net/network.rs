@@ -13,11 +13,12 @@ use super::peer_process::node_owning_socket;
 use super::{CLIENTS, netns};
 use crate::host::cleanup::RunTag;
 
-/// One of the two gRPC ports of a node. Each has its own proxy.
+/// One of the ports of a node. Each has its own proxy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NodePort {
     Client,
     Peer,
+    Redis,
 }
 
 impl NodePort {
@@ -25,6 +26,7 @@ impl NodePort {
     fn numbers(self) -> (u16, u16) {
         match self {
             Self::Client => (7000, 7001),
+            Self::Redis => (7200, 7201),
             Self::Peer => (7300, 7301),
         }
     }

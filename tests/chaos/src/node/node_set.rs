@@ -37,6 +37,8 @@ pub(crate) struct NodeSetOptions {
     pub settings: Vec<(String, String)>,
     /// The addresses of the nodes that serve HTTP.
     pub http_addresses: BTreeMap<u64, String>,
+    /// Whether the nodes serve the Redis protocol.
+    pub redis: bool,
     /// Whether each node gets a dedicated loop disk.
     pub disks: bool,
     /// The cluster id, as 32 hexadecimal digits.
@@ -47,6 +49,8 @@ pub(crate) struct NodeSetOptions {
 pub(crate) struct Node {
     /// The addresses of the client port.
     pub addresses: NodeAddresses,
+    /// The addresses of the Redis port, if the node has one.
+    redis: Option<NodeAddresses>,
     pub process: NodeProcess,
     /// The node's loop disk. `None` if its data is stored directly in the run directory.
     pub disk: Option<Disk>,
@@ -76,9 +80,12 @@ impl NodeSet {
     pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
-        let (mut addresses, mut peers) = (BTreeMap::new(), BTreeMap::new());
+        let (mut addresses, mut peers, mut redis) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for node in 1..=options.nodes {
-            for (port, all) in [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)] {
+            let grpc_ports = [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)];
+            for (port, all) in
+                grpc_ports.into_iter().chain(options.redis.then_some((NodePort::Redis, &mut redis)))
+            {
                 let (bound, listener) = network.bind_proxy(node, port).await?;
                 all.insert(node, bound.clone());
                 let (network, links) = (network.clone(), links.clone());
@@ -88,7 +95,9 @@ impl NodeSet {
         }
         let mut nodes = BTreeMap::new();
         for node in 1..=options.nodes {
-            nodes.insert(node, create_node(options, node, &addresses[&node], &peers, &network).await?);
+            let creating =
+                create_node(options, node, &addresses[&node], &peers, redis.remove(&node), &network);
+            nodes.insert(node, creating.await?);
         }
         let nodes = Self {
             nodes,
@@ -135,6 +144,11 @@ impl NodeSet {
     /// Returns the proxy addresses, which clients connect to.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.addresses.proxy.to_string()).collect()
+    }
+
+    /// Returns the proxy addresses of the Redis ports.
+    pub fn redis_endpoints(&self) -> Vec<String> {
+        self.nodes.values().filter_map(|node| Some(node.redis.as_ref()?.proxy.to_string())).collect()
     }
 
     /// Returns each node's id and listen address. Status polls use these addresses to bypass the proxies.
@@ -232,6 +246,7 @@ async fn create_node(
     node: u64,
     addresses: &NodeAddresses,
     peers: &BTreeMap<u64, NodeAddresses>,
+    redis: Option<NodeAddresses>,
     network: &Network,
 ) -> Result<Node> {
     let dir = options.dir.join(format!("node-{node}"));
@@ -242,12 +257,12 @@ async fn create_node(
     let process = NodeProcess::new(ProcessSpec {
         node,
         binary: options.binary.clone(),
-        arguments: arguments(options, node, addresses, peers, &dir, &data),
+        arguments: arguments(options, node, addresses, peers, redis.as_ref(), &dir, &data),
         netns: network.netns(node).map(|netns| netns.file()),
         dir,
         data,
     });
-    Ok(Node { addresses: addresses.clone(), process, disk })
+    Ok(Node { addresses: addresses.clone(), redis, process, disk })
 }
 
 fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {
@@ -261,6 +276,7 @@ fn arguments(
     node: u64,
     addresses: &NodeAddresses,
     peers: &BTreeMap<u64, NodeAddresses>,
+    redis: Option<&NodeAddresses>,
     dir: &Path,
     data: &Path,
 ) -> Vec<String> {
@@ -281,5 +297,8 @@ fn arguments(
         ("--insecure", true.to_string()),
     ];
     let http = options.http_addresses.get(&node).map(|address| ("--http", address.clone()));
-    pairs.into_iter().chain(http).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+    let redis = redis.into_iter().flat_map(|redis| {
+        [("--redis", redis.listen.to_string()), ("--redis-advertise", redis.proxy.to_string())]
+    });
+    pairs.into_iter().chain(http).chain(redis).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

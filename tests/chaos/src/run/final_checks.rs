@@ -7,7 +7,7 @@ use flotilla_checker::history::NodeView;
 use flotilla_checker::invariants::convergence::{self, ExpectedState};
 use flotilla_client::ClientError;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use flotilla_workload::{OpMix, Workload, WorkloadContext, WorkloadOptions, final_reads};
+use flotilla_workload::{OpMix, RedisTarget, Workload, WorkloadContext, WorkloadOptions, final_reads};
 use tokio::time::{Instant, sleep};
 
 use super::context::RunContext;
@@ -24,6 +24,18 @@ const FINAL_READER_ID_BASE: u64 = 3_000_000;
 pub(crate) async fn wait_for_recovery(ctx: &RunContext) {
     ctx.restart_stopped_nodes();
     ctx.expect_healthy(ctx.recovery_timeout, "all faults were healed").await;
+}
+
+/// Waits until every form of Redis request has been acknowledged, so that the run does not pass vacuously.
+pub(crate) async fn wait_for_redis_coverage(ctx: &RunContext, redis: &RedisTarget) {
+    let deadline = Instant::now() + ctx.recovery_timeout;
+    while !redis.missing_forms().is_empty() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    for form in redis.missing_forms() {
+        ctx.recorder
+            .violation("non-vacuity", &format!("no Redis request of the form {form} was acknowledged"));
+    }
 }
 
 /// Checks that writes succeed, all replicas converge, and every key can be read. Runs after the workload has

@@ -61,7 +61,8 @@ pub(crate) async fn run(
     verdict::check_for_panics(&ctx.recorder, &ctx.nodes);
     // If any requested fault is supported, at least one must have been injected.
     let faults_min = usize::from(!params.classes.is_empty());
-    let checked = verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min)?;
+    let checked =
+        verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min, !options.redis)?;
     let availability = check_availability(options, ctx, results.healed_ns);
     ctx.recorder.put(HistoryLine::End(results.end_line(ctx, checked.counts)));
     ctx.recorder.flush()?;
@@ -71,6 +72,7 @@ pub(crate) async fn run(
         violations: ctx.recorder.violations(),
         verdicts: checked.verdicts,
         txn_counts: checked.txn_counts,
+        redis_counts: cluster.redis.map(|redis| redis.counts()).unwrap_or_default(),
         availability,
         load_stats,
         admin_changes: admin_changes.values().sum(),
@@ -114,6 +116,7 @@ async fn run_workload(
         load: &load,
         classes: params.classes.clone(),
         require_all_faults: options.require_all_faults,
+        has_long_faults: options.redis && options.duration >= Duration::from_secs(60),
         rng: Rng::new(options.seed).fork("nemesis", 1),
         progress: options.progress.clone(),
         injected: BTreeMap::new(),
@@ -125,6 +128,9 @@ async fn run_workload(
     (options.progress)("all faults are healed; waiting for the cluster to recover and converge");
     final_checks::wait_for_recovery(ctx).await;
     let healed_ns = ctx.stopwatch.now_ns();
+    if let Some(redis) = &cluster.redis {
+        final_checks::wait_for_redis_coverage(ctx, redis).await;
+    }
     let admin_changes = match admins {
         Some(admins) => admins.stop().await,
         None => AdminOpCounts::new(),

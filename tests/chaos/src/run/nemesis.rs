@@ -4,6 +4,7 @@
 //! are healed, and then checks that the cluster makes progress.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use flotilla_checker::history::{Fault, HistoryLine};
@@ -16,9 +17,12 @@ use super::context::RunContext;
 use crate::ProgressCallback;
 use crate::faults::{FaultClass, FaultFamily};
 
-/// How long a fault is held.
-const FAULT_DURATION: std::ops::Range<Duration> = Duration::from_millis(200)..Duration::from_secs(5);
-const DELAY_BETWEEN_EPISODES: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(2);
+/// How long a fault is usually held.
+const FAULT_DURATION: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(5);
+/// The same for a long run with Redis clients. They cannot shorten the gateway's timeout of 10 s, so only a
+/// longer fault makes it reply with an error or close the connection.
+const LONG_FAULT_DURATION: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(16);
+const DELAY_BETWEEN_EPISODES: Range<Duration> = Duration::ZERO..Duration::from_secs(2);
 /// The number of operations that must be acknowledged after each episode, within the recovery timeout. It is
 /// practically unreachable while any group is unavailable, because all clients soon block on that group.
 const PROGRESS_OPS_MIN: u64 = 500;
@@ -38,6 +42,8 @@ pub(crate) struct Nemesis<'a> {
     pub classes: Vec<FaultClass>,
     /// Whether to continue past the deadline until every class has been injected.
     pub require_all_faults: bool,
+    /// Whether faults last for [`LONG_FAULT_DURATION`].
+    pub has_long_faults: bool,
     pub rng: Rng,
     pub progress: ProgressCallback,
     /// The number of injections of each class.
@@ -80,7 +86,7 @@ impl Nemesis<'_> {
         let classes = self.pick_classes();
         let injections = classes.iter().map(|class| {
             let rng = Rng::new(self.rng.next_u64());
-            let hold = rng.duration(FAULT_DURATION);
+            let hold = rng.duration(if self.has_long_faults { LONG_FAULT_DURATION } else { FAULT_DURATION });
             let ctx = self.ctx;
             async move { (*class, class.inject(ctx, &rng, hold).await) }
         });

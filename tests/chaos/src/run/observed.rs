@@ -84,6 +84,7 @@ impl ObservedCluster {
             dir: dir.to_owned(),
             history_path: None,
             moves: false,
+            redis: false,
             store: None,
             throughput_min: 0.0,
             loopback: true,

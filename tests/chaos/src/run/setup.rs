@@ -10,7 +10,9 @@ use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_workload::{AdminOptions, HistorySink, Stopwatch, TxnOptions, WorkloadContext, WorkloadOptions};
+use flotilla_workload::{
+    AdminOptions, HistorySink, RedisTarget, Stopwatch, TxnOptions, WorkloadContext, WorkloadOptions,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -65,6 +67,8 @@ pub(crate) struct RunParams {
 pub(crate) struct RunningCluster {
     pub ctx: RunContext,
     pub client_factory: WorkloadContext,
+    /// Set if most clients speak the Redis protocol.
+    pub redis: Option<Arc<RedisTarget>>,
     pub poller: StatusPoller,
     pub poller_task: JoinHandle<()>,
     pub dir: PathBuf,
@@ -182,6 +186,9 @@ pub(crate) fn txn_options(options: &ChaosOptions) -> TxnOptions {
         think_time: Duration::ZERO..think_time_max,
         retention: EVENT_RETENTION_MIN,
         uses_gateway: true,
+        // Redis commands that commit together leave one event for each key, but the `watch` checker expects
+        // one for each request.
+        watchers: if options.redis { 0 } else { defaults.watchers },
         ..defaults
     }
 }
@@ -218,9 +225,11 @@ pub(crate) async fn start_cluster(
     };
     let poller_task = tokio::spawn(poller(recorder.clone()).run(status_sender));
     let client_options = ClientOptions::new(nodes.endpoints()).timeout(REQUEST_TIMEOUT);
+    let redis = options.redis.then(|| Arc::new(RedisTarget::new(nodes.redis_endpoints())));
     // Each client has its own connections, so that they fail independently.
     let client_factory =
-        WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone());
+        WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone())
+            .with_redis(redis.clone());
     let client = join_initial_groups(&client_factory, &params.groups[..params.groups.len() - 1]).await?;
     let poller = poller(recorder.clone());
     let ctx = RunContext {
@@ -246,7 +255,7 @@ pub(crate) async fn start_cluster(
     if options.disable_fsync {
         disable_fsync(&ctx).await?;
     }
-    Ok(RunningCluster { ctx, client_factory, poller, poller_task, dir, baseline_usage })
+    Ok(RunningCluster { ctx, client_factory, redis, poller, poller_task, dir, baseline_usage })
 }
 
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
@@ -261,6 +270,7 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
         shards: params.shards,
         settings,
         http_addresses: (1..).zip(params.http_addresses.clone()).collect(),
+        redis: options.redis,
         disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }

@@ -113,11 +113,11 @@ impl ModelStore {
     pub(super) fn make_reply(&self, key: &ByteString, done: bool) -> OpReply {
         let shard = self.shard(key);
         OpReply {
-            value: None,
             done,
             version: Some(self.counters[shard]),
             config: Some(self.config),
             gid: Some(self.owners[shard]),
+            ..OpReply::default()
         }
     }
 

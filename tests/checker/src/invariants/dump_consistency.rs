@@ -99,8 +99,7 @@ pub fn as_reads(dump: &DumpContents, history: &[Operation], first_client: u64) -
                 value,
                 done: true,
                 version: Some(version),
-                config: None,
-                gid: None,
+                ..OpReply::default()
             }),
         }
     };

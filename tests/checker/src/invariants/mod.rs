@@ -25,6 +25,7 @@
 //! | `key-space`           | [`key_space`]                        | after convergence       |
 //! | `process-health`      | [`leaks`]; panics by the harness     | on an idle cluster      |
 //! | `availability`        | [`availability`]                     | after the run           |
+//! | `reply-fields`        | [`reply_fields`]                     | after the run           |
 //! | `non-vacuity`         | [`non_vacuity`]                      | after the run           |
 //!
 //! The remaining invariants, `linearizability`, `durability` and `exactly-once`, are established by the
@@ -42,6 +43,7 @@ pub mod key_space;
 pub mod leaks;
 pub mod non_vacuity;
 mod replica_consistency;
+pub mod reply_fields;
 mod reported_quorum;
 pub mod resource_bounds;
 mod single_owner;

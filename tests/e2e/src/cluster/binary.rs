@@ -125,7 +125,8 @@ pub async fn run_lab_with_env<S: AsRef<OsStr>>(arguments: &[S], env_vars: &[(&st
     run_program(&flotilla_lab_path(), arguments, Stdio::null(), env_vars).await
 }
 
-async fn run_program<S: AsRef<OsStr>>(
+/// Like [`run_with_env`], for any program.
+pub async fn run_program<S: AsRef<OsStr>>(
     program: &Path,
     arguments: &[S],
     stdin: Stdio,

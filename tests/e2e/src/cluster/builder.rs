@@ -34,6 +34,7 @@ pub struct ClusterBuilder {
     env_vars: Vec<(String, String)>,
     link_faults: Option<LinkFaults>,
     http: bool,
+    redis: bool,
     secure: bool,
     weight: Option<Weight>,
 }
@@ -61,6 +62,7 @@ impl Default for ClusterBuilder {
             env_vars,
             link_faults: None,
             http: false,
+            redis: false,
             secure: false,
             weight: None,
         }
@@ -130,6 +132,11 @@ impl ClusterBuilder {
     /// Enables the HTTP endpoint on every node, for [`Cluster::http`].
     pub fn http(self) -> Self {
         Self { http: true, ..self }
+    }
+
+    /// Enables the Redis port on every node. Its address is [`NodeSpec::redis`].
+    pub fn redis(self) -> Self {
+        Self { redis: true, ..self }
     }
 
     /// Runs the nodes with TLS and access control. The harness acts as `root`.
@@ -224,6 +231,7 @@ impl ClusterBuilder {
             peer_listen: peer_listen[&node].clone(),
             peer_advertise: peer_advertise(node),
             http: self.http.then(|| format!("127.0.0.1:{}", ports::allocate())),
+            redis: self.redis.then(|| format!("127.0.0.1:{}", ports::allocate())),
             controllers: (1..=self.controllers).map(|node| (node, peer_advertise(node))).collect(),
             shards: self.shards,
             zone: zones.get(&node).cloned().unwrap_or_default(),
@@ -250,6 +258,7 @@ impl Cluster {
             listen,
             peer_listen,
             http: first.http.as_ref().map(|_| address()),
+            redis: first.redis.as_ref().map(|_| address()),
             zone: String::new(),
             ..first.clone()
         };

@@ -35,6 +35,8 @@ pub struct NodeSpec {
     pub peer_advertise: String,
     /// The HTTP listen address, if HTTP is enabled.
     pub http: Option<String>,
+    /// The listen address for Redis clients, if the node serves them.
+    pub redis: Option<String>,
     /// The node ids and peer addresses of the controller's initial replicas.
     pub controllers: Vec<(u64, String)>,
     /// The number of shards, for `flotilla init`.
@@ -120,6 +122,9 @@ impl NodeProcess {
         ];
         let mut arguments = vec!["node".to_owned()];
         arguments.extend(pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
+        if let Some(redis) = &spec.redis {
+            arguments.extend(["--redis".to_owned(), redis.clone()]);
+        }
         if let Some(http) = &spec.http {
             arguments.extend(["--http".to_owned(), http.clone()]);
         }

@@ -5,14 +5,15 @@
 //! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
 //!
 //! All commands of a page run in one shell, in an empty directory. `make` runs the real Makefile, but with
-//! the binary under test instead of a release build, and on free ports, to which `curl` is redirected.
+//! the binary under test instead of a release build, and on free ports, to which `curl` and `redis-cli`
+//! are redirected.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use flotilla_e2e::cluster::binary::{DownGuard, env_vars_to_remove, flotilla_path};
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_test_support::ports;
+use flotilla_test_support::{ports, tools};
 use tokio::process::Command;
 
 const WILDCARD: &str = "...";
@@ -32,6 +33,7 @@ curl() {
     for node in 1 2 3; do options+=(--connect-to ":720$node:127.0.0.1:$((BASE_PORT + 100 + node))"); done
     command curl "${options[@]}" "$@"
 }
+redis-cli() { "$REDIS_CLI" --no-raw -p $(($2 - 7100 + BASE_PORT)) "${@:3}"; }
 "#;
 
 struct Step<'a> {
@@ -81,6 +83,11 @@ async fn run_page(path: &str) {
     let page = std::fs::read_to_string(repository_root().join(path)).expect("the page exists");
     let steps = parse_steps(&page);
     assert!(steps.len() >= 5, "{path} has only {} commands", steps.len());
+    let mut shell = Command::new("bash");
+    if steps.iter().any(|step| step.command.starts_with("redis-cli")) {
+        let Some(redis_cli) = tools::redis("redis-cli") else { return };
+        shell.env("REDIS_CLI", redis_cli);
+    }
     let mut script = PRELUDE.to_owned();
     for step in &steps {
         writeln!(script, "{}\necho \"{SEPARATOR}$?\"", step.command).expect("writing to a string succeeds");
@@ -91,7 +98,6 @@ async fn run_page(path: &str) {
     let cluster_dir = dir.path().join(".flotilla");
     let _guard = DownGuard(&cluster_dir);
     let base_port = ports::allocate_base(3);
-    let mut shell = Command::new("bash");
     for name in env_vars_to_remove() {
         shell.env_remove(name);
     }
@@ -127,6 +133,11 @@ async fn getting_started_runs_as_written() {
 #[tokio::test]
 async fn http_api_session_runs_as_written() {
     run_page("wiki/HTTP-API.md").await;
+}
+
+#[tokio::test]
+async fn redis_session_runs_as_written() {
+    run_page("wiki/Redis.md").await;
 }
 
 #[tokio::test]

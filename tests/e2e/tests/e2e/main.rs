@@ -34,6 +34,7 @@ mod peer_port;
 mod peer_reports;
 mod quorum;
 mod recovery;
+mod redis;
 mod relay;
 mod replicas;
 mod restart;

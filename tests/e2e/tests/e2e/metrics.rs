@@ -126,7 +126,7 @@ async fn start_single(shards: u32) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn page_passes_promtool_and_matches_the_documented_table() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(2).http().secure().start().await;
+    let cluster = Cluster::builder().nodes(2).controllers(1).shards(2).http().redis().secure().start().await;
     cluster.join(&cluster.client().await, &[(1, &[1, 2])]).await;
     let page = eventually("a leader reports its follower's lag", WAIT_TIMEOUT, async || {
         let page = Page::scrape(&cluster, cluster.wait_leader(1).await).await;

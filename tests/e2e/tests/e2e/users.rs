@@ -110,7 +110,8 @@ async fn every_command_on_an_open_cluster_says_that_nothing_is_enforced() {
     for (command, text) in [
         ("role add app --read app/ --admin", "read \"app/\", admin"),
         ("role grant app --write app/", "write \"app/\""),
-        ("role revoke app --admin", "revoked from role app: admin"),
+        ("role grant app --script", "granted to role app: script"),
+        ("role revoke app --script --admin", "revoked from role app: script, admin"),
         ("user add alice", "flotilla_"),
         ("user add bob --no-token --role app", "added user bob"),
         ("user grant alice app", "has role app"),

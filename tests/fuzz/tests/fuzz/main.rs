@@ -86,6 +86,11 @@ fn cursor_corpus_replays() {
 }
 
 #[test]
+fn redis_corpus_replays() {
+    replay("redis", fuzz::redis::run, 1000);
+}
+
+#[test]
 fn settings_corpus_replays() {
     replay("settings", fuzz::settings::run, 100);
 }

@@ -59,6 +59,8 @@ fn options() -> NodeOptions {
         peer_listen: None,
         peer_advertise: None,
         http: None,
+        redis: None,
+        redis_advertise: None,
         controllers: vec![(NodeId(1), "10.0.0.1:301".to_owned())],
         zone: String::new(),
         enforce_access: false,

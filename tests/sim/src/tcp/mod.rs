@@ -193,6 +193,8 @@ fn options(node: u64, rng: &Rng) -> NodeOptions {
         peer_listen: None,
         peer_advertise: None,
         http: None,
+        redis: None,
+        redis_advertise: None,
         controllers: (1..=NODES).map(|node| (NodeId(node), peer_address(node))).collect(),
         zone: String::new(),
         enforce_access: false,

@@ -1,5 +1,5 @@
 //! Checks that the crate graph matches `wiki/Architecture.md`, and that certain third-party libraries are
-//! confined to one crate.
+//! confined to certain crates.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,7 @@ const PURE: [&str; 8] = [
 const PURE_MAY_USE: &str =
     "prost bytes serde serde_json thiserror crc32c zstd blake3 xxhash-rust indexmap foldhash";
 
-/// Libraries that only one crate may use, so that replacing one changes only that crate.
+/// Libraries that only the named crates may use, so that replacing one changes little.
 const CONFINED: [(&str, &str); 8] = [
     ("openraft", "raft-store"),
     ("rocksdb", "raft-store"),
@@ -63,7 +63,7 @@ const CONFINED: [(&str, &str); 8] = [
     ("object_store", "objstore"),
     ("reqwest", "objstore"),
     ("etcd-client", "bench"),
-    ("redis", "bench"),
+    ("redis", "bench workload"),
     ("porcupine-rs", "checker"),
 ];
 
@@ -101,8 +101,8 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
         return product(name)
             .is_none_or(|allowed| lists(allowed, ours) || (in_tests && product(ours).is_none()));
     }
-    if let Some((_, owner)) = CONFINED.iter().find(|(library, _)| *library == package) {
-        return name == *owner;
+    if let Some((_, owners)) = CONFINED.iter().find(|(library, _)| *library == package) {
+        return lists(owners, name);
     }
     !PURE.contains(&name) || in_tests || lists(PURE_MAY_USE, package)
 }

@@ -18,6 +18,7 @@ use crate::context::WorkloadContext;
 use crate::execute::{error_outcome, execute};
 use crate::gateway::{GatewayClient, GatewayRequest};
 use crate::keys::KeyRange;
+use crate::redis::RedisClient;
 use crate::scan::scan;
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 
@@ -29,6 +30,8 @@ pub(super) struct Session {
     context: WorkloadContext,
     client: Client,
     gateway: Option<GatewayClient>,
+    /// Set if one-shot transactions and single operations use the Redis protocol.
+    redis: Option<RedisClient>,
     number: usize,
     client_id: u64,
     next_token: AtomicU64,
@@ -57,6 +60,8 @@ impl Session {
         stop: &CancellationToken,
     ) -> Option<Self> {
         let (client_number, rng) = (options.first_client + number as u64, Rng::new(options.seed));
+        let workload = if number < options.list_clients { "lists" } else { "bank" };
+        let redis = context.redis(workload, number, options.seed).filter(|_| options.uses_gateway);
         let gateway = (options.uses_gateway && number % 2 == 1).then(|| {
             context.gateway(
                 client_number,
@@ -69,6 +74,7 @@ impl Session {
             options,
             context: context.clone(),
             gateway,
+            redis,
             number,
             client_id: context.new_client_id(),
             next_token: AtomicU64::new(0),
@@ -83,6 +89,10 @@ impl Session {
 
     /// Executes an action on one key. Returns whether it was acknowledged.
     pub async fn plain(&self, key: &str, action: Action) -> bool {
+        if let Some(redis) = &self.redis {
+            let sending = redis.pipeline(&self.context, vec![(key.to_owned(), action)], self.short_timeout());
+            return self.record_operation(Box::pin(sending).await.remove(0));
+        }
         let client = self.client.with_timeout(self.short_timeout().unwrap_or(self.client.timeout()));
         self.record_operation(
             Box::pin(execute(&client, self.context.stopwatch(), self.client_id, key, action)).await,
@@ -185,6 +195,9 @@ impl Session {
     }
 
     async fn send(&self, request: &TxnRequest) -> Result<TxnReply, OpOutcome> {
+        if let Some(redis) = &self.redis {
+            return Box::pin(redis.txn(request, self.short_timeout())).await;
+        }
         if let Some(gateway) = &self.gateway {
             let time_limit = self.short_timeout().unwrap_or(self.client.timeout());
             return gateway.call(GatewayRequest::Txn(request), &self.unique(), time_limit).await.0;

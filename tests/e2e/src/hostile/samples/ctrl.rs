@@ -45,8 +45,15 @@ fn shard_requests() -> Vec<SampleRequest> {
 
 fn node_requests() -> Vec<SampleRequest> {
     let (cluster, address, zone) = ("f".repeat(32), "h:1".to_owned(), "z".to_owned());
-    let register =
-        Register { cluster, node: UNUSED_ID, disk: 3, address, peer_address: "h:2".to_owned(), zone };
+    let register = Register {
+        cluster,
+        node: UNUSED_ID,
+        disk: 3,
+        address,
+        peer_address: "h:2".to_owned(),
+        redis_address: "h:3".to_owned(),
+        zone,
+    };
     let group = node_heartbeat::Group {
         gid: 1,
         is_leader: true,

@@ -3,6 +3,7 @@
 
 mod leftovers;
 mod namespaces;
+mod redis;
 
 use std::fs;
 use std::path::Path;

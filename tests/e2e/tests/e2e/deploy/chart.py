@@ -12,7 +12,7 @@ import sys
 import yaml
 from sandbox import (
     ADMIN, BIN, REPOSITORY, SCRATCH, Container, Page, attempt, eventually, forward_port, image_user,
-    run_isolated, steady_writes, write_script,
+    redis_reply, run_isolated, steady_writes, write_script,
 )
 
 # A secret is a directory, and its manifest is the command line that creates it.
@@ -138,12 +138,13 @@ def test():
     kubernetes.wait_for("livenessProbe", pods)
     assert not kubernetes.passes(1, "readinessProbe"), "a pod is ready before the cluster exists"
     assert "created groups 1,2" in kubernetes.run_job()
-    for port in (7101, 7201):
+    for port in (7101, 7201, 7301):
         forward_port(port, lambda port=port: (pods[1].address, port))
     page.run_section("Install")
     page.shell("flotilla --timeout=2m put greeting hello")
     anonymous = attempt("flotilla", "--endpoints=localhost:7101", f"--ca-cert={ADMIN}/root/ca.crt", "get", "greeting")
     assert anonymous.returncode == 5, anonymous
+    assert redis_reply("localhost", 7301, f"{ADMIN}/root/ca.crt").startswith("-NOAUTH")
 
     before = dict(pods)
     page.run_section("Add a node")

@@ -3,7 +3,9 @@
 import os
 
 import yaml
-from sandbox import REPOSITORY, SCRATCH, Container, attempt, eventually, forward_port, image_user, run, run_isolated
+from sandbox import (
+    REPOSITORY, SCRATCH, Container, attempt, eventually, forward_port, image_user, redis_reply, run, run_isolated,
+)
 
 SERVICES = yaml.safe_load((REPOSITORY / "deploy/docker/compose.yaml").read_text())["services"]
 NODES = [name for name in SERVICES if name != "init"]
@@ -40,6 +42,7 @@ def test():
     eventually("all nodes are healthy", lambda: all(map(is_healthy, NODES)))
     assert running["node1"].exec("flotilla", "put", "greeting", "hello").returncode == 0
     eventually("the cluster is healthy", lambda: running["node1"].exec("flotilla", "status").returncode == 0)
+    assert redis_reply("127.0.0.1", 7302) == "$5"
     run("flotilla", "--timeout=2m", "ctl", "leave", "2", "--wait")
 
     # `docker compose down` and `up`. The containers get new addresses, and `init` runs again.

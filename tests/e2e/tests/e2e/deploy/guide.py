@@ -10,8 +10,8 @@ import signal
 from pathlib import Path
 
 from sandbox import (
-    ADMIN, BIN, REPOSITORY, SCRATCH, SYSTEM_PATH, Host, Page, attempt, resolve_host_names, run, run_isolated,
-    steady_writes, write_script,
+    ADMIN, BIN, REPOSITORY, SCRATCH, SYSTEM_PATH, Host, Page, attempt, redis_reply, resolve_host_names, run,
+    run_isolated, steady_writes, write_script,
 )
 
 SSH = f'{SCRATCH}/ssh-"${{1#root@}}" "${{*:2}}"'
@@ -85,6 +85,7 @@ def check_security(hosts):
     assert attempt("flotilla", "--endpoints=db1:7101", f"--ca-cert={ca}", "get", "shop/greeting").returncode == 5
     assert "401" in attempt("curl", "--fail", "--cacert", ca, "https://db2:7201/metrics").stderr
     assert "<html" in run("curl", "--fail", "--cacert", ca, "https://db1:7201/")
+    assert redis_reply("db3", 7301, ca).startswith("-NOAUTH")
     for node, host in enumerate(hosts, 1):
         assert Path(f"/proc/{pid(host)}").stat().st_uid != 0, "the node runs as root"
         keys = list((host.root / "etc/flotilla/certs").glob("*.key"))
@@ -122,7 +123,7 @@ def test():
     # Node 4 has taken node 3's place: it forms a quorum with node 2, also after a restart with the new settings.
     os.kill(pid(db1), signal.SIGKILL)
     run("ssh", "root@db4", "systemctl restart flotilla")
-    assert "db3" not in (db4.root / "etc/flotilla/flotilla.toml").read_text()
+    assert "db3:" not in (db4.root / "etc/flotilla/flotilla.toml").read_text()
     assert page.shell("flotilla get shop/greeting") == "hello\n"
     page.shell("flotilla ctl settings moves-max=2")
 

@@ -12,6 +12,7 @@ import os
 import re
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -188,6 +189,16 @@ class Container(Host):
 def image_user():
     dockerfile = (REPOSITORY / "deploy/docker/Dockerfile").read_text()
     return tuple(map(int, re.search(r"^USER (\d+):(\d+)", dockerfile, re.M).groups()))
+
+
+def redis_reply(host, port, ca=None):
+    """Sends `GET greeting` to a Redis port, with TLS if `ca` is given, and returns the first line of the reply."""
+    connection = socket.create_connection((host, port), TIMEOUT_SECONDS)
+    if ca:
+        connection = ssl.create_default_context(cafile=ca).wrap_socket(connection, server_hostname=host)
+    with connection:
+        connection.sendall(b"GET greeting\r\n")
+        return connection.makefile().readline().strip()
 
 
 def forward_port(port, target):

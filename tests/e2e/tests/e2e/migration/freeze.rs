@@ -195,7 +195,7 @@ async fn stale_leader_accepts_no_writes_during_freeze() {
     fixture.cluster.node(old).resume();
     let mut codes = Vec::new();
     for seq in 1..40 {
-        let kind = op::Kind::Put(Put { key: key.clone().into(), value: "late".into(), ttl_ms: 0 });
+        let kind = op::Kind::Put(Put { key: key.clone().into(), value: "late".into(), ..Put::default() });
         let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
         let issued_at_ms = u64::try_from(now_ms.as_millis()).expect("fits");
         let id = Some(WriteId { client: 77, lane: 0, seq, issued_at_ms });

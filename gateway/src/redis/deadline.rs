@@ -1,0 +1,112 @@
+//! [`Deadline`]: when a key expires.
+
+use bytes::Bytes;
+use flotilla_proto::kv_v1::op::{Expire, Kind, Put};
+
+use super::error;
+use super::value::Value;
+
+/// How a command states a time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TimeForm {
+    Seconds,
+    Milliseconds,
+    UnixSeconds,
+    UnixMilliseconds,
+}
+
+impl TimeForm {
+    fn is_relative(self) -> bool {
+        matches!(self, Self::Seconds | Self::Milliseconds)
+    }
+
+    fn unit_ms(self) -> i64 {
+        if matches!(self, Self::Seconds | Self::UnixSeconds) { 1000 } else { 1 }
+    }
+}
+
+/// When a key expires, both as a time and as a TTL.
+///
+/// The gateway's clock may differ from the shard's. A deadline is therefore stored, and compared, in the form
+/// in which it was given. The other form is only an estimate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Deadline {
+    at_ms: u64,
+    ttl_ms: u64,
+    is_relative: bool,
+}
+
+impl Deadline {
+    /// Parses the argument `amount` of the command `name`, at the Unix time `now_ms`. It may be in the past.
+    ///
+    /// # Errors
+    /// Returns the error reply if it is not an integer, or if the time in milliseconds would overflow.
+    pub fn parse(name: &[u8], amount: &[u8], form: TimeForm, now_ms: u64) -> Result<Self, Value> {
+        let base_ms = if form.is_relative() { i64::try_from(now_ms).unwrap_or(i64::MAX) } else { 0 };
+        let at_ms =
+            error::integer(amount)?.checked_mul(form.unit_ms()).and_then(|ms| ms.checked_add(base_ms));
+        let at_ms = u64::try_from(at_ms.ok_or_else(|| invalid(name))?).unwrap_or(0);
+        Ok(Self { at_ms, ttl_ms: at_ms.saturating_sub(now_ms), is_relative: form.is_relative() })
+    }
+
+    /// Like [`Self::parse`].
+    ///
+    /// # Errors
+    /// Also fails if `amount` is not positive.
+    pub fn parse_positive(name: &[u8], amount: &[u8], form: TimeForm, now_ms: u64) -> Result<Self, Value> {
+        if error::integer(amount)? > 0 { Self::parse(name, amount, form, now_ms) } else { Err(invalid(name)) }
+    }
+
+    /// Returns the deadline that a shard has reported for an existing key. An `at_ms` of 0 means none.
+    pub fn stored(at_ms: u64, ttl_ms: u64) -> Option<Self> {
+        (at_ms != 0).then_some(Self { at_ms, ttl_ms: ttl_ms.max(1), is_relative: false })
+    }
+
+    pub fn has_passed(self) -> bool {
+        self.ttl_ms == 0
+    }
+
+    /// Returns the TTL in milliseconds, if the deadline was given as one and has not passed.
+    pub fn relative_ms(self) -> Option<u64> {
+        (self.is_relative && !self.has_passed()).then_some(self.ttl_ms)
+    }
+
+    /// Compares this new deadline with a key's `current` one.
+    pub fn compare(self, current: Self) -> std::cmp::Ordering {
+        if self.is_relative { self.ttl_ms.cmp(&current.ttl_ms) } else { self.at_ms.cmp(&current.at_ms) }
+    }
+
+    /// Returns the deadline in `form`, rounded to the nearest unit.
+    pub fn to(self, form: TimeForm) -> i64 {
+        let (ms, unit) =
+            (if form.is_relative() { self.ttl_ms } else { self.at_ms }, form.unit_ms().unsigned_abs());
+        i64::try_from(ms.saturating_add(unit / 2) / unit).unwrap_or(i64::MAX)
+    }
+}
+
+/// Returns the operation that sets `key`.
+pub(super) fn put(key: Bytes, value: Bytes, deadline: Option<Deadline>) -> Kind {
+    let (ttl_ms, expires_at_ms) = fields(deadline);
+    Kind::Put(Put { key, value, ttl_ms, expires_at_ms })
+}
+
+/// Returns the operation that replaces the deadline of `key`.
+pub(super) fn expire(key: Bytes, deadline: Option<Deadline>) -> Kind {
+    let (ttl_ms, expires_at_ms) = fields(deadline);
+    Kind::Expire(Expire { key, ttl_ms, expires_at_ms })
+}
+
+/// Returns the `ttl_ms` and `expires_at_ms` of an operation. In both, 0 means "not set".
+fn fields(deadline: Option<Deadline>) -> (u64, u64) {
+    match deadline {
+        None => (0, 0),
+        Some(Deadline { is_relative: false, at_ms, .. }) => (0, at_ms.max(1)),
+        Some(Deadline { ttl_ms: 0, .. }) => (0, 1),
+        Some(Deadline { ttl_ms, .. }) => (ttl_ms, 0),
+    }
+}
+
+fn invalid(name: &[u8]) -> Value {
+    let name = String::from_utf8_lossy(name).to_ascii_lowercase();
+    Value::error(format!("ERR invalid expire time in '{name}' command"))
+}

@@ -1,0 +1,188 @@
+//! The commands on keys of any type: existence, renaming and expiry. They follow the conventions of
+//! [`strings`](super::strings).
+
+use bytes::Bytes;
+use flotilla_proto::kv_v1::op::{Delete, Kind};
+
+use super::command::{Access, Command, Direct, Flags, Handler, Keys, quote};
+use super::deadline::{self, Deadline, TimeForm};
+use super::error;
+use super::overlay::{Need, Overlay, Stop};
+use super::strings::{READ, WRITE, count_ok, name_starts_with, on_key};
+use super::value::Value;
+
+/// How much of an unknown option the error quotes.
+const QUOTED_BYTES_MAX: usize = 256;
+
+const fn source_and_target(access: Access) -> Keys {
+    Keys::Range { first: 1, last: 2, step: 1, access }
+}
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new("del", -2, Handler::Data(del))
+        .flags(Flags::WRITE)
+        .keys(Keys::all(Access::Write))
+        .direct(del_direct),
+    Command::new("unlink", -2, Handler::Data(del))
+        .flags(WRITE)
+        .keys(Keys::all(Access::Write))
+        .direct(del_direct),
+    Command::new("exists", -2, Handler::Data(exists)).flags(READ).keys(Keys::all(Access::Read)),
+    Command::new("touch", -2, Handler::Data(exists)).flags(READ).keys(Keys::all(Access::Read)),
+    on_key("type", 2, Access::Read, type_of),
+    Command::new("rename", 3, Handler::Data(rename))
+        .flags(Flags::WRITE)
+        .keys(source_and_target(Access::Rename)),
+    Command::new("renamenx", 3, Handler::Data(renamenx)).flags(WRITE).keys(source_and_target(Access::Rename)),
+    Command::new("copy", -3, Handler::Data(copy)).flags(Flags::WRITE).keys(source_and_target(Access::Copy)),
+    on_key("expire", -3, Access::Write, expire).direct(expire_direct),
+    on_key("pexpire", -3, Access::Write, expire).direct(expire_direct),
+    on_key("expireat", -3, Access::Write, expire).direct(expire_direct),
+    on_key("pexpireat", -3, Access::Write, expire).direct(expire_direct),
+    on_key("ttl", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::Seconds)),
+    on_key("pttl", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::Milliseconds)),
+    on_key("expiretime", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::UnixSeconds)),
+    on_key("pexpiretime", 2, Access::Read, |overlay, args| ttl(overlay, args, TimeForm::UnixMilliseconds)),
+    on_key("persist", 2, Access::Write, persist),
+];
+
+/// Returns the number of `keys` for which `action` returns true.
+fn count(
+    overlay: &mut Overlay,
+    keys: &[Bytes],
+    action: fn(&mut Overlay, &Bytes) -> Result<bool, Stop>,
+) -> Result<Value, Stop> {
+    overlay.prefetch(keys, Need::Metadata)?;
+    keys.iter().map(|key| action(overlay, key).map(i64::from)).sum::<Result<_, _>>().map(Value::Integer)
+}
+
+fn del(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    count(overlay, &args[1..], Overlay::delete)
+}
+
+fn del_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let ops = args[1..].iter().map(|key| Kind::Delete(Delete { key: key.clone() }));
+    Some(Direct { ops: ops.collect(), reply: count_ok })
+}
+
+fn exists(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    count(overlay, &args[1..], Overlay::exists)
+}
+
+fn type_of(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::simple(if overlay.exists(&args[1])? { "string" } else { "none" }))
+}
+
+/// Copies the value and deadline of the first key to the second, or moves them if `is_rename`. Returns `None`
+/// if the first does not exist, and otherwise whether the second was written.
+fn copy_key(
+    overlay: &mut Overlay,
+    args: &[Bytes],
+    may_replace: bool,
+    is_rename: bool,
+) -> Result<Option<bool>, Stop> {
+    let (source, target) = (&args[1], &args[2]);
+    // Both keys are asked for before either is used, so that they are loaded together.
+    let asked_for_target = overlay.prefetch((!may_replace).then_some(target), Need::Metadata);
+    let value = overlay.get(source)?;
+    asked_for_target?;
+    let Some(value) = value else { return Ok(None) };
+    if source == target || !may_replace && overlay.exists(target)? {
+        return Ok(Some(false));
+    }
+    let deadline = overlay.deadline(source)?;
+    // The source goes first, so that its value never counts twice against the limit on writes.
+    if is_rename {
+        overlay.delete(source)?;
+    }
+    overlay.put(target, value, deadline).map(|()| Some(true))
+}
+
+fn rename_key(overlay: &mut Overlay, args: &[Bytes], may_replace: bool) -> Result<bool, Stop> {
+    copy_key(overlay, args, may_replace, true)?.ok_or_else(|| Value::error("ERR no such key").into())
+}
+
+fn rename(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    rename_key(overlay, args, true).map(|_| Value::OK)
+}
+
+fn renamenx(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::Integer(rename_key(overlay, args, false)?.into()))
+}
+
+fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (mut may_replace, mut options) = (false, args[3..].iter());
+    while let Some(option) = options.next() {
+        if option.eq_ignore_ascii_case(b"replace") {
+            may_replace = true;
+        } else if option.eq_ignore_ascii_case(b"db")
+            && let Some(database) = options.next()
+        {
+            if error::integer(database)? != 0 {
+                return Err(Value::error("ERR DB index is out of range").into());
+            }
+        } else {
+            return Err(error::syntax().into());
+        }
+    }
+    if args[1] == args[2] {
+        return Err(Value::error("ERR source and destination objects are the same").into());
+    }
+    Ok(Value::Integer(copy_key(overlay, args, may_replace, false)?.unwrap_or(false).into()))
+}
+
+fn expire_deadline(args: &[Bytes], now_ms: u64) -> Result<Deadline, Value> {
+    let is_absolute = args[0].last().is_some_and(|last| last.eq_ignore_ascii_case(&b't'));
+    let form = match (is_absolute, name_starts_with(args, b'p')) {
+        (false, false) => TimeForm::Seconds,
+        (false, true) => TimeForm::Milliseconds,
+        (true, false) => TimeForm::UnixSeconds,
+        (true, true) => TimeForm::UnixMilliseconds,
+    };
+    Deadline::parse(&args[0], &args[2], form, now_ms)
+}
+
+/// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
+fn expire(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    const OPTIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
+    let (key, options) = (&args[1], &args[3..]);
+    let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
+    if let Some(unknown) = options.iter().find(|option| !OPTIONS.iter().any(|name| is(option, name))) {
+        return Err(
+            Value::error(format!("ERR Unsupported option {}", quote(unknown, QUOTED_BYTES_MAX))).into()
+        );
+    }
+    let [nx, xx, gt, lt] = OPTIONS.map(|name| options.iter().any(|option| is(option, name)));
+    if nx && (xx || gt || lt) {
+        return Err(
+            Value::error("ERR NX and XX, GT or LT options at the same time are not compatible").into()
+        );
+    }
+    if gt && lt {
+        return Err(Value::error("ERR GT and LT options at the same time are not compatible").into());
+    }
+    let new = expire_deadline(args, overlay.now_ms())?;
+    // A key without a deadline counts as expiring later than any other.
+    let is_allowed = options.is_empty()
+        || match overlay.deadline(key)?.map(|current| new.compare(current)) {
+            None => !xx && !gt,
+            Some(order) => !nx && (!gt || order.is_gt()) && (!lt || order.is_lt()),
+        };
+    Ok(Value::Integer((is_allowed && overlay.expire(key, Some(new))?).into()))
+}
+
+fn expire_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
+    let deadline = expire_deadline(args, now_ms).ok().filter(|_| args.len() == 3)?;
+    Some(Direct { ops: vec![deadline::expire(args[1].clone(), Some(deadline))], reply: count_ok })
+}
+
+fn ttl(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
+    let metadata = overlay.metadata(&args[1])?;
+    Ok(Value::Integer(
+        metadata.map_or(-2, |metadata| metadata.deadline.map_or(-1, |deadline| deadline.to(form))),
+    ))
+}
+
+fn persist(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::Integer((overlay.deadline(&args[1])?.is_some() && overlay.expire(&args[1], None)?).into()))
+}

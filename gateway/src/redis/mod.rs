@@ -1,0 +1,48 @@
+//! The Redis protocol: RESP2 and RESP3, translated to the operations and transactions of the store.
+//!
+//! ```text
+//!   connection, parser, output      one task per connection; bytes to requests, and replies to bytes
+//!             |
+//!         dispatch, command         the command table; authentication, permissions and MULTI's queue
+//!             |
+//!          pipeline                 runs requests concurrently, and keeps the order on each key
+//!         /        \
+//!      engine     server, multi     commands that need the session
+//!      /     \
+//!   direct   overlay                strings, keys and script run on an overlay; group_commit shares it
+//!      \     /
+//!      Gateway
+//! ```
+//!
+//! Every command on keys, every `EXEC` and every script is strictly serializable, on keys of any shards. An
+//! error reply means that the command was not carried out. If that is not known, the connection is closed.
+//! `wiki/Redis.md` describes the behavior for users, and the `engine` module explains how it is achieved.
+
+mod command;
+mod connection;
+mod deadline;
+mod dispatch;
+mod engine;
+mod error;
+mod float;
+mod group_commit;
+mod keys;
+mod metrics;
+mod multi;
+mod output;
+mod overlay;
+pub mod parser;
+mod pipeline;
+mod script;
+mod server;
+mod session;
+mod strings;
+#[cfg(test)]
+mod tests;
+mod unit;
+mod value;
+
+pub use connection::RedisServer;
+pub use metrics::RedisMetrics;
+pub use server::NodeInfo;
+pub use value::{Protocol, Value};

@@ -1,0 +1,182 @@
+-- Builds the globals that scripts see, and the function that runs a script. It runs once in each VM.
+--
+-- Scripts never reach the VM's own globals. They get the frozen tables below, which name every function that
+-- is allowed. A function of Luau's library is wrapped if it could run for long without an interrupt, or if it
+-- could hide that the memory ran out.
+
+local native, load_library = ...
+
+-- The most that the lengths of a text and a pattern may multiply to. A search takes up to that many steps
+-- between two interrupts.
+local SEARCH_STEPS_MAX = 2 ^ 30
+
+local function pick(library, names)
+    local picked = {}
+    for name in string.gmatch(names, "%S+") do
+        picked[name] = assert(library[name], name)
+    end
+    return picked
+end
+
+-- Returns the line at which the script is running, or nil.
+local function script_line()
+    local level = 2
+    while true do
+        local source, line = debug.info(level, "sl")
+        if source == nil or source == "user_script" then
+            return line
+        end
+        level += 1
+    end
+end
+
+-- Raises an error at the script's position, as a library that is written in C does.
+local function fail(format, ...)
+    error(string.format("user_script:%d: " .. format, script_line() or 0, ...), 0)
+end
+
+local globals = pick(_G, [[
+    assert error gcinfo getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber
+    tostring type unpack
+]])
+globals._G, globals._VERSION, globals.os = globals, "Lua 5.1", pick(os, "clock")
+
+function globals.collectgarbage(option)
+    return option == "count" and gcinfo() or 0
+end
+
+function globals.loadstring()
+    return nil, "scripts cannot load code"
+end
+
+-- Ends the run if `problem` means that the memory ran out. The gateway's functions raise userdata, and only
+-- for that reason or because the run has ended already.
+local function check_memory(problem)
+    if problem == "not enough memory" or type(problem) == "userdata" and problem ~= native.null then
+        native.out_of_memory()
+    end
+end
+
+local function check_outcome(is_ok, ...)
+    if not is_ok then
+        check_memory((...))
+    end
+    return is_ok, ...
+end
+
+-- As in Redis, pcall returns the text of an error reply rather than its table.
+local function unwrap_error(is_ok, ...)
+    local problem = ...
+    if not is_ok and type(problem) == "table" and type(problem.err) == "string" then
+        return false, problem.err
+    end
+    return is_ok, ...
+end
+
+function globals.pcall(...)
+    return unwrap_error(check_outcome(pcall(...)))
+end
+
+function globals.xpcall(body, handler, ...)
+    return check_outcome(xpcall(body, function(problem)
+        check_memory(problem)
+        -- Luau would replace an error of the handler with one that does not tell the cause.
+        local _, result = check_outcome(pcall(handler, problem))
+        return result
+    end, ...))
+end
+
+globals.string = pick(string, "byte char format len lower rep reverse sub upper")
+for name, search in pairs(pick(string, "find gmatch gsub match")) do
+    globals.string[name] = function(text, pattern, ...)
+        if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
+            fail("the lengths of a text and a pattern may multiply to at most %d", SEARCH_STEPS_MAX)
+        end
+        return search(text, pattern, ...)
+    end
+end
+getmetatable("").__index = globals.string
+table.freeze(getmetatable(""))
+
+globals.table = pick(table, "concat getn insert maxn remove")
+
+-- Luau interrupts only functions that are written in Lua, so every comparison goes through one.
+function globals.table.sort(list, is_less)
+    table.sort(list, function(a, b)
+        if is_less then
+            return is_less(a, b)
+        end
+        return a < b
+    end)
+end
+
+for name, each in pairs(pick(table, "foreach foreachi")) do
+    globals.table[name] = function(list, visit)
+        return each(list, function(key, value)
+            return visit(key, value)
+        end)
+    end
+end
+
+globals.math = pick(math, [[
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min modf pi pow
+    rad sin sinh sqrt tan tanh
+]])
+globals.math.mod = math.fmod
+
+function globals.math.random(low, high)
+    if low == nil then
+        return native.random()
+    elseif high == nil then
+        low, high = 1, low
+    end
+    low, high = math.modf(low), (math.modf(high))
+    if low > high then
+        fail("bad argument to 'random' (interval is empty)")
+    end
+    return math.floor(native.random() * (high - low + 1)) + low
+end
+
+function globals.math.randomseed(seed)
+    native.seed((math.modf(seed)))
+end
+
+local reset_cjson, reset_redis, protocol
+globals.bit = load_library("bit")
+globals.cjson, reset_cjson = load_library("cjson", fail, native.null)
+globals.cmsgpack = load_library("cmsgpack", fail)
+globals.struct = load_library("struct", fail)
+globals.redis, reset_redis, protocol = load_library("redis", native)
+globals.server = globals.redis
+
+setmetatable(globals, table.freeze({
+    __index = function(_, name)
+        fail("Script attempted to access nonexistent global variable '%s'", tostring(name))
+    end,
+}))
+for _, value in next, globals do
+    if type(value) == "table" and not table.isfrozen(value) then
+        table.freeze(value)
+    end
+end
+
+local error_line
+
+local function on_error(problem)
+    check_memory(problem)
+    error_line = script_line()
+    return problem
+end
+
+-- Runs a script. Returns whether it succeeded, its result or error, the line of the error, and whether the
+-- script has selected RESP3.
+local function run(script, keys, arguments, call, is_allowed)
+    error_line = nil
+    reset_cjson()
+    reset_redis(call, is_allowed)
+    local is_ok, result = xpcall(script, on_error, keys, arguments)
+    check_outcome(is_ok, result)
+    return is_ok, result, error_line, protocol() == 3
+end
+
+return globals, run

@@ -1,0 +1,350 @@
+//! The commands on strings and counters.
+//!
+//! A function with the suffix `_direct` is the [`Direct`] form of the command that it names. Handlers index
+//! their arguments, whose number [`Request::resolve`](super::command::Request::resolve) has checked.
+
+use bytes::Bytes;
+use flotilla_client::{Code, Reply};
+use flotilla_proto::kv_v1::op::{Append, CompareAndSet, Delete, Expected, Get, Increment, Kind};
+
+use super::command::{Access, Command, Direct, Flags, Handler, Keys, check_value_length};
+use super::deadline::{self, Deadline, TimeForm};
+use super::error;
+use super::float::LongDouble;
+use super::overlay::{Need, Overlay, Stop};
+use super::value::Value;
+
+pub(super) const READ: Flags = Flags::READONLY.union(Flags::FAST);
+pub(super) const WRITE: Flags = Flags::WRITE.union(Flags::FAST);
+const PAIRS: Keys = Keys::Range { first: 1, last: -1, step: 2, access: Access::Write };
+
+pub(super) const COMMANDS: &[Command] = &[
+    on_key("get", 2, Access::Read, get).direct(get_direct),
+    on_key("set", -3, Access::Set, set).flags(Flags::WRITE).direct(set_direct),
+    on_key("setnx", 3, Access::Write, msetnx).direct(setnx_direct),
+    on_key("setex", 4, Access::Write, setex).flags(Flags::WRITE).direct(setex_direct),
+    on_key("psetex", 4, Access::Write, setex).flags(Flags::WRITE).direct(setex_direct),
+    on_key("getset", 3, Access::ReadWrite, getset).direct(getset_direct),
+    on_key("getdel", 2, Access::ReadWrite, getdel).direct(getdel_direct),
+    on_key("getex", -2, Access::ReadWrite, getex).direct(getex_direct),
+    on_key("append", 3, Access::Write, append).direct(append_direct),
+    on_key("strlen", 2, Access::Read, strlen),
+    on_key("getrange", 4, Access::Read, getrange).flags(Flags::READONLY),
+    on_key("substr", 4, Access::Read, getrange).flags(Flags::READONLY),
+    on_key("setrange", 4, Access::Write, setrange).flags(Flags::WRITE),
+    on_key("incr", 2, Access::ReadWrite, incr).direct(incr_direct),
+    on_key("decr", 2, Access::ReadWrite, incr).direct(incr_direct),
+    on_key("incrby", 3, Access::ReadWrite, incr).direct(incr_direct),
+    on_key("decrby", 3, Access::ReadWrite, incr).direct(incr_direct),
+    on_key("incrbyfloat", 3, Access::ReadWrite, incrbyfloat),
+    Command::new("mget", -2, Handler::Data(mget)).flags(READ).keys(Keys::all(Access::Read)),
+    Command::new("mset", -3, Handler::Data(mset)).flags(Flags::WRITE).keys(PAIRS).direct(mset_direct),
+    Command::new("msetnx", -3, Handler::Data(msetnx)).flags(Flags::WRITE).keys(PAIRS),
+];
+
+/// Returns a fast command whose only key is its first argument.
+pub(super) const fn on_key(
+    name: &'static str,
+    arity: i32,
+    access: Access,
+    handler: fn(&mut Overlay, &[Bytes]) -> Result<Value, Stop>,
+) -> Command {
+    let flags = if matches!(access, Access::Read) { READ } else { WRITE };
+    Command::new(name, arity, Handler::Data(handler)).flags(flags).keys(Keys::first(access))
+}
+
+/// Returns whether the name of the command begins with `letter`, in either case.
+pub(super) fn name_starts_with(args: &[Bytes], letter: u8) -> bool {
+    args[0].first().is_some_and(|first| first.eq_ignore_ascii_case(&letter))
+}
+
+/// Returns the number of operations that found their key, or whose comparison held.
+pub(super) fn count_ok(results: &[Reply]) -> Value {
+    Value::count(results.iter().filter(|result| result.code() == Code::Ok).count())
+}
+
+fn first_value(results: &[Reply]) -> Value {
+    results.first().and_then(|result| result.value.clone()).into()
+}
+
+fn get_op(key: &Bytes) -> Kind {
+    Kind::Get(Get { key: key.clone() })
+}
+
+fn get(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(overlay.get(&args[1])?.into())
+}
+
+fn get_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    Some(Direct { ops: vec![get_op(&args[1])], reply: first_value })
+}
+
+/// The options of `SET` and `GETEX`.
+#[derive(Default)]
+struct Options<'a> {
+    /// `true` for `XX`, and `false` for `NX`.
+    must_exist: Option<bool>,
+    returns_old: bool,
+    /// Whether `KEEPTTL` or `PERSIST` was given.
+    has_ttl_flag: bool,
+    time: Option<(TimeForm, &'a Bytes)>,
+}
+
+impl<'a> Options<'a> {
+    /// Parses the options. Each may be repeated, and the last time counts.
+    fn parse(words: &'a [Bytes], is_set: bool) -> Result<Self, Value> {
+        const FORMS: [(&str, TimeForm); 4] = [
+            ("ex", TimeForm::Seconds),
+            ("px", TimeForm::Milliseconds),
+            ("exat", TimeForm::UnixSeconds),
+            ("pxat", TimeForm::UnixMilliseconds),
+        ];
+        let (mut options, mut words) = (Self::default(), words.iter());
+        while let Some(word) = words.next() {
+            let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+            if is_set && (is("nx") || is("xx")) && options.must_exist != Some(is("nx")) {
+                options.must_exist = Some(is("xx"));
+            } else if is_set && is("get") {
+                options.returns_old = true;
+            } else if is(if is_set { "keepttl" } else { "persist" }) && options.time.is_none() {
+                options.has_ttl_flag = true;
+            } else if let Some((_, form)) = FORMS.into_iter().find(|(name, _)| is(name))
+                && !options.has_ttl_flag
+                && options.time.is_none_or(|(earlier, _)| earlier == form)
+                && let Some(amount) = words.next()
+            {
+                options.time = Some((form, amount));
+            } else {
+                return Err(error::syntax());
+            }
+        }
+        Ok(options)
+    }
+
+    fn deadline(&self, name: &[u8], now_ms: u64) -> Result<Option<Deadline>, Value> {
+        self.time.map(|(form, amount)| Deadline::parse_positive(name, amount, form, now_ms)).transpose()
+    }
+}
+
+fn set(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (key, options) = (&args[1], Options::parse(&args[3..], true)?);
+    let deadline = options.deadline(&args[0], overlay.now_ms())?;
+    let old = if options.returns_old { Some(Value::from(overlay.get(key)?)) } else { None };
+    if let Some(must_exist) = options.must_exist
+        && overlay.exists(key)? != must_exist
+    {
+        return Ok(old.unwrap_or(Value::Null));
+    }
+    let deadline = if options.has_ttl_flag { overlay.deadline(key)? } else { deadline };
+    overlay.put(key, args[2].clone(), deadline)?;
+    Ok(old.unwrap_or(Value::OK))
+}
+
+fn set_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
+    let options = Options::parse(&args[3..], true).ok().filter(|options| !options.has_ttl_flag)?;
+    let deadline = options.deadline(&args[0], now_ms).ok()?;
+    let put = || deadline::put(args[1].clone(), args[2].clone(), deadline);
+    match (options.must_exist, options.returns_old) {
+        (None, false) => Some(Direct { ops: vec![put()], reply: |_| Value::OK }),
+        (None, true) => Some(Direct { ops: vec![get_op(&args[1]), put()], reply: first_value }),
+        (Some(must_exist), false) => {
+            let ttl_ms = deadline.map_or(Some(0), Deadline::relative_ms)?;
+            let reply = |results: &[Reply]| {
+                if count_ok(results) == Value::Integer(1) { Value::OK } else { Value::Null }
+            };
+            Some(Direct { ops: vec![put_if(args, must_exist, ttl_ms)], reply })
+        }
+        (Some(_), true) => None,
+    }
+}
+
+fn put_if(args: &[Bytes], must_exist: bool, ttl_ms: u64) -> Kind {
+    let (key, new) = (args[1].clone(), Some(args[2].clone()));
+    Kind::CompareAndSet(CompareAndSet { key, expected: Some(Expected::Exists(must_exist)), new, ttl_ms })
+}
+
+fn setnx_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    Some(Direct { ops: vec![put_if(args, false, 0)], reply: count_ok })
+}
+
+fn setex_deadline(args: &[Bytes], now_ms: u64) -> Result<Deadline, Value> {
+    let form = if name_starts_with(args, b'p') { TimeForm::Milliseconds } else { TimeForm::Seconds };
+    Deadline::parse_positive(&args[0], &args[2], form, now_ms)
+}
+
+/// `SETEX` and `PSETEX`.
+fn setex(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let deadline = setex_deadline(args, overlay.now_ms())?;
+    overlay.put(&args[1], args[3].clone(), Some(deadline))?;
+    Ok(Value::OK)
+}
+
+fn setex_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
+    let put = deadline::put(args[1].clone(), args[3].clone(), Some(setex_deadline(args, now_ms).ok()?));
+    Some(Direct { ops: vec![put], reply: |_| Value::OK })
+}
+
+fn getset(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let old = overlay.get(&args[1])?;
+    overlay.put(&args[1], args[2].clone(), None)?;
+    Ok(old.into())
+}
+
+fn getset_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let put = deadline::put(args[1].clone(), args[2].clone(), None);
+    Some(Direct { ops: vec![get_op(&args[1]), put], reply: first_value })
+}
+
+fn getdel(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let old = overlay.get(&args[1])?;
+    overlay.delete(&args[1])?;
+    Ok(old.into())
+}
+
+fn getdel_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let delete = Kind::Delete(Delete { key: args[1].clone() });
+    Some(Direct { ops: vec![get_op(&args[1]), delete], reply: first_value })
+}
+
+fn getex(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (key, options) = (&args[1], Options::parse(&args[2..], false)?);
+    let Some(value) = overlay.get(key)? else { return Ok(Value::Null) };
+    let deadline = options.deadline(&args[0], overlay.now_ms())?;
+    if deadline.is_some() || options.has_ttl_flag && overlay.deadline(key)?.is_some() {
+        overlay.expire(key, deadline)?;
+    }
+    Ok(Value::Bulk(value))
+}
+
+fn getex_direct(args: &[Bytes], now_ms: u64) -> Option<Direct> {
+    let deadline = Options::parse(&args[2..], false).ok()?.deadline(&args[0], now_ms).ok()??;
+    let expire = deadline::expire(args[1].clone(), Some(deadline));
+    Some(Direct { ops: vec![get_op(&args[1]), expire], reply: first_value })
+}
+
+fn append(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (key, suffix) = (&args[1], &args[2]);
+    let length = overlay.get(key)?.map_or(0, |value| value.len());
+    check_value_length(length + suffix.len())?;
+    Ok(Value::count(overlay.update(key, |value| value.extend_from_slice(suffix))?))
+}
+
+fn append_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let append = Kind::Append(Append { key: args[1].clone(), suffix: args[2].clone() });
+    let reply = |results: &[Reply]| {
+        Value::Integer(
+            results.first().and_then(|result| i64::try_from(result.length).ok()).unwrap_or_default(),
+        )
+    };
+    Some(Direct { ops: vec![append], reply })
+}
+
+fn strlen(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    Ok(Value::count(overlay.metadata(&args[1])?.map_or(0, |metadata| metadata.length)))
+}
+
+fn getrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (first, last) = (error::integer(&args[2])?, error::integer(&args[3])?);
+    let value = overlay.get(&args[1])?.unwrap_or_default();
+    // A negative position counts from the end, and one before the start means the first byte.
+    let index = |position: i64| {
+        let distance = usize::try_from(position.unsigned_abs()).unwrap_or(usize::MAX);
+        if position < 0 { value.len().saturating_sub(distance) } else { distance }
+    };
+    let range = index(first)..index(last).saturating_add(1).min(value.len());
+    let is_empty = range.is_empty() || last < first && first < 0;
+    // A slice would keep the whole value alive, although only the slice counts against the connection's
+    // memory.
+    Ok(Value::Bulk(if is_empty { Bytes::new() } else { Bytes::copy_from_slice(&value[range]) }))
+}
+
+fn setrange(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (key, part) = (&args[1], &args[3]);
+    let start =
+        usize::try_from(error::integer(&args[2])?).map_err(|_| Value::error("ERR offset is out of range"))?;
+    if part.is_empty() {
+        return strlen(overlay, args);
+    }
+    let end = start.saturating_add(part.len());
+    check_value_length(end)?;
+    let length = overlay.update(key, |value| {
+        value.resize(end.max(value.len()), 0);
+        value[start..end].copy_from_slice(part);
+    })?;
+    Ok(Value::count(length))
+}
+
+fn incr_delta(args: &[Bytes]) -> Result<i64, Value> {
+    let amount = args.get(2).map_or(Ok(1), |amount| error::integer(amount))?;
+    if name_starts_with(args, b'd') {
+        return amount.checked_neg().ok_or_else(|| Value::error("ERR decrement would overflow"));
+    }
+    Ok(amount)
+}
+
+/// `INCR`, `DECR`, `INCRBY` and `DECRBY`.
+fn incr(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let (key, delta) = (&args[1], incr_delta(args)?);
+    let old = overlay.get(key)?.map_or(Ok(0), |value| error::integer(&value))?;
+    let new =
+        old.checked_add(delta).ok_or_else(|| Value::error("ERR increment or decrement would overflow"))?;
+    let deadline = overlay.deadline(key)?;
+    overlay.put(key, new.to_string().into(), deadline)?;
+    Ok(Value::Integer(new))
+}
+
+fn incr_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let increment = Increment { key: args[1].clone(), delta: incr_delta(args).ok()?, ttl_ms: 0 };
+    let reply = |results: &[Reply]| {
+        let new = results.first().and_then(|result| error::integer(result.value.as_ref()?).ok());
+        new.map_or(Value::Null, Value::Integer)
+    };
+    Some(Direct { ops: vec![Kind::Increment(increment)], reply })
+}
+
+fn incrbyfloat(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let parse =
+        |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Value::error("ERR value is not a valid float"));
+    let (key, delta) = (&args[1], parse(&args[2])?);
+    let old = parse(overlay.get(key)?.as_deref().unwrap_or(b"0"))?;
+    let new =
+        old.format_sum(&delta).ok_or_else(|| Value::error("ERR increment would produce NaN or Infinity"))?;
+    let (new, deadline) = (Bytes::from(new), overlay.deadline(key)?);
+    overlay.put(key, new.clone(), deadline)?;
+    Ok(Value::Bulk(new))
+}
+
+fn mget(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    overlay.prefetch(&args[1..], Need::Value)?;
+    args[1..].iter().map(|key| overlay.get(key).map(Value::from)).collect::<Result<_, _>>().map(Value::Array)
+}
+
+/// Returns the keys and values of `MSET` or `MSETNX`.
+fn pairs(args: &[Bytes]) -> Result<&[[Bytes; 2]], Value> {
+    match args[1..].as_chunks() {
+        (pairs, []) => Ok(pairs),
+        _ => Err(error::arity(&String::from_utf8_lossy(&args[0]).to_ascii_lowercase())),
+    }
+}
+
+fn mset(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    pairs(args)?.iter().try_for_each(|[key, value]| overlay.put(key, value.clone(), None))?;
+    Ok(Value::OK)
+}
+
+fn mset_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let ops = pairs(args).ok()?.iter().map(|[key, value]| deadline::put(key.clone(), value.clone(), None));
+    Some(Direct { ops: ops.collect(), reply: |_| Value::OK })
+}
+
+/// `SETNX` and `MSETNX`.
+fn msetnx(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
+    let keys = pairs(args)?.iter().map(|[key, _]| key);
+    overlay.prefetch(keys.clone(), Need::Metadata)?;
+    for key in keys {
+        if overlay.exists(key)? {
+            return Ok(Value::Integer(0));
+        }
+    }
+    mset(overlay, args).map(|_| Value::Integer(1))
+}

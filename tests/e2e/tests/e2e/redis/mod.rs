@@ -1,0 +1,131 @@
+//! The Redis protocol of the gateway, and the fixture that its tests share.
+
+mod compatibility;
+mod connections;
+mod scripts;
+mod server;
+mod transactions;
+
+use std::sync::Arc;
+
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::{Cluster, ClusterBuilder};
+use flotilla_env::tls::Tls;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+/// The number of shards of the clusters that [`start`] returns.
+const SHARDS: u32 = 4;
+
+/// Returns the options of the cheapest cluster: a single node.
+fn one_node() -> ClusterBuilder {
+    Cluster::builder().nodes(1).controllers(1)
+}
+
+/// Starts a cluster that serves the Redis protocol. Two groups, each with a replica on every node, share the
+/// shards, so that commands with several keys need transactions across groups.
+async fn start(builder: ClusterBuilder) -> Cluster {
+    let cluster = builder.redis().shards(SHARDS).start().await;
+    let nodes = cluster.nodes();
+    cluster.join(&cluster.client().await, &[(1, &nodes), (2, &nodes)]).await;
+    cluster
+}
+
+/// Returns the `host:port` on which `node` serves the Redis protocol.
+fn address(cluster: &Cluster, node: u64) -> String {
+    cluster.node(node).spec().redis.clone().expect("the cluster serves the Redis protocol")
+}
+
+/// Encodes a request as an array of bulk strings.
+fn encode<A: AsRef<[u8]>>(arguments: &[A]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
+    for argument in arguments.iter().map(AsRef::as_ref) {
+        request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+        request.extend_from_slice(argument);
+        request.extend_from_slice(b"\r\n");
+    }
+    request
+}
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// A connection that returns replies as they were sent, such as `$5\r\nhello`, without the last CRLF.
+struct Connection {
+    stream: BufReader<Box<dyn Socket>>,
+}
+
+impl Connection {
+    /// Connects to `node`. If the cluster is secure, presents the certificate of `root`.
+    async fn open(cluster: &Cluster, node: u64) -> Self {
+        Self::open_with(cluster, node, cluster.credentials().tls.as_ref()).await
+    }
+
+    /// Connects to `node` with these certificates, or without TLS.
+    async fn open_with(cluster: &Cluster, node: u64, tls: Option<&Tls>) -> Self {
+        let socket = TcpStream::connect(address(cluster, node)).await.expect("a running node listens");
+        socket.set_nodelay(true).expect("the socket is open");
+        let socket: Box<dyn Socket> = match tls {
+            None => Box::new(socket),
+            Some(tls) => {
+                let host = socket.peer_addr().expect("the socket is connected").ip().into();
+                let connector = TlsConnector::from(Arc::new(tls.client_config()));
+                Box::new(connector.connect(host, socket).await.expect("the handshake succeeds"))
+            }
+        };
+        Self { stream: BufReader::new(socket) }
+    }
+
+    /// Sends any bytes.
+    async fn write(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).await.expect("the request is sent");
+        self.stream.flush().await.expect("the request is sent");
+    }
+
+    /// Reads one RESP2 or RESP3 reply. Returns `None` if the node closed the connection.
+    async fn read(&mut self) -> Option<String> {
+        let reply = tokio::time::timeout(WAIT_TIMEOUT, self.read_frame()).await.expect("the node replies")?;
+        Some(String::from_utf8_lossy(&reply[..reply.len() - 2]).into_owned())
+    }
+
+    async fn read_frame(&mut self) -> Option<Vec<u8>> {
+        let (mut frame, mut missing) = (Vec::new(), 1);
+        while missing > 0 {
+            missing -= 1;
+            let start = frame.len();
+            self.stream.read_until(b'\n', &mut frame).await.ok()?;
+            let (kind, rest) = frame[start..].strip_suffix(b"\r\n")?.split_first()?;
+            match (*kind, String::from_utf8_lossy(rest).parse::<usize>().ok()) {
+                (b'*' | b'~', Some(count)) => missing += count,
+                (b'%', Some(count)) => missing += 2 * count,
+                (b'$' | b'=', Some(length)) => {
+                    let body = frame.len();
+                    frame.resize(body + length + 2, 0);
+                    self.stream.read_exact(&mut frame[body..]).await.ok()?;
+                }
+                _ => {}
+            }
+        }
+        Some(frame)
+    }
+
+    /// Sends a command and returns its reply.
+    async fn call<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> String {
+        self.write(&encode(arguments)).await;
+        self.read().await.expect("the connection stays open")
+    }
+
+    /// Sends a command whose arguments are separated by spaces, and returns its reply.
+    async fn run(&mut self, command: &str) -> String {
+        self.call(&command.split(' ').collect::<Vec<_>>()).await
+    }
+
+    /// Like [`Self::run`], and asserts that the reply is `expected`. An error need only start with it.
+    async fn expect(&mut self, command: &str, expected: &str) {
+        let reply = self.run(command).await;
+        let matches = reply == expected || (expected.starts_with('-') && reply.starts_with(expected));
+        assert!(matches, "{command}: expected {expected:?}, got {reply:?}");
+    }
+}

@@ -1,0 +1,89 @@
+//! Converts actions into Redis commands, and their replies into those of the history. A reply of the wrong
+//! type panics, which fails the run.
+
+use flotilla_checker::history::{Action, Expected, OpReply};
+use redis::{Cmd, Value, cmd};
+
+use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
+
+/// Executes a [`TxnRequest`]. Each key has three arguments: its role, a command, and that command's argument
+/// or the expected value. The empty string stands for none.
+const TXN_SCRIPT: &str = "
+local branch, replies = 'then', {}
+for i, key in ipairs(KEYS) do
+    local role, name, argument = unpack(ARGV, 3 * i - 2, 3 * i)
+    if role == 'if' and (redis.call(name, key) or '') ~= argument then
+        branch = 'else'
+    elseif role == branch and argument == '' then
+        table.insert(replies, redis.call(name, key))
+    elseif role == branch then
+        table.insert(replies, redis.call(name, key, argument))
+    end
+end
+return {branch == 'then' and 1 or 0, replies}";
+
+/// Returns the name of an action's command, and its argument after the key, which is empty if there is none.
+fn name_and_argument(action: &Action) -> (&'static str, Vec<u8>) {
+    match action {
+        Action::Get => ("GET", Vec::new()),
+        Action::Put { value } => ("SET", value.bytes().to_vec()),
+        Action::Append { value } => ("APPEND", value.bytes().to_vec()),
+        Action::Delete => ("DEL", Vec::new()),
+        Action::Increment { delta } => ("INCRBY", delta.to_string().into()),
+        Action::Expire { ttl_ms: ttl_ms @ 1.. } => ("PEXPIRE", ttl_ms.to_string().into()),
+        Action::Swap { expected: Expected::Absent, new: Some(value) } => ("SETNX", value.bytes().to_vec()),
+        other => unreachable!("no Redis command has the reply of {other:?}"),
+    }
+}
+
+pub(super) fn to_command(key: &str, action: &Action) -> Cmd {
+    let (name, argument) = name_and_argument(action);
+    cmd(name).arg(key).arg((!argument.is_empty()).then_some(argument)).clone()
+}
+
+/// Returns an `EVAL` that replies whether the comparisons held, and with the replies of the branch that ran.
+pub(super) fn to_script(request: &TxnRequest) -> Cmd {
+    let mut steps = Vec::new();
+    for (key, expected) in &request.compares {
+        let value = match expected {
+            Expected::Absent => Vec::new(),
+            Expected::Value(value) => value.bytes().to_vec(),
+            Expected::Version(_) => unreachable!("a Redis client knows no versions"),
+        };
+        steps.push((key, "if", ("GET", value)));
+    }
+    for (role, actions) in [("then", &request.then), ("else", &request.otherwise)] {
+        steps.extend(actions.iter().map(|(key, action)| (key, role, name_and_argument(action))));
+    }
+    let mut script = cmd("EVAL");
+    script.arg(TXN_SCRIPT).arg(steps.len()).arg(steps.iter().map(|(key, ..)| *key).collect::<Vec<_>>());
+    for (_, role, (name, argument)) in steps {
+        script.arg(role).arg(name).arg(argument);
+    }
+    script
+}
+
+pub(super) fn to_reply(action: &Action, reply: Value) -> OpReply {
+    let (done, value) = match (action, reply) {
+        (Action::Get, Value::BulkString(value)) => (true, Some(value)),
+        (Action::Get, Value::Nil) | (Action::Put { .. }, Value::Okay) => (true, None),
+        (Action::Append { .. }, Value::Int(1..)) => (true, None),
+        (Action::Increment { .. }, Value::Int(sum)) => (true, Some(sum.to_string().into_bytes())),
+        (Action::Delete | Action::Expire { .. } | Action::Swap { .. }, Value::Int(count @ 0..=1)) => {
+            (count == 1, None)
+        }
+        (_, reply) => panic!("{action:?} got the Redis reply {reply:?}"),
+    };
+    OpReply { value: value.map(Into::into), done, ..OpReply::default() }
+}
+
+/// Converts an array with one reply for each of `actions`.
+pub(super) fn to_txn_reply(succeeded: bool, actions: &[KeyAction], replies: Value) -> TxnReply {
+    match replies {
+        Value::Array(replies) if replies.len() == actions.len() => {
+            let replies = actions.iter().zip(replies).map(|((_, action), reply)| to_reply(action, reply));
+            TxnReply { succeeded, replies: replies.collect(), counter: None }
+        }
+        other => panic!("{actions:?} got the Redis reply {other:?}"),
+    }
+}
