@@ -10,6 +10,7 @@ use super::cache::{Cache, Origin};
 use crate::Error;
 use crate::redis::command::{Command, Flags, Handler, Keys, Script};
 use crate::redis::error::{self, OutcomeUnknown};
+use crate::redis::server::{answer, is_flush_mode};
 use crate::redis::session::Session;
 use crate::redis::value::Value;
 
@@ -58,10 +59,8 @@ fn exists(session: &mut Session, args: &[Bytes]) -> Value {
 }
 
 fn flush(session: &mut Session, args: &[Bytes]) -> Value {
-    match &args[2..] {
-        [] => {}
-        [mode] if mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async") => {}
-        _ => return Value::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
+    if !is_flush_mode(&args[2..]) {
+        return Value::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
     }
     *session.scripts().0.cache.lock() = Cache::default();
     Value::OK
@@ -99,10 +98,10 @@ fn load<'a>(session: &'a mut Session, args: &'a [Bytes]) -> BoxFuture<'a, Result
         });
         thread.await.map_err(|_| error::reply(Error::shutting_down()))?
     };
-    Box::pin(async { Ok(load.await.unwrap_or_else(|reply: Value| reply)) })
+    Box::pin(async { Ok(answer(load.await)) })
 }
 
 fn show(session: &mut Session, args: &[Bytes]) -> Value {
     let text = || session.scripts().find(&args[2]).map(|source| Value::Bulk(source.text.clone()));
-    if_permitted(session, || text().unwrap_or_else(|reply| reply))
+    if_permitted(session, || answer(text()))
 }

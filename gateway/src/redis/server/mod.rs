@@ -80,7 +80,7 @@ impl Server {
 }
 
 /// Returns the reply of a command whose errors are replies too.
-fn answer(result: Result<Value, Value>) -> Value {
+pub(super) fn answer(result: Result<Value, Value>) -> Value {
     result.unwrap_or_else(|error| error)
 }
 
@@ -105,7 +105,7 @@ fn number(number: u64) -> Value {
 }
 
 /// Returns whether `options` are those of a flush: nothing, `SYNC` or `ASYNC`.
-fn is_flush_mode(options: &[Bytes]) -> bool {
+pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
     match options {
         [] => true,
         [mode] => is(mode, "sync") || is(mode, "async"),
