@@ -17,16 +17,14 @@
 //! | [`freeze_v1`] | making a group read-only | nodes |
 //! | [`raft_v1`] | Raft | nodes |
 //!
-//! Messages that a state machine also uses are not generated. They are defined by hand in `flotilla-types` or
-//! an `api` crate, and `build.rs` maps them by name, so there is no conversion that could lose a field. Tests
-//! check that each such definition matches its `.proto` declaration.
+//! The messages of [`kv_v1`], [`ctrl_v1`] and [`migration_v1`] are re-exported from `flotilla-messages`,
+//! which the state machines use without depending on gRPC.
 //!
 //! [`identity`] defines the request metadata, and [`cursor`] the opaque cursor of a scan.
 
 mod codec;
 pub mod cursor;
 pub mod identity;
-mod registry_delta;
 pub mod relay;
 
 /// `Kv`: the gateway's service, for applications that know nothing of groups.
@@ -45,7 +43,7 @@ pub mod raft_v1 {
 pub mod kv_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.kv.v1");
-    pub use flotilla_shardkv_api::*;
+    pub use flotilla_messages::kv::*;
 }
 
 /// `BootstrapService`: creates a cluster and identifies nodes.
@@ -82,30 +80,14 @@ pub mod monitor_v1 {
 pub mod ctrl_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.ctrl.v1");
-    pub use flotilla_shardctrler_api::command::{
-        CancelMove, ChangeReplicas, Configure, Drain, FinishReplicaChange, Join, Leave, Lock, Move, MoveMany,
-        NewGroup, Register, RemoveNode, Report, Unlock,
-    };
-    pub use flotilla_shardctrler_api::recovery::{
-        RecoveredGroup, Recovery, RecoveryAction, RecoveryPhase, RefillSource, ShardLosses,
-    };
-    pub use flotilla_shardctrler_api::{AccessRules, access, settings};
-    pub use flotilla_shardctrler_api::{
-        ChangeCause, ClusterSettings, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk,
-        Replica, ReplicaChange, Response,
-    };
-    pub use flotilla_types::ShardConfig;
+    pub use flotilla_messages::ctrl::*;
 }
 
 /// `MigrationService`: starts and monitors cloud migrations.
 pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
-    pub use flotilla_cloud_migration_api::{
-        BackupRecord, BackupSchedule, Backups, Compensation, CompensationKind, DumpFile, FileMeta, FileStage,
-        FreezeAck, FreezeUntil, Job, JobEvent, JobFailure, JobFreeze, JobGroup, JobOptions, JobOwner,
-        JobState, JobTarget, JobTotals, MultipartUpload, UploadedPart,
-    };
+    pub use flotilla_messages::migration::*;
 
     /// A response that may redirect the caller to the controller's leader.
     pub trait Redirect {

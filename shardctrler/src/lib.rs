@@ -77,7 +77,7 @@ pub use api::{Code, Command, ConfigLookup, ControllerStatus, Query, QueryResult,
 pub use apply::recovery::RECOVERY_STEP;
 pub use fencing::fence_reason;
 pub use flotilla_cloud_migration as migration;
-pub use flotilla_shardctrler_api as api;
+pub use flotilla_messages::ctrl as api;
 pub use options::Options;
 pub use rebalance::rebalance;
 pub use rows::{CachedResponse, Counters, LockRecord, RowKey};

@@ -210,7 +210,7 @@ mod write;
 mod write_stager;
 
 pub use actions::{Action, Outcome};
-pub use flotilla_shardkv_api as api;
+pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};
 pub use state_machine::ShardKv;
 pub use txn::{build_commit, merge_evaluations};

@@ -96,7 +96,7 @@ async fn checked_schedule(client: &MigrationClient, args: SetArgs) -> Result<Bac
     if args.skip_preflight {
         return Ok(schedule);
     }
-    let request = PreflightRequest { target: schedule.target.clone(), options: schedule.options.clone() };
+    let request = PreflightRequest { target: schedule.target.clone(), options: schedule.options };
     let call = |mut grpc: MigrationGrpc| {
         let request = request.clone();
         async move { grpc.preflight(request).await }

@@ -67,7 +67,7 @@ pub fn json(response: &GetBackupsResponse) -> Value {
             "interval_ms": schedule.interval_ms,
             "offset_ms": schedule.offset_ms,
             "keep": schedule.keep,
-            "freeze_until": schedule.options.clone().unwrap_or_default().freeze_until().name(),
+            "freeze_until": schedule.options.unwrap_or_default().freeze_until().name(),
             "next_at": backups.next_attempt_ms(),
             "overdue_ms": backups.overdue_ms(now_ms, running_job(response).is_some()),
             "failures": backups.failures,

@@ -10,8 +10,8 @@ use super::hex::{self, Digest};
 use super::plan::position_range;
 use super::position::Position;
 use super::sums::Sums;
-use flotilla_cloud_migration_api::DumpFile;
-use flotilla_cloud_migration_api::Job;
+use flotilla_messages::migration::DumpFile;
+use flotilla_messages::migration::Job;
 
 /// The manifest's object key, relative to the target prefix.
 pub const MANIFEST_NAME: &str = "MANIFEST.json";

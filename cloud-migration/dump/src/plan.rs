@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::header::FORMAT;
 use super::position::Position;
-use flotilla_cloud_migration_api::DumpFile;
-use flotilla_cloud_migration_api::Job;
+use flotilla_messages::migration::DumpFile;
+use flotilla_messages::migration::Job;
 
 /// The plan's file name in the job's directory.
 pub const PLAN_NAME: &str = "plan.json";

@@ -38,8 +38,7 @@
 //! # Modules
 //!
 //! [`store`] is the storage interface, [`tasks`] derives the owner's next steps from a job, and
-//! [`progress`] computes the percentage. The message types are re-exported from
-//! `flotilla-cloud-migration-api`.
+//! [`progress`] computes the percentage. The message types are re-exported from `flotilla-messages`.
 
 mod apply;
 pub mod progress;
@@ -47,5 +46,5 @@ pub mod store;
 pub mod tasks;
 
 pub use apply::{ApplyResult, apply};
-pub use flotilla_cloud_migration_api::*;
+pub use flotilla_messages::migration::*;
 pub use store::{ClusterInfo, JobStore};

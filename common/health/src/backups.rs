@@ -60,7 +60,7 @@ fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
     let lease = format!("it ends {} after its last renewal", format::millis(freeze.lease_ms));
     let cause = match job {
         Some(Some(job)) if job.needs_freeze() => {
-            let until = job.options.clone().unwrap_or_default().freeze_until().name();
+            let until = job.options.unwrap_or_default().freeze_until().name();
             format!("by migration {} ({}, --freeze-until {until})", job.id, job.state())
         }
         Some(Some(job)) => format!("by migration {}, which is ending the freeze", job.id),

@@ -1,7 +1,6 @@
 //! The encoding of replicated values.
 //!
-//! Commands and responses are protobuf messages, so fields can be added later. The state machine crates
-//! derive `prost::Message` on handwritten structs and need no `.proto` compiler.
+//! Commands and responses are protobuf messages, so fields can be added later.
 
 use bytes::Bytes;
 use prost::Message;

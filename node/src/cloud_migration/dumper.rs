@@ -185,7 +185,7 @@ impl Dumper {
         stop: &CancellationToken,
     ) -> Result<Vec<FilePlan>, DumpError> {
         let checkpoint = self.get_or_create_checkpoint(job, gid).await?;
-        let file_bytes = job.options.clone().unwrap_or_default().with_defaults().file_bytes.max(1);
+        let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes.max(1);
         // Limit the files per shard, so that the job stays within `FILES_MAX` however large the shards are.
         let files_max = (FILES_MAX / job.shards.max(1)).max(1);
         let mut files = Vec::new();

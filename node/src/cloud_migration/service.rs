@@ -257,7 +257,7 @@ impl MigrationService for MigrationHandler {
             .await?
             .and_then(|cached| cached.jobs.values().find(|job| !job.state().is_terminal()).map(|job| job.id));
         if !skip_preflight && active.is_none() {
-            let report = self.run_preflight(target.clone(), options.clone()).await?;
+            let report = self.run_preflight(target.clone(), options).await?;
             if let Some(check) = report.checks.into_iter().find(|check| !check.ok) {
                 // The message of the options check already starts with the name of the invalid field.
                 let (code, message) = if check.name == "options" {

@@ -73,7 +73,7 @@ impl FileUploader {
         job: &Job,
     ) -> Result<Self, ObjstoreError> {
         let target: Target = target::open(env, job)?;
-        let options = job.options.clone().unwrap_or_default().with_defaults();
+        let options = job.options.unwrap_or_default().with_defaults();
         let limits = UploadLimits {
             multipart_bytes: options.multipart_bytes,
             part_bytes: options.part_bytes,

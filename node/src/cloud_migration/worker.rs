@@ -368,13 +368,13 @@ impl Assignment {
 
     async fn plan(&self, job: &Job) -> Result<(), WorkerError> {
         let (_, gid, _) = self.key;
-        let freeze_until = job.options.clone().unwrap_or_default().freeze_until();
+        let freeze_until = job.options.unwrap_or_default().freeze_until();
         if freeze_until == FreezeUntil::Pinned && job.group(gid).is_some_and(|group| !group.is_pinned()) {
             let result = self.worker.dumper.get_or_create_checkpoint(job, GroupId(gid)).await;
             let checkpoint = result.map_err(|error| self.classify_dump_error(&error, job))?;
             // Splitting a large shard into files reads all of it. Report the checkpoint first, so that
             // writers do not wait for that.
-            let file_bytes = job.options.clone().unwrap_or_default().with_defaults().file_bytes;
+            let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes;
             if checkpoint.machine().exportable_shards().iter().any(|exported| exported.bytes > file_bytes) {
                 sleep(PEER_CHECKPOINT_DELAY).await;
                 self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
@@ -441,7 +441,7 @@ impl Assignment {
         let uploader = uploader.map_err(|error| self.target_health.lock().on_error(job, &error))?;
         let remaining: Vec<DumpFile> =
             files.into_iter().filter(|file| file.stage() != FileStage::Done).collect();
-        let concurrency = 4 * job.options.clone().unwrap_or_default().with_defaults().parallel_parts as usize;
+        let concurrency = 4 * job.options.unwrap_or_default().with_defaults().parallel_parts as usize;
         let uploads: Vec<BoxFuture<'_, Result<(), WorkerError>>> = remaining
             .iter()
             .map(|file| -> BoxFuture<'_, Result<(), WorkerError>> {

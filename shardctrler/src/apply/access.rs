@@ -21,7 +21,8 @@ use crate::txn::CtrlerTxn;
 pub(crate) fn change(txn: &mut CtrlerTxn<'_, '_, '_>, request: &AccessChange, now_ms: u64) -> CommandResult {
     let unknown = || Refusal::invalid("change: it is missing or unknown; set one of its fields");
     let change = request.change.as_ref().ok_or_else(unknown)?;
-    if matches!(change, Change::Import(_)) && !txn.latest_restore.as_ref().is_some_and(|it| it.is_open()) {
+    if matches!(change, Change::ImportRules(_)) && !txn.latest_restore.as_ref().is_some_and(|it| it.is_open())
+    {
         return Err(Refusal::refused("users are imported only by an open restore; run flotilla restore"));
     }
     let mut rules = (*txn.access).clone();
@@ -72,7 +73,7 @@ fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Ref
             let missing = || format!("certificate {serial} is not revoked; see flotilla user list");
             remove(&mut rules.revoked_serials, |it| *it == serial, missing)?;
         }
-        Change::Import(backup) => import(rules, backup)?,
+        Change::ImportRules(backup) => import(rules, backup)?,
     }
     Ok(())
 }

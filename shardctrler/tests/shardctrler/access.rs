@@ -217,7 +217,7 @@ fn invalid_changes_are_refused_with_their_reason() {
         (Change::RevokeCertificate("xyz".into()), Invalid, "hex digits"),
         (Change::RevokeCertificate("1".repeat(41)), Invalid, "hex digits"),
         (Change::UnrevokeCertificate("1".into()), NotFound, "is not revoked"),
-        (Change::Import(AccessRules::default()), Code::Refused, "open restore"),
+        (Change::ImportRules(AccessRules::default()), Code::Refused, "open restore"),
     ] {
         cluster.refuse(change, code, text);
     }
@@ -270,11 +270,11 @@ fn full_tables_refuse_additions_but_no_revocation() {
         revoked_serials: names(REVOKED_SERIALS_MAX - 1).collect(),
     };
     cluster.open_restore();
-    cluster.change(Change::Import(full));
+    cluster.change(Change::ImportRules(full));
     cluster.refuse(add_user("bob", &[], "b"), Code::TooMany, "1025 users");
     cluster.refuse(Change::AddRole(role("more", &[])), Code::TooMany, "1025 roles");
     let one_more = AccessRules { roles: vec![role("more", &[])], ..AccessRules::default() };
-    cluster.refuse(Change::Import(one_more), Code::TooMany, "1025 roles");
+    cluster.refuse(Change::ImportRules(one_more), Code::TooMany, "1025 roles");
     let large = |name: String| {
         let grant = |n| Grant::new(Permission::Read, vec![n; PREFIX_BYTES_MAX]);
         Change::Grant(Role { name, grants: (0..64).map(grant).collect() })
@@ -318,7 +318,7 @@ fn import_admits_no_user_and_changes_no_existing_access() {
     cluster.change(Change::RevokeCertificate("2".into()));
     let before = cluster.rules();
     cluster.open_restore();
-    (0..2).for_each(|_| cluster.change(Change::Import(source.rules())));
+    (0..2).for_each(|_| cluster.change(Change::ImportRules(source.rules())));
     let rules = cluster.rules();
     assert_eq!(rules.revision, before.revision + 1, "the import is idempotent");
     assert_eq!((rules.user("alice"), rules.role("app")), (before.user("alice"), before.role("app")));
@@ -341,7 +341,11 @@ fn import_refuses_rules_that_no_command_could_have_built() {
     };
     for users in [vec![user("root", &[])], vec![user("bob", &["app"])], vec![user("bob", &[]); 2]] {
         let forged = AccessRules { users, ..AccessRules::default() };
-        cluster.refuse(Change::Import(forged), Code::Invalid, "the backup's users and roles are not valid");
+        cluster.refuse(
+            Change::ImportRules(forged),
+            Code::Invalid,
+            "the backup's users and roles are not valid",
+        );
     }
 }
 

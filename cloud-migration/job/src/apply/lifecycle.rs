@@ -18,7 +18,7 @@ pub(super) fn create(
     let missing = || Refusal::invalid("target: the migration's destination is required");
     let target = request.target.clone().ok_or_else(missing)?;
     target.validate()?;
-    let options = request.options.clone().unwrap_or_default().with_defaults();
+    let options = request.options.unwrap_or_default().with_defaults();
     options.validate()?;
     start_job(store, target, options, None, now_ms)
 }
@@ -37,7 +37,7 @@ pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<A
         return Err(Refusal::refused(message).into());
     }
     let target = old.target.clone().unwrap_or_default();
-    let options = old.options.clone().unwrap_or_default();
+    let options = old.options.unwrap_or_default();
     start_job(store, target, options, Some(&old), now_ms)
 }
 

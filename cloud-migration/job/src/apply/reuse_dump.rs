@@ -21,7 +21,7 @@ const INVALID_DUMP_CODES: [&str; 5] =
 /// freeze was to last through the upload: that user expects the dump to contain every write, and writes
 /// resume when the job fails.
 pub(super) fn should_keep_dump(job: &Job) -> bool {
-    let options = job.options.clone().unwrap_or_default();
+    let options = job.options.unwrap_or_default();
     let thaws_early = options.freeze_until().thaws_early();
     let is_dumped = |group: &JobGroup| {
         group.freeze_verified && group.plan_complete && group.files_dumped >= group.files_planned

@@ -98,7 +98,7 @@ fn start_job(
     job_time_ms: u64,
 ) -> Result<Result<u64, JobFailure>, CommandError> {
     let target = schedule.target.clone().unwrap_or_default();
-    let options = schedule.options.clone().unwrap_or_default().with_defaults();
+    let options = schedule.options.unwrap_or_default().with_defaults();
     let id = match lifecycle::start_job(store, target.clone(), options, None, job_time_ms) {
         Ok(result) => result.id,
         Err(CommandError::Refused(Refusal { message, .. })) => {

@@ -88,7 +88,7 @@ impl WorkerMonitor {
             return;
         }
         let node_timeout =
-            Duration::from_millis(job.options.clone().unwrap_or_default().with_defaults().node_timeout_ms);
+            Duration::from_millis(job.options.unwrap_or_default().with_defaults().node_timeout_ms);
         // The job has an entry for every group, so the tasks share one copy.
         let job = Arc::new(job.clone());
         for group in job.groups.iter().filter(|group| group.node != 0 && group.has_work()) {
@@ -119,7 +119,7 @@ impl JobOwner {
     /// checkpoint. Otherwise only the unresponsive node has the files, and the job owner waits for it. If the
     /// group cannot be reassigned within [`node_lost_timeout`], the job fails.
     async fn reassign(&self, job: &Job, group: &JobGroup, unresponsive_for: Duration) {
-        let freeze_until = job.options.clone().unwrap_or_default().freeze_until();
+        let freeze_until = job.options.unwrap_or_default().freeze_until();
         // In this mode every replica should have a checkpoint. One that does not reports a failure, and the
         // group is assigned to the next.
         let has_other_replica =
@@ -173,7 +173,7 @@ impl JobOwner {
 
 /// Returns how long to wait for an unresponsive node or group that the job cannot finish without.
 fn node_lost_timeout(job: &Job) -> Duration {
-    let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().node_timeout_ms;
+    let timeout_ms = job.options.unwrap_or_default().with_defaults().node_timeout_ms;
     Duration::from_millis(
         job.frozen_timeout_ms().unwrap_or(timeout_ms.saturating_mul(SOLE_HOLDER_TIMEOUT_FACTOR)),
     )

@@ -63,7 +63,7 @@ impl StallDetector {
 }
 
 fn stall_timeout(job: &Job, is_planning: bool, status: &GetWorkerStatusResponse) -> Duration {
-    let options = job.options.clone().unwrap_or_default().with_defaults();
+    let options = job.options.unwrap_or_default().with_defaults();
     let hosted = status.groups.iter().fold(0, |sum, hosted| hosted.bytes.saturating_add(sum));
     let planning_seconds = if is_planning { hosted / PLAN_BYTES_PER_SECOND } else { 0 };
     // With a rate limit, the dumper sleeps for a long time after one large row.

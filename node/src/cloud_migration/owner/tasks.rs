@@ -205,7 +205,7 @@ impl JobOwner {
         match self.propose(Kind::PinConfig(Empty {})).await {
             Ok(_) => TaskOutcome::Done,
             Err(JobRpcError::Refused { code: ChangeCode::Refused, message }) => {
-                let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().drain_timeout_ms;
+                let timeout_ms = job.options.unwrap_or_default().with_defaults().drain_timeout_ms;
                 if waited < Duration::from_millis(timeout_ms) {
                     return TaskOutcome::Retry(message);
                 }
@@ -228,7 +228,7 @@ impl JobOwner {
                     .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
             }
             Err(reason) => {
-                let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().freeze_timeout_ms;
+                let timeout_ms = job.options.unwrap_or_default().with_defaults().freeze_timeout_ms;
                 if waited < Duration::from_millis(timeout_ms) {
                     return TaskOutcome::Retry(reason.to_string());
                 }
@@ -253,7 +253,7 @@ impl JobOwner {
         job_freeze: JobFreeze,
     ) -> Result<FreezeAck, crate::replica::reconciler::ActionError> {
         let lease_ms = u64::try_from(FREEZE_LEASE.as_millis()).unwrap_or(u64::MAX);
-        let writes_wait = job.options.clone().unwrap_or_default().freeze_until().thaws_early();
+        let writes_wait = job.options.unwrap_or_default().freeze_until().thaws_early();
         let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms, writes_wait };
         let peers = &self.peers;
         freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await

@@ -12,19 +12,17 @@ use crate::repo::{members, read, root};
 ///
 /// Every other crate is a harness. A harness may depend on anything; a product crate may use one only in its
 /// tests.
-const PRODUCT: [(&str, &str); 19] = [
+const PRODUCT: [(&str, &str); 17] = [
     ("types", ""),
     ("env", ""),
-    ("shardkv-api", "types"),
-    ("cloud-migration-api", "types"),
-    ("shardctrler-api", "types cloud-migration-api"),
-    ("shardkv", "types shardkv-api"),
-    ("cloud-migration", "types cloud-migration-api"),
-    ("shardctrler", "types shardctrler-api cloud-migration"),
-    ("dump", "types cloud-migration-api"),
+    ("messages", "types"),
+    ("shardkv", "types messages"),
+    ("cloud-migration", "types messages"),
+    ("shardctrler", "types messages cloud-migration"),
+    ("dump", "types messages"),
     ("objstore", "env dump"),
     // These three depend only on message types, so a change to a state machine does not rebuild them.
-    ("proto", "types shardkv-api shardctrler-api cloud-migration-api"),
+    ("proto", "types messages"),
     ("raft-store", "types env proto"),
     ("client", "types env proto health"),
     ("health", "types proto"),
@@ -40,16 +38,7 @@ const PRODUCT: [(&str, &str); 19] = [
 ];
 
 /// The pure crates, which must not use clocks, randomness or I/O.
-const PURE: [&str; 8] = [
-    "types",
-    "shardkv-api",
-    "shardkv",
-    "shardctrler-api",
-    "shardctrler",
-    "cloud-migration-api",
-    "cloud-migration",
-    "dump",
-];
+const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-migration", "dump"];
 /// The deterministic libraries that pure crates may use. An `indexmap` iterates in insertion order,
 /// regardless of what `foldhash` returns.
 const PURE_MAY_USE: &str =
@@ -104,7 +93,8 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
     if let Some((_, owners)) = CONFINED.iter().find(|(library, _)| *library == package) {
         return lists(owners, name);
     }
-    !PURE.contains(&name) || in_tests || lists(PURE_MAY_USE, package)
+    let is_generator = section == "build-dependencies" && lists("protox prost-build", package);
+    !PURE.contains(&name) || in_tests || is_generator || lists(PURE_MAY_USE, package)
 }
 
 fn violations(name: &str, manifest: &Table) -> Vec<String> {

@@ -37,12 +37,7 @@ fn write_requests() -> Vec<SampleRequest> {
     let target = Some(JobTarget { url: URL.to_owned(), credentials: CREDENTIALS.to_owned() });
     let options = Some(JobOptions { part_bytes: u64::MAX, parallel_parts: u32::MAX, ..Default::default() });
     let renew = Command { id: UNUSED_ID, epoch: 1, kind: Some(Kind::Renew(Empty {})) };
-    let start = StartRequest {
-        request_id: 1,
-        target: target.clone(),
-        options: options.clone(),
-        skip_preflight: false,
-    };
+    let start = StartRequest { request_id: 1, target: target.clone(), options, skip_preflight: false };
     let schedule = BackupSchedule { target: target.clone(), interval_ms: u64::MAX, ..Default::default() };
     vec![
         migration("SetSchedule", &SetScheduleRequest { request_id: 3, schedule: Some(schedule) }),

@@ -1,0 +1,65 @@
+//! Generates the messages of the state machines' packages without protoc: protox parses, and prost-build
+//! generates.
+
+#![allow(clippy::disallowed_methods, reason = "only the library is pure")]
+
+use std::error::Error;
+use std::path::PathBuf;
+
+use prost_build::{Config, Module};
+use protox::prost_reflect::prost_types::FileDescriptorProto;
+use protox::prost_reflect::prost_types::field_descriptor_proto::Label;
+
+/// The files that, with their imports, make up the packages of this crate.
+const FILES: [&str; 4] = ["kv.proto", "txn.proto", "ctrl.proto", "migration.proto"];
+
+/// A message field whose comment ends with this sentence is not an `Option` in Rust. It is always encoded,
+/// and decodes as the default value if it is missing.
+const ALWAYS_PRESENT: &str = "Always present.";
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let mut config = Config::new();
+    config.bytes([".flotilla.kv", ".flotilla.migration"]).btree_map(["."]);
+    config.extern_path(".flotilla.ctrl.v1.ShardConfig", "::flotilla_types::ShardConfig");
+    // These hold token hashes, which the `Debug` implementations in `ctrl/access.rs` keep out of logs.
+    config.skip_debug(["TokenRecord", "NewUser", "NewToken", "AccessChange"]);
+    for message in ["AttemptId", "IntentId", "Compensation"] {
+        config.message_attribute(message, "#[derive(PartialOrd, Ord)]");
+    }
+
+    let mut requests = Vec::new();
+    for mut file in protox::compile(FILES, ["../proto"])?.file {
+        println!("cargo:rerun-if-changed=../proto/{}", file.name());
+        mark_required_fields(&mut file);
+        // The registry is also shown as JSON.
+        if file.name() == "registry.proto" {
+            for message in &file.message_type {
+                let path = format!(".{}.{}", file.package(), message.name());
+                config.message_attribute(path, "#[derive(serde::Serialize)]");
+            }
+        }
+        requests.push((Module::from_protobuf_package_name(file.package()), file));
+    }
+
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    for (module, code) in config.generate(requests)? {
+        // prost-build omits `Eq` and `Hash` if a type contains a repeated message. The models hash commands.
+        let code = code.replace("PartialEq, ::prost::", "PartialEq, Eq, Hash, ::prost::");
+        std::fs::write(out.join(module.to_file_name_or("_")), code)?;
+    }
+    Ok(())
+}
+
+/// Gives the fields that are [`ALWAYS_PRESENT`] the label `required`, for which proto3 has no syntax.
+fn mark_required_fields(file: &mut FileDescriptorProto) {
+    // The numbers of `FileDescriptorProto.message_type` and `DescriptorProto.field` in `descriptor.proto`.
+    const MESSAGE: i32 = 4;
+    const FIELD: i32 = 2;
+    for location in file.source_code_info.iter().flat_map(|info| &info.location) {
+        if let [MESSAGE, message, FIELD, field] = location.path[..]
+            && location.leading_comments().trim_end().ends_with(ALWAYS_PRESENT)
+        {
+            file.message_type[message as usize].field[field as usize].set_label(Label::Required);
+        }
+    }
+}

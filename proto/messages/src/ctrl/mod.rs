@@ -1,0 +1,26 @@
+//! The commands, queries and replies of the shard controller.
+//!
+//! The controller is Raft group 0. It stores the numbered configs, which assign shards to groups, and the
+//! [`Registry`], which lists the nodes and the replicas of each group. It also stores the cluster settings,
+//! the [`AccessRules`], named locks and cloud migration jobs. A [`Command`] changes this state and yields a
+//! [`Response`]; a [`Query`] reads it.
+
+pub mod access;
+pub mod command;
+mod query;
+pub mod recovery;
+mod registry;
+mod registry_delta;
+mod response;
+pub mod settings;
+
+mod generated {
+    #![allow(clippy::all, clippy::pedantic)]
+    include!(concat!(env!("OUT_DIR"), "/flotilla.ctrl.v1.rs"));
+}
+
+pub use command::Command;
+pub use flotilla_types::ShardConfig;
+pub use generated::*;
+pub use query::{ConfigLookup, ControllerStatus, Query, QueryResult};
+pub use recovery::{RecoveryAction, RecoveryPhase};

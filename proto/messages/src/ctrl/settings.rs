@@ -1,0 +1,258 @@
+//! The cluster settings, which an operator can change at run time with `flotilla ctl settings`.
+//!
+//! The controller replicates them as part of the registry. Connected nodes therefore see a changed setting
+//! within milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes
+//! the value of its [`Fallback`].
+
+pub use super::generated::ClusterSettings;
+
+impl ClusterSettings {
+    /// Returns the time for which a watched shard retains its events, in milliseconds.
+    pub fn watch_keep_ms(&self) -> u64 {
+        self.watch_keep_seconds.unwrap_or(WATCH_KEEP_SECONDS_DEFAULT).saturating_mul(1000)
+    }
+
+    /// Returns the size of the events that each of `shards` shards retains: an equal part of
+    /// `watch_keep_bytes`, but at least 1 MiB, or all of it if the setting is less than that.
+    pub fn watch_keep_bytes_per_shard(&self, shards: u32) -> u64 {
+        let total = self.watch_keep_bytes.unwrap_or(WATCH_KEEP_BYTES_DEFAULT);
+        (total / u64::from(shards.max(1))).max(total.min(1024 * 1024))
+    }
+}
+
+/// The value of `watch_keep_seconds` while it is unset.
+pub const WATCH_KEEP_SECONDS_DEFAULT: u64 = 600;
+
+/// The value of `watch_keep_bytes` while it is unset.
+pub const WATCH_KEEP_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
+
+/// The greatest `groups_per_node`.
+pub const GROUPS_PER_NODE_MAX: u32 = 64;
+
+/// How long the target of `groups_per_node` must have been unchanged before the scheduler creates groups.
+pub const GROUPS_PER_NODE_DELAY_SECONDS: u64 = 5;
+
+/// The smallest nonzero `node_lost_after_ms`.
+///
+/// The last heartbeats of nodes that fail together can be several seconds apart. After this time the
+/// scheduler suspects all of them. With a shorter one, it would start to replace the first node before it
+/// noticed that most of the cluster is unreachable.
+pub const NODE_LOST_AFTER_MS_MIN: u64 = 8000;
+
+/// The value of `rebalance_tolerance_percent` while it is unset.
+pub const REBALANCE_TOLERANCE_PERCENT_DEFAULT: u64 = 20;
+
+/// The value of `rebalance_pause_seconds` while it is unset.
+pub const REBALANCE_PAUSE_SECONDS_DEFAULT: u64 = 120;
+
+/// The source of the effective value of a cluster setting that is unset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fallback {
+    /// Each node uses its own node setting of the same name.
+    EachNode,
+    /// The scheduler uses the node setting of the same name on the node that leads the controller.
+    ControllerLeader,
+    /// This constant. There is no corresponding node setting.
+    BuiltIn(u64),
+}
+
+/// The definition of one cluster setting.
+pub struct Setting {
+    /// The name that operators use. It states the unit of the value.
+    pub name: &'static str,
+    /// A one-line description for operators.
+    pub description: &'static str,
+    /// The minimum and maximum value, both inclusive.
+    pub range: (u64, u64),
+    /// The source of the effective value while the setting is unset.
+    pub fallback: Fallback,
+    get: fn(&ClusterSettings) -> Option<u64>,
+    set: fn(&mut ClusterSettings, Option<u64>),
+}
+
+/// All cluster settings.
+pub const SETTINGS: &[Setting] = &[
+    Setting {
+        name: "move-bytes-per-second",
+        description: "per-node rate limit for pulling shards (0: unlimited)",
+        fallback: Fallback::EachNode,
+        range: (0, u64::MAX),
+        get: |settings| settings.move_bytes_per_second,
+        set: |settings, value| settings.move_bytes_per_second = value,
+    },
+    Setting {
+        name: "moves-max",
+        description: "per-node limit on concurrently pulled shards",
+        fallback: Fallback::EachNode,
+        range: (1, 1024),
+        get: |settings| settings.moves_max,
+        set: |settings, value| settings.moves_max = value,
+    },
+    Setting {
+        name: "auto-rebalance",
+        description: "rebalance shards by load automatically (1: on, 0: off)",
+        fallback: Fallback::BuiltIn(0),
+        range: (0, 1),
+        get: |settings| settings.auto_rebalance,
+        set: |settings, value| settings.auto_rebalance = value,
+    },
+    Setting {
+        name: "rebalance-tolerance-percent",
+        description: "load above the average, in percent, that a group may have",
+        fallback: Fallback::BuiltIn(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
+        range: (1, 1000),
+        get: |settings| settings.rebalance_tolerance_percent,
+        set: |settings, value| settings.rebalance_tolerance_percent = value,
+    },
+    Setting {
+        name: "rebalance-pause-seconds",
+        description: "time without shard moves before an automatic rebalance",
+        fallback: Fallback::BuiltIn(REBALANCE_PAUSE_SECONDS_DEFAULT),
+        range: (1, 86_400),
+        get: |settings| settings.rebalance_pause_seconds,
+        set: |settings, value| settings.rebalance_pause_seconds = value,
+    },
+    Setting {
+        name: "node-lost-after-ms",
+        description: "downtime after which replicas are replaced (at least 8s; 0: never)",
+        fallback: Fallback::ControllerLeader,
+        range: (0, u64::MAX),
+        get: |settings| settings.node_lost_after_ms,
+        set: |settings, value| settings.node_lost_after_ms = value,
+    },
+    Setting {
+        name: "replica-changes-max",
+        description: "limit on concurrent automatic replica changes (0: disabled)",
+        fallback: Fallback::ControllerLeader,
+        range: (0, 1024),
+        get: |settings| settings.replica_changes_max,
+        set: |settings, value| settings.replica_changes_max = value,
+    },
+    Setting {
+        name: "balance-leaders-after-ms",
+        description: "duration of leader imbalance before a transfer (0: disabled)",
+        fallback: Fallback::ControllerLeader,
+        range: (0, u64::MAX),
+        get: |settings| settings.balance_leaders_after_ms,
+        set: |settings, value| settings.balance_leaders_after_ms = value,
+    },
+    Setting {
+        name: "snapshot-bytes-per-second",
+        description: "per-node rate limit for sending Raft snapshots (0: unlimited)",
+        fallback: Fallback::EachNode,
+        range: (0, u64::MAX),
+        get: |settings| settings.snapshot_bytes_per_second,
+        set: |settings, value| settings.snapshot_bytes_per_second = value,
+    },
+    Setting {
+        name: "balance-replicas-after-ms",
+        description: "duration of replica imbalance before a move (0: disabled)",
+        fallback: Fallback::ControllerLeader,
+        range: (0, u64::MAX),
+        get: |settings| settings.balance_replicas_after_ms,
+        set: |settings, value| settings.balance_replicas_after_ms = value,
+    },
+    Setting {
+        name: "groups-per-node",
+        description: "create groups until there are this many per node (0: disabled)",
+        fallback: Fallback::BuiltIn(0),
+        range: (0, GROUPS_PER_NODE_MAX as u64),
+        get: |settings| settings.groups_per_node,
+        set: |settings, value| settings.groups_per_node = value,
+    },
+    Setting {
+        name: "watch-keep-seconds",
+        description: "time for which watched shards retain their events",
+        fallback: Fallback::BuiltIn(WATCH_KEEP_SECONDS_DEFAULT),
+        range: (1, 30 * 86_400),
+        get: |settings| settings.watch_keep_seconds,
+        set: |settings, value| settings.watch_keep_seconds = value,
+    },
+    Setting {
+        name: "watch-keep-bytes",
+        description: "size of the retained events, divided among all shards",
+        fallback: Fallback::BuiltIn(WATCH_KEEP_BYTES_DEFAULT),
+        range: (1, u64::MAX),
+        get: |settings| settings.watch_keep_bytes,
+        set: |settings, value| settings.watch_keep_bytes = value,
+    },
+];
+
+impl Setting {
+    /// Returns the setting called `name`, if there is one.
+    pub fn from_name(name: &str) -> Option<&'static Self> {
+        SETTINGS.iter().find(|setting| setting.name == name)
+    }
+
+    /// Returns the value of this setting in `settings`, or `None` if it is unset.
+    pub fn value(&self, settings: &ClusterSettings) -> Option<u64> {
+        (self.get)(settings)
+    }
+
+    /// Sets this setting in `settings`. `text` is a bare number, or `default` to unset the setting.
+    ///
+    /// # Errors
+    /// Returns a message for the operator, and leaves `settings` unchanged, if `text` is not a valid value.
+    pub fn set_from_str(&self, settings: &mut ClusterSettings, text: &str) -> Result<(), String> {
+        let (min, max) = self.range;
+        let value = match text {
+            "default" => None,
+            text => Some(text.parse().ok().filter(|value| (min..=max).contains(value)).ok_or_else(|| {
+                let short: String = text.chars().take(40).collect();
+                format!(
+                    "{}: invalid value {short:?}: expected an integer from {min} to {max}, or \"default\"",
+                    self.name
+                )
+            })?),
+        };
+        if let ("node-lost-after-ms", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
+            return Err(format!(
+                "{}: {ms} ms is too short to distinguish one failed node from a wider outage; \
+                 use at least {NODE_LOST_AFTER_MS_MIN} ms, or 0 to never replace nodes",
+                self.name
+            ));
+        }
+        (self.set)(settings, value);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_lost_after_ms_is_zero_or_at_least_the_minimum() {
+        let setting = Setting::from_name("node-lost-after-ms").expect("the setting exists");
+        let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
+        assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
+        assert!(!accepts("1") && !accepts("7999"));
+    }
+
+    #[test]
+    fn watch_keep_bytes_is_divided_among_shards_down_to_one_mib() {
+        let per_shard = |watch_keep_bytes, shards| {
+            ClusterSettings { watch_keep_bytes, ..Default::default() }.watch_keep_bytes_per_shard(shards)
+        };
+        let sizes = [per_shard(None, 64), per_shard(None, 16_384), per_shard(Some(2000), 64)];
+        assert_eq!(sizes, [32 << 20, 1 << 20, 2000]);
+    }
+
+    #[test]
+    fn every_setting_round_trips_independently() {
+        for (at, setting) in SETTINGS.iter().enumerate() {
+            let mut settings = ClusterSettings::default();
+            let value = setting.range.1;
+            setting.set_from_str(&mut settings, &value.to_string()).expect("the range is inclusive");
+            for (other_at, other) in SETTINGS.iter().enumerate() {
+                assert_eq!(other.value(&settings), (at == other_at).then_some(value), "{}", other.name);
+            }
+            setting.set_from_str(&mut settings, "default").expect("every setting can be unset");
+            assert_eq!(settings, ClusterSettings::default());
+            for wrong in ["", "-1", "x", "1.5", "99999999999999999999"] {
+                assert!(setting.set_from_str(&mut settings, wrong).is_err(), "{} = {wrong:?}", setting.name);
+            }
+        }
+        assert!(Setting::from_name("moves-max").is_some() && Setting::from_name("moves").is_none());
+    }
+}

@@ -1,0 +1,156 @@
+//! The reads of a shard group, which do not go through the Raft log.
+
+use bytes::Bytes;
+use flotilla_types::{ConfigNum, ShardId};
+
+use super::command::Write;
+use super::feed::{ChangesQuery, ShardChanges};
+use super::restore::RestoreState;
+use super::txn::{LockConflict, ReadVote, Txn};
+use super::{FreezeProof, GroupStatus, Reply, ScanRow, TransferCursor, TransferReply};
+
+/// A read of a shard group's state machine.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Query {
+    /// Reads one key.
+    Get {
+        /// The key's shard.
+        shard: ShardId,
+        /// The key to read.
+        key: Bytes,
+        /// The leader's Unix time in milliseconds, or 0 for a stale read. If the key has expired by this time
+        /// but not by the shard's replicated time, the result is [`QueryResult::NeedsTick`].
+        now_ms: u64,
+        /// How to treat an exclusive lock on the key.
+        locks: LockMode,
+    },
+    /// Reads a page of the keys of several shards, in ascending order.
+    Scan {
+        /// The keys to read.
+        scan: ScanQuery,
+        /// The leader's Unix time in milliseconds, as in [`Query::Get`].
+        now_ms: u64,
+    },
+    /// Evaluates one shard's part of a transaction that writes nothing, without taking locks.
+    ReadTxn {
+        /// The shard that all keys of `part` belong to.
+        shard: ShardId,
+        /// The comparisons and gets.
+        part: Txn,
+        /// The leader's Unix time in milliseconds, as in [`Query::Get`].
+        now_ms: u64,
+    },
+    /// Reads events from the change feeds of several shards.
+    Changes(ChangesQuery),
+    /// Reads the next chunk at the source of a move, for `GetShardsData`.
+    Transfer {
+        /// The shard that moves.
+        shard: ShardId,
+        /// The config that assigned the shard to the target.
+        config: ConfigNum,
+        /// The target's cursor, or `None` for the first chunk.
+        cursor: Option<TransferCursor>,
+        /// Whether the target wants the final chunk, which requires the seal.
+        seal: bool,
+        /// The maximum size of the chunk. A single larger row still forms a chunk.
+        bytes_max: usize,
+    },
+    /// Checks whether a freeze would refuse this write, so that the leader need not propose it.
+    PrecheckWrite(Write),
+    /// Begins an attempt of a transaction across shards, at its primary. The write has no `commit` yet.
+    BeginTxn(Write),
+    /// Reads the proof of the freeze with this id.
+    Freeze(u64),
+    /// Reads how much of one dump file a shard has imported.
+    Restore {
+        /// The restore id.
+        restore: u64,
+        /// The file's index in the dump's manifest.
+        file: u32,
+        /// The shard of this group that imports rows from the file.
+        shard: ShardId,
+    },
+    /// Reads the status of the group and its shards.
+    Status,
+    /// Computes a digest of all live rows.
+    Digest,
+}
+
+/// How a read treats a key that a transaction has locked exclusively.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LockMode {
+    /// The result is [`QueryResult::Locked`], because the transaction may have been acknowledged already.
+    #[default]
+    Wait,
+    /// Like `Wait`, but only for an intent with at most this prepare number. A later intent was prepared
+    /// after the read began, so the read may precede it. A read therefore waits at most once.
+    WaitUpTo(u64),
+    /// The read returns the stored row. Only a stale read may do so.
+    Ignore,
+}
+
+/// The parameters of [`Query::Scan`].
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct ScanQuery {
+    /// The shards to scan, in ascending order. The scan is refused unless the group serves the first one.
+    pub shards: Vec<ShardId>,
+    /// The inclusive lower bound.
+    pub start: Bytes,
+    /// The exclusive upper bound. Empty means unbounded.
+    pub end: Bytes,
+    /// The maximum number of rows, capped at `SCAN_ROWS_MAX`. 0 means that cap.
+    pub rows_max: usize,
+    /// Whether to omit the values.
+    pub keys_only: bool,
+    /// Whether to read a shard even if it is sealed. Only a stale scan may.
+    pub include_sealed: bool,
+    /// How to treat exclusive locks. A page ends before a locked key, so it waits only for a lock on `start`.
+    pub locks: LockMode,
+}
+
+/// The result of a [`Query`].
+#[derive(Clone, PartialEq, Debug)]
+pub enum QueryResult {
+    /// The result of `Get`, the stored reply that `BeginTxn` found, or the refusal of any read or write.
+    Reply(Reply),
+    /// The read would be the first to observe a key's expiry. The leader must commit a `Tick` for each of
+    /// these shards and repeat the query, so that all later reads observe the expiry too.
+    NeedsTick(Vec<ShardId>),
+    /// The read must wait until this intent has finished, and then be repeated.
+    Locked(LockConflict),
+    /// The result of `BeginTxn` if an attempt is needed: the primary's transaction epoch.
+    TxnEpoch(u64),
+    /// The result of `ReadTxn`.
+    ReadTxn(ReadVote),
+    /// The result of `Changes`, with one element for each requested shard.
+    Changes(Vec<ShardChanges>),
+    /// The result of `Scan`.
+    Page(ScanPage),
+    /// The result of `Transfer`.
+    Transfer(TransferReply),
+    /// The result of `PrecheckWrite` if the write should be proposed.
+    NoRefusal,
+    /// The result of `Freeze`. `None` means that the freeze is not active, or that the group has intents.
+    Freeze(Option<FreezeProof>),
+    /// The result of `Restore`.
+    Restore(RestoreState),
+    /// The result of `Status`.
+    Status(GroupStatus),
+    /// The result of `Digest`. Replicas at the same applied index have the same digest.
+    Digest(u64),
+}
+
+/// A page of a scan.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct ScanPage {
+    /// The rows, in ascending key order.
+    pub rows: Vec<ScanRow>,
+    /// The first key of the next page, or `None` if the scan of the shards that this page covers is complete.
+    pub next: Option<Bytes>,
+    /// The requested shards that this page does not cover, in ascending order.
+    pub omitted_shards: Vec<ShardId>,
+    /// The latest config in which this group owned the first shard.
+    pub config: u64,
+    /// The first shard's write counter.
+    pub version: u64,
+}

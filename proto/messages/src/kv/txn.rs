@@ -1,0 +1,169 @@
+//! Transactions, and the messages of the two-phase commit that applies one across shards.
+//!
+//! The shard of [`Txn::primary_key`] is the *primary*, and its group's leader is the *coordinator*. The other
+//! shards are *participants*. Each participant applies a [`Prepare`], which stores an *intent* that locks its
+//! keys. The primary then applies a write with a [`Commit`], which is the commit point, and the participants
+//! apply a [`Finish`]. A participant that hears nothing sends an [`Inquire`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotilla_types::slot::slot_of_key;
+use flotilla_types::{ShardId, shard_of_key};
+
+pub use super::generated::compare::Condition;
+pub use super::generated::{
+    AttemptId, Compare, Evaluation, Finish, Inquire, IntentId, Prepare, ReadVote, Resolution, Txn, Verdict,
+    Vote,
+};
+use super::op::Kind;
+use super::{Op, Reply};
+
+impl Txn {
+    /// Returns the operations of both branches.
+    pub fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.then_ops.iter().chain(&self.else_ops)
+    }
+
+    /// Returns the keys of the comparisons and of both branches, with repetitions.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.compares.iter().map(|compare| &compare.key).chain(self.ops().filter_map(Op::key))
+    }
+
+    /// Returns `then_ops` if the comparisons `succeeded`, and otherwise `else_ops`.
+    pub fn branch(&self, succeeded: bool) -> &[Op] {
+        if succeeded { &self.then_ops } else { &self.else_ops }
+    }
+
+    /// Returns each of [`Txn::keys`], and whether its comparison or operation may write it.
+    pub fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
+        let ops = self.ops().filter_map(|op| Some((op.key()?, !matches!(op.kind, Some(Kind::Get(_))))));
+        self.compares.iter().map(|compare| (&compare.key, false)).chain(ops)
+    }
+
+    /// Returns the first key with the highest slot, or `None` if there is no key. It depends on slots rather
+    /// than shards, so that a retry finds its session after a restore into another number of shards.
+    pub fn primary_key(&self) -> Option<&Bytes> {
+        self.keys().min_by_key(|key| Reverse(slot_of_key(key)))
+    }
+
+    /// Returns whether both branches consist of gets only.
+    pub fn is_read_only(&self) -> bool {
+        self.ops().all(|op| matches!(op.kind, Some(Kind::Get(_))))
+    }
+
+    /// Returns whether the keys belong to more than one shard in a cluster of `shards` shards.
+    pub fn spans_shards(&self, shards: u32) -> bool {
+        let mut all = self.keys().map(|key| shard_of_key(key, shards));
+        all.next().is_some_and(|first| all.any(|shard| shard != first))
+    }
+
+    /// Returns each shard's comparisons and operations, in their order. The last shard is the primary.
+    /// Operations without a key are left out.
+    pub fn split(&self, shards: u32) -> BTreeMap<ShardId, Self> {
+        let mut parts = BTreeMap::<_, Self>::new();
+        for compare in &self.compares {
+            parts.entry(shard_of_key(&compare.key, shards)).or_default().compares.push(compare.clone());
+        }
+        let located = |op: &Op| Some((shard_of_key(op.key()?, shards), op.clone()));
+        for (shard, op) in self.then_ops.iter().filter_map(located) {
+            parts.entry(shard).or_default().then_ops.push(op);
+        }
+        for (shard, op) in self.else_ops.iter().filter_map(located) {
+            parts.entry(shard).or_default().else_ops.push(op);
+        }
+        parts
+    }
+}
+
+impl Evaluation {
+    /// Returns `then_reply` if the comparisons of all shards `succeeded`, and otherwise `else_reply`.
+    pub fn of(&self, succeeded: bool) -> &Reply {
+        if succeeded { &self.then_reply } else { &self.else_reply }
+    }
+}
+
+/// A participant's record of a prepared attempt. It locks the keys of `part` until it is finished.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Intent {
+    /// The prepare number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The attempt.
+    #[prost(message, required, tag = "2")]
+    pub attempt: AttemptId,
+    /// The participant's comparisons and operations.
+    #[prost(message, required, tag = "3")]
+    pub part: Txn,
+    /// Whether the comparisons held.
+    #[prost(bool, tag = "4")]
+    pub compares_hold: bool,
+    /// The shard's replicated time when the locks were taken. The chosen branch is applied at this time.
+    #[prost(uint64, tag = "5")]
+    pub time_ms: u64,
+    /// [`Prepare::now_ms`].
+    #[prost(uint64, tag = "6")]
+    pub prepared_at_ms: u64,
+    /// The shard's write counter when the locks were taken.
+    #[prost(uint64, tag = "7")]
+    pub counter: u64,
+    /// The keys that had a TTL and had not expired. They are locked exclusively even if they are only read.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub expiring_keys: Vec<Bytes>,
+    /// The earliest expiry time of a locked row, or 0 if none has one.
+    #[prost(uint64, tag = "9")]
+    pub next_expiry_ms: u64,
+    /// The total size of the stored values of the locked keys.
+    #[prost(uint32, tag = "10")]
+    pub touched_bytes: u32,
+    /// The shard's replicated time minus Unix time when the locks were taken, in milliseconds.
+    #[prost(uint64, tag = "11")]
+    pub offset_ms: u64,
+}
+
+impl Intent {
+    /// Returns the id of this intent of `shard`.
+    pub fn id(&self, shard: ShardId) -> IntentId {
+        IntentId { shard: shard.get(), number: self.number }
+    }
+
+    /// Returns what a request must wait for if it meets a lock of this intent of `shard`.
+    pub fn conflict(&self, shard: ShardId) -> LockConflict {
+        LockConflict { intent: self.id(shard), primary: ShardId(self.attempt.primary) }
+    }
+}
+
+/// The part of a write that makes it the commit of a transaction across shards.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Commit {
+    /// The attempt.
+    #[prost(message, required, tag = "1")]
+    pub attempt: AttemptId,
+    /// The vote of each participant, in ascending order of shards.
+    #[prost(message, repeated, tag = "2")]
+    pub votes: Vec<Vote>,
+}
+
+/// The primary's record of a committed attempt. It is kept until every participant has finished.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Decision {
+    /// The attempt.
+    #[prost(message, required, tag = "1")]
+    pub attempt: AttemptId,
+    /// `Then` or `Else`.
+    #[prost(enumeration = "Verdict", tag = "2")]
+    pub verdict: i32,
+    /// The intents that voted. Any other intent of the attempt is aborted.
+    #[prost(message, repeated, tag = "3")]
+    pub intents: Vec<IntentId>,
+}
+
+/// An intent whose lock a request must wait for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LockConflict {
+    /// The intent.
+    pub intent: IntentId,
+    /// The shard that decides it.
+    pub primary: ShardId,
+}
