@@ -1,29 +1,26 @@
 //! The gRPC service `ShardKvService`. It decodes requests and passes them to the module that serves them.
 
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_env::Spawner;
 use flotilla_env::quota::{ClientQuota, Work};
 use flotilla_gateway::metrics::{Operation, Outcome};
 use flotilla_proto::cursor::ScanCursor;
-use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
-    ChangesRequest, ChangesResponse, Code, CommandBatchRequest, CommandBatchResponse, CommandRequest,
-    CommandResponse, CommandStreamRequest, CommandStreamResponse, CompactRequest, CompactResponse,
-    Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse,
-    GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest,
-    ListLeadersResponse, Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
+    ChangesRequest, ChangesResponse, Code, CommandRequest, CommandResponse, CommandStreamRequest,
+    CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
+    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
+    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
+    Reply, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_shardkv::api::{LockMode, ScanQuery};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::limits::{MESSAGE_BYTES_MAX, MESSAGE_COMMANDS_MAX, SCAN_ROWS_MAX, SHARDS_MAX};
+use flotilla_types::limits::{SCAN_ROWS_MAX, SHARDS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
-use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::command_router::CommandRouter;
@@ -35,11 +32,6 @@ use crate::shard_move::MoveSource;
 
 /// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
-/// The maximum number of concurrent reads of one `CommandBatch`. Each may return a value of the maximum size.
-const CONCURRENT_READS_MAX: usize = 8;
-/// The total size of read replies at which a `CommandBatch` refuses its remaining reads. A quarter of the
-/// message limit leaves space for one more value of the maximum size and for the refusals.
-const BATCH_READ_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4;
 /// The maximum number of chunks in one `GetShardsData` stream.
 const CHUNKS_MAX: u32 = 1024;
 
@@ -65,24 +57,6 @@ impl ShardKvService for KvHandler {
         let mut reply = self.commands.for_request(&request)?.command(request.into_inner()).await;
         complete_for_client(&mut reply, &self.status.topology, &self.replicas);
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
-    }
-
-    async fn command_batch(
-        &self,
-        request: Request<CommandBatchRequest>,
-    ) -> Result<Response<CommandBatchResponse>, Status> {
-        let _in_flight = self.replicas.in_flight_calls().token();
-        let (router, commands) = (self.commands.for_request(&request)?, request.into_inner().commands);
-        if commands.len() > MESSAGE_COMMANDS_MAX {
-            return Err(super::stream::too_many_commands(commands.len()));
-        }
-        let budget = ReadBudget::default();
-        let replies = commands.into_iter().map(|command| execute_batch_item(&router, command, &budget));
-        let mut replies = futures::future::join_all(replies).await;
-        replies
-            .iter_mut()
-            .for_each(|reply| complete_for_client(reply, &self.status.topology, &self.replicas));
-        Ok(Response::new(CommandBatchResponse { replies }))
     }
 
     type CommandStreamStream = BoxStream<CommandStreamResponse>;
@@ -222,53 +196,6 @@ impl ShardKvService for KvHandler {
     }
 }
 
-// Writes have small replies, so they all run concurrently. Reads are limited by `budget`.
-async fn execute_batch_item(router: &CommandRouter, command: CommandRequest, budget: &ReadBudget) -> Reply {
-    let gid = command.gid;
-    if is_read_only(&command) {
-        budget.execute(gid, Box::pin(router.command(command))).await
-    } else {
-        router.command(command).await
-    }
-}
-
-fn is_read_only(command: &CommandRequest) -> bool {
-    match command.op.as_ref().and_then(|op| op.kind.as_ref()) {
-        Some(OpKind::Txn(txn)) => txn.is_read_only(),
-        kind => matches!(kind, Some(OpKind::Get(_))),
-    }
-}
-
-/// Limits the concurrency and the total reply size of the reads in one `CommandBatch`.
-struct ReadBudget {
-    permits: Semaphore,
-    /// The encoded size of the replies so far.
-    bytes: AtomicUsize,
-}
-
-impl Default for ReadBudget {
-    fn default() -> Self {
-        Self { permits: Semaphore::new(CONCURRENT_READS_MAX), bytes: AtomicUsize::new(0) }
-    }
-}
-
-impl ReadBudget {
-    async fn execute(&self, gid: u64, read: impl Future<Output = Reply>) -> Reply {
-        let _permit = self.permits.acquire().await;
-        if self.bytes.load(Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
-            let reply = read.await;
-            // Concurrent reads may have used up the budget in the meantime.
-            if self.bytes.fetch_add(reply.encoded_len(), Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
-                return reply;
-            }
-        }
-        Reply {
-            gid,
-            ..Reply::refused(Code::Overloaded, "the replies exceed the message size limit: retry this read")
-        }
-    }
-}
-
 fn next_cursor(response: &GetShardsDataResponse) -> Option<flotilla_proto::kv_v1::TransferCursor> {
     if response.code() != Code::Ok {
         return None;
@@ -325,27 +252,5 @@ fn page_response(page: ScanPage) -> ScanResponse {
             omitted_shards: page.omitted_shards.into_iter().map(ShardId::get).collect(),
         },
         Err(error) => refusal_response(Reply::refused(Code::Invalid, error.to_string())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn batch_reads_stop_at_message_size_limit() {
-        let (budget, started) = (ReadBudget::default(), AtomicUsize::new(0));
-        let value = bytes::Bytes::from(vec![0; 1 << 20]);
-        let read = || async {
-            started.fetch_add(1, Ordering::Relaxed);
-            tokio::task::yield_now().await;
-            Reply { value: Some(value.clone()), ..Reply::ok() }
-        };
-        let replies =
-            futures::future::join_all((0..MESSAGE_COMMANDS_MAX).map(|_| budget.execute(1, read()))).await;
-        assert_eq!(replies.iter().filter(|reply| reply.value.is_some()).count(), BATCH_READ_BYTES_MAX >> 20);
-        assert!(CommandBatchResponse { replies }.encoded_len() < MESSAGE_BYTES_MAX);
-        let started = started.into_inner();
-        assert!(started < 2 * CONCURRENT_READS_MAX, "{started} values were read");
     }
 }

@@ -91,7 +91,7 @@ fn wire_examples() -> Vec<Vec<u8>> {
     let join = ctrl_v1::JoinRequest { request_id: 1, join: Some(ctrl::Join { groups: vec![group] }) };
     vec![
         message(0, &command_request()),
-        message(2, &kv_v1::CommandBatchRequest { commands: vec![command_request()] }),
+        message(2, &tagged),
         message(4, &kv_v1::CommandStreamRequest { commands: vec![tagged] }),
         message(6, &scan),
         message(18, &chunk()),

@@ -19,8 +19,8 @@ pub struct MessageKind {
 pub const MESSAGES: &[MessageKind] = &[
     message_kind::<kv_v1::CommandRequest>(),
     message_kind::<kv_v1::CommandResponse>(),
-    message_kind::<kv_v1::CommandBatchRequest>(),
-    message_kind::<kv_v1::CommandBatchResponse>(),
+    message_kind::<kv_v1::TaggedCommand>(),
+    message_kind::<kv_v1::TaggedReply>(),
     message_kind::<kv_v1::CommandStreamRequest>(),
     message_kind::<kv_v1::CommandStreamResponse>(),
     message_kind::<kv_v1::ScanRequest>(),

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
-    ChangesRequest, ChangesResponse, Code, CommandBatchRequest, CommandBatchResponse, CommandRequest,
-    CommandResponse, CommandStreamRequest, CommandStreamResponse, CompactRequest, CompactResponse,
-    DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse,
-    GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest,
-    ListLeadersResponse, ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
+    ChangesRequest, ChangesResponse, Code, CommandRequest, CommandResponse, CommandStreamRequest,
+    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
+    DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
+    GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
+    ScanRequest, ScanResponse, ScanRow, TaggedCommand, TaggedReply,
 };
 use flotilla_types::limits::SCAN_BYTES_MAX;
 use flotilla_types::{Bytes, shard_of_key};
@@ -98,13 +98,6 @@ impl ShardKvService for FakeService {
     }
 
     async fn command(&self, _: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
-        Err(Status::internal("the client must use CommandStream"))
-    }
-
-    async fn command_batch(
-        &self,
-        _: Request<CommandBatchRequest>,
-    ) -> Result<Response<CommandBatchResponse>, Status> {
         Err(Status::internal("the client must use CommandStream"))
     }
 

@@ -6,9 +6,7 @@ use flotilla_e2e::proxy::LinkFaults;
 use flotilla_e2e::raw_requests;
 use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::ctrl_v1::Join;
-use flotilla_proto::kv_v1::{
-    Code, CommandBatchRequest, CommandRequest, CommandStreamRequest, Reply, ScanRequest, TaggedCommand,
-};
+use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, Reply, ScanRequest, TaggedCommand};
 
 use crate::identity::{expect_exit, twin};
 
@@ -16,14 +14,13 @@ use crate::identity::{expect_exit, twin};
 async fn read_replies(cluster: &Cluster, node: u64) -> Vec<Option<Reply>> {
     let (mut kv, get) = (cluster.kv_client(node), CommandRequest { gid: 1, ..raw_requests::get("key") });
     let single = kv.command(get.clone()).await.expect("a response").into_inner().reply;
-    let batch = kv.command_batch(CommandBatchRequest { commands: vec![get.clone()] }).await;
     let message = CommandStreamRequest { commands: vec![TaggedCommand { tag: 1, command: Some(get) }] };
     let mut stream =
         kv.command_stream(futures::stream::iter([message])).await.expect("a stream").into_inner();
     let streamed = stream.message().await.expect("a response").expect("a message").replies.remove(0).reply;
     let scan =
         kv.scan(ScanRequest { gid: 1, shards: vec![0], ..ScanRequest::default() }).await.expect("a response");
-    vec![single, batch.expect("a response").into_inner().replies.pop(), streamed, scan.into_inner().refusal]
+    vec![single, streamed, scan.into_inner().refusal]
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,7 +60,7 @@ fn kv_requests() -> Vec<SampleRequest> {
     let batch = Kind::Txn(kv::Txn { compares, else_ops: then_ops.clone(), then_ops });
     let batch = kv::CommandRequest { gid: 1, timeout_ms: 500, ..raw_requests::command(put.id, batch) };
     let put = kv::CommandRequest { gid: 1, timeout_ms: 500, ..put };
-    let tagged = kv::TaggedCommand { tag: 1, command: Some(put.clone()) };
+    let tagged = |tag, command| kv::TaggedCommand { tag, command: Some(command) };
     let scan = kv::ScanRequest {
         gid: 1,
         shards: vec![0, 1],
@@ -93,8 +93,11 @@ fn kv_requests() -> Vec<SampleRequest> {
     vec![
         sample(service, "Command", &put),
         sample(service, "Command", &batch),
-        sample(service, "CommandBatch", &kv::CommandBatchRequest { commands: vec![put.clone(), batch] }),
-        sample(service, "CommandStream", &kv::CommandStreamRequest { commands: vec![tagged] }),
+        sample(
+            service,
+            "CommandStream",
+            &kv::CommandStreamRequest { commands: vec![tagged(1, put), tagged(2, batch)] },
+        ),
         sample(service, "Scan", &scan),
         sample(service, "Changes", &changes_request()),
         sample(service, "GetShardsData", &pull),

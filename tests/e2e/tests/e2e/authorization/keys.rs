@@ -10,7 +10,8 @@ use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
-    Code, CommandBatchRequest, CommandRequest, Consistency, IdempotencyKey, Reply, ScanRequest, Txn, WriteId,
+    Code, CommandRequest, CommandStreamRequest, Consistency, IdempotencyKey, Reply, ScanRequest,
+    TaggedCommand, Txn, WriteId,
 };
 
 use super::*;
@@ -51,9 +52,16 @@ async fn check_reads_of_another_prefix(fixture: &Fixture, alice: &str) {
     assert_eq!(fixture.root.get("a/half").await.expect("a read"), None);
 
     let mut kv = ShardKvServiceClient::new(fixture.service(Some(alice)));
-    let commands = ["b/secret", "b/missing", "a/1"].map(|key| CommandRequest { gid: 1, ..get(key) }).into();
-    let replies = kv.command_batch(CommandBatchRequest { commands }).await.expect("a response").into_inner();
-    let codes: Vec<Code> = replies.replies.iter().map(Reply::code).collect();
+    let tagged = |(tag, key)| TaggedCommand { tag, command: Some(CommandRequest { gid: 1, ..get(key) }) };
+    let commands = (0..).zip(["b/secret", "b/missing", "a/1"]).map(tagged).collect();
+    let requests = futures::stream::iter([CommandStreamRequest { commands }]);
+    let mut responses = kv.command_stream(requests).await.expect("a stream").into_inner();
+    let mut codes = [Code::Unspecified; 3];
+    while let Some(response) = responses.message().await.expect("a response") {
+        for tagged in response.replies {
+            codes[tagged.tag as usize] = tagged.reply.expect("a reply").code();
+        }
+    }
     assert_eq!(codes, [Code::PermissionDenied, Code::PermissionDenied, Code::Ok]);
 
     let scan = |prefix: &'static str, start: &'static str, end: &'static str, cursor: &str| {

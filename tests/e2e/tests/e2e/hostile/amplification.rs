@@ -8,7 +8,7 @@ use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::hostile::h2::{self, RawConnection};
 use flotilla_e2e::raw_requests;
 use flotilla_proto::kv_v1::{
-    Code, CommandBatchRequest, CommandRequest, CommandStreamRequest, Consistency, TaggedCommand,
+    Code, CommandRequest, CommandStreamRequest, Consistency, Op, TaggedCommand, Txn, op,
 };
 use flotilla_types::Wire;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
@@ -100,8 +100,9 @@ async fn appends(client: &Client) {
 }
 
 async fn empty_elements(fixture: &AttackFixture) {
-    let request = CommandBatchRequest { commands: vec![CommandRequest::default(); 200_000] };
-    let status = fixture.cluster.kv_client(fixture.node).command_batch(request).await.expect_err("refused");
+    let txn = Txn { then_ops: vec![Op::default(); 200_000], ..Txn::default() };
+    let request = raw_requests::command(None, op::Kind::Txn(txn));
+    let status = fixture.cluster.kv_client(fixture.node).command(request).await.expect_err("refused");
     assert!(status.message().contains("limit of 131072 fields"), "{status}");
 }
 
