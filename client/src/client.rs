@@ -631,7 +631,7 @@ impl Client {
         Box::pin(async move {
             let mut deadline = self.deadline();
             let mut command = self.command(kind, Consistency::Linearizable);
-            let is_write = !command.is_read_only();
+            let is_write = !command.op.is_read_only();
             if let Some(key) = self.idempotency_key.as_deref().filter(|_| is_write) {
                 validate::validate_idempotency_key(key)?;
                 command.idempotency_key = Some(key);

@@ -47,14 +47,6 @@ impl RetryableRequest for CommandCall<'_> {
 }
 
 impl CommandCall<'_> {
-    /// Returns whether the operation is a get, or a transaction in which neither branch writes.
-    pub fn is_read_only(&self) -> bool {
-        match &self.op.kind {
-            Some(Kind::Txn(txn)) => txn.is_read_only(),
-            kind => matches!(kind, Some(Kind::Get(_))),
-        }
-    }
-
     async fn send(&self, context: &ClientContext, target: &AttemptTarget) -> Result<Reply, EndpointError> {
         let request = |now| CommandRequest {
             gid: target.gid,
@@ -84,7 +76,7 @@ impl CommandCall<'_> {
     /// Corrects the session clock from the reply to a write, including a refusal that a wrong timestamp may
     /// have caused. Replies to reads are ignored: only writes advance a shard's time, so theirs may be old.
     fn sync_clock(&self, reply: &Reply) {
-        if self.id.is_none() || (reply.is_outcome() && self.is_read_only()) {
+        if self.id.is_none() || (reply.is_outcome() && self.op.is_read_only()) {
             return;
         }
         self.shard_time_ms.store(reply.time_ms, Ordering::Relaxed);
@@ -99,14 +91,8 @@ impl CommandCall<'_> {
 /// Describes `op` for error messages, for example `put "key"`.
 pub(crate) fn describe(op: &Op) -> String {
     let name = match &op.kind {
-        Some(Kind::Get(_)) => "get",
-        Some(Kind::Put(_)) => "put",
-        Some(Kind::Append(_)) => "append",
-        Some(Kind::Delete(_)) => "delete",
-        Some(Kind::CompareAndSet(_)) => "compare-and-set",
-        Some(Kind::Increment(_)) => "increment",
-        Some(Kind::Expire(_)) => "expire",
         Some(Kind::Txn(_)) => "the transaction with primary key",
+        Some(kind) => kind.name(),
         None => "an operation",
     };
     format!("{name} \"{}\"", display_key(primary_key(op).unwrap_or_default()))

@@ -293,6 +293,7 @@ fn op_result(op: &Op, reply: Reply) -> OpResult {
         (Some(Kind::Get(_)), _) => OpResult::Read(ReadResult::from(reply).versioned()),
         (Some(Kind::Increment(_)), _) => OpResult::Incremented(IncrementResult::from_reply(&reply)),
         (_, Code::NoKey) => OpResult::NoKey,
-        _ => OpResult::Written(WriteResult::from(&reply)),
+        (None | Some(Kind::Put(_) | Kind::Append(_) | Kind::Delete(_) | Kind::Expire(_)), _)
+        | (Some(Kind::CompareAndSet(_) | Kind::Txn(_)), _) => OpResult::Written(WriteResult::from(&reply)),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op, Txn};
 use flotilla_types::limits::{
@@ -130,19 +130,7 @@ fn validate_branch_op(op: &Op) -> Result<usize, ClientError> {
 
 /// Returns the values in `op`: the new value and, for a compare-and-set, the expected value.
 fn values(op: &Op) -> impl Iterator<Item = &[u8]> {
-    let values: [&[u8]; 2] = match &op.kind {
-        Some(Kind::Put(put)) => [&put.value, b""],
-        Some(Kind::Append(append)) => [&append.suffix, b""],
-        Some(Kind::CompareAndSet(cas)) => {
-            let expected: &[u8] = match &cas.expected {
-                Some(Expected::Value(value)) => value,
-                _ => b"",
-            };
-            [cas.new.as_deref().unwrap_or_default(), expected]
-        }
-        _ => [b"", b""],
-    };
-    values.into_iter()
+    op.kind.iter().flat_map(Kind::values)
 }
 
 fn too_large(subject: &str, len: usize, max: usize) -> ClientError {
@@ -155,6 +143,7 @@ fn invalid(message: impl Into<String>) -> ClientError {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_proto::kv_v1::op::Expected;
     use flotilla_proto::kv_v1::{CompareAndSet, Put};
 
     use super::*;

@@ -30,7 +30,7 @@ use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
 use crate::state::{FreezeRow, GroupRow};
 use crate::state_machine::{ShardKv, ok_reply};
-use crate::validate::{ValidatedWrite, is_read_only, validate_write};
+use crate::validate::{ValidatedWrite, validate_write};
 
 /// The maximum number of active freezes. Only one migration runs at a time, so all but one are leftovers.
 const FREEZES_MAX: usize = 8;
@@ -137,7 +137,7 @@ impl ShardKv {
             return Ok(None);
         }
         let Ok(validated) = validate_write(write, self.options.shards) else { return Ok(None) };
-        if self.refuse_unless_serving(validated.shard).is_some() || is_read_only(&validated.op) {
+        if self.refuse_unless_serving(validated.shard).is_some() || validated.op.is_read_only() {
             return Ok(None);
         }
         let reply = self.write_while_frozen(rows, &validated)?;
@@ -156,7 +156,7 @@ impl ShardKv {
         }
         let state = self.state(write.shard);
         Ok(match crate::idempotency::answer_repeat(rows, state, write, fingerprint(&write.op))? {
-            Some(reply) if !is_read_only(&write.op) => self.served_reply(write.shard, reply),
+            Some(reply) if !write.op.is_read_only() => self.served_reply(write.shard, reply),
             _ => self.read_only_reply(),
         })
     }

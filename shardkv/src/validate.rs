@@ -9,7 +9,7 @@ use flotilla_types::limits::{
 use flotilla_types::{ShardId, shard_of_key};
 
 use crate::api::command::Write;
-use crate::api::op::{Expected, Expire, Kind, Put};
+use crate::api::op::{Expire, Kind, Put};
 use crate::api::txn::{AttemptId, Commit, Condition, Vote};
 use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
 use crate::idempotency::idempotency_id;
@@ -187,29 +187,15 @@ fn check_cross_shard_size(bytes: usize) -> Result<(), Reply> {
 
 // Validates one operation, and returns the total size of its key and values.
 fn check_op(op: &Kind) -> Result<usize, Reply> {
-    let (key, values): (_, [&[u8]; 2]) = match op {
-        Kind::Put(Put { ttl_ms: 1.., expires_at_ms: 1.., .. })
-        | Kind::Expire(Expire { ttl_ms: 1.., expires_at_ms: 1.., .. }) => {
-            return invalid("the operation has both ttl_ms and expires_at_ms; set only one of them");
-        }
-        Kind::Get(get) => (&get.key, [b"", b""]),
-        Kind::Put(put) => (&put.key, [&put.value, b""]),
-        Kind::Append(append) => (&append.key, [&append.suffix, b""]),
-        Kind::Delete(delete) => (&delete.key, [b"", b""]),
-        Kind::Increment(increment) => (&increment.key, [b"", b""]),
-        Kind::Expire(expire) => (&expire.key, [b"", b""]),
-        Kind::CompareAndSet(cas) => {
-            let expected: &[u8] = match &cas.expected {
-                Some(Expected::Value(value)) => value,
-                _ => b"",
-            };
-            (&cas.key, [cas.new.as_deref().unwrap_or_default(), expected])
-        }
-        Kind::Txn(_) => {
-            return invalid("transactions cannot be nested; move the operations into the outer transaction");
-        }
+    if let Kind::Put(Put { ttl_ms: 1.., expires_at_ms: 1.., .. })
+    | Kind::Expire(Expire { ttl_ms: 1.., expires_at_ms: 1.., .. }) = op
+    {
+        return invalid("the operation has both ttl_ms and expires_at_ms; set only one of them");
+    }
+    let Some(key) = op.key() else {
+        return invalid("transactions cannot be nested; move the operations into the outer transaction");
     };
-    let bytes = check_sizes(key, values)?;
+    let bytes = check_sizes(key, op.values())?;
     // Only a compare-and-set can exceed this limit, because it has two values.
     if bytes > TXN_BYTES_MAX {
         let message = format!(
@@ -243,19 +229,10 @@ fn check_shard<'k>(
     }
 }
 
-/// Returns whether `op` is a get or a transaction without writes.
-pub(crate) fn is_read_only(op: &Kind) -> bool {
-    match op {
-        Kind::Get(_) => true,
-        Kind::Txn(txn) => txn.is_read_only(),
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::op::CompareAndSet;
+    use crate::api::op::{CompareAndSet, Expected};
 
     #[test]
     fn oversized_compare_and_set_is_refused() {

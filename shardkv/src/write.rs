@@ -22,7 +22,7 @@ use crate::session::SessionLookup;
 use crate::shard_txn::{ShardTxn, read_session};
 use crate::state_machine::ShardKv;
 use crate::txn::OpenTxns;
-use crate::validate::{ValidatedWrite, is_read_only, validate_write};
+use crate::validate::{ValidatedWrite, validate_write};
 use crate::values::SessionRow;
 use crate::write_stager::{StagedWrite, WriteStager};
 
@@ -46,7 +46,7 @@ impl ShardKv {
             return Ok(refusal);
         }
         if self.is_frozen() && !mutants::is_injected(Mutant::FreezeAtProposeOnly) {
-            return if is_read_only(&write.op) && write.commit.is_none() {
+            return if write.op.is_read_only() && write.commit.is_none() {
                 let reply = self.begin_txn(rows, shard).stage(write, self.served_txns(shard))?.0;
                 Ok(self.served_reply(shard, reply))
             } else {
@@ -68,7 +68,7 @@ impl ShardKv {
         rows: &dyn Reader,
         write: &ValidatedWrite,
     ) -> Result<Option<Reply>, EngineError> {
-        if is_read_only(&write.op) {
+        if write.op.is_read_only() {
             return Ok(None);
         }
         let (state, id) = (self.state(write.shard), write.id);
@@ -87,7 +87,7 @@ impl ShardTxn<'_, '_> {
         open: Option<&OpenTxns>,
     ) -> Result<(Reply, bool), EngineError> {
         self.advance_time(write.now_ms);
-        if is_read_only(&write.op) {
+        if write.op.is_read_only() {
             // Reads need no session. A retry reads again, which is linearizable because the call is still
             // open.
             return self.stage(write, open).map(|(reply, staged)| (reply, staged.is_some()));

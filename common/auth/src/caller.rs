@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::access::{MIGRATION_LOCK, Permission, ROOT};
 use flotilla_proto::kv_v1::Op;
-use flotilla_proto::kv_v1::op::{Expected, Kind};
+use flotilla_proto::kv_v1::op::Kind;
 use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap};
 use tonic::Status;
@@ -330,32 +330,18 @@ fn check_key(rights: &Rights, permission: Permission, key: &[u8]) -> Result<(), 
 
 // The decoder's recursion limit bounds the nesting of transactions.
 fn check_op(rights: &Rights, op: &Op) -> Result<(), String> {
-    let (permission, key) = match &op.kind {
+    match &op.kind {
         // An operation without a kind does nothing, and is refused as invalid.
-        None => return Ok(()),
+        None => Ok(()),
         Some(Kind::Txn(txn)) => {
             txn.compares.iter().try_for_each(|compare| check_key(rights, Permission::Read, &compare.key))?;
-            return txn.ops().try_for_each(|op| check_op(rights, op));
+            txn.ops().try_for_each(|op| check_op(rights, op))
         }
-        Some(Kind::Get(get)) => (Permission::Read, &get.key),
-        Some(Kind::Put(put)) => (Permission::Write, &put.key),
-        Some(Kind::Append(append)) => (Permission::Write, &append.key),
-        Some(Kind::Delete(delete)) => (Permission::Write, &delete.key),
-        Some(Kind::Expire(expire)) => (Permission::Write, &expire.key),
-        Some(Kind::Increment(increment)) => {
-            check_key(rights, Permission::Read, &increment.key)?;
-            (Permission::Write, &increment.key)
+        Some(kind) => {
+            let key = kind.key().ok_or_else(|| format!("{} without a key", kind.name()))?;
+            kind.permissions().iter().try_for_each(|permission| check_key(rights, *permission, key))
         }
-        Some(Kind::CompareAndSet(cas)) => {
-            match cas.expected {
-                // The reply tells whether a guess of the value was right.
-                Some(Expected::Value(_)) => check_key(rights, Permission::Read, &cas.key)?,
-                None | Some(Expected::Version(_) | Expected::Exists(_)) => {}
-            }
-            (Permission::Write, &cas.key)
-        }
-    };
-    check_key(rights, permission, key)
+    }
 }
 
 fn quote(key: &[u8]) -> String {

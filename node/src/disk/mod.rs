@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, Store, StoreError, blocking};
 use flotilla_shardkv::ShardKv;
@@ -231,17 +230,6 @@ async fn measure(store: Arc<Store>) {
     }
 }
 
-/// Returns whether `op` may store a key or a value.
-pub fn adds_data(op: &Op) -> bool {
-    match &op.kind {
-        None | Some(OpKind::Get(_) | OpKind::Delete(_)) => false,
-        // An expire rewrites the whole row.
-        Some(OpKind::Put(_) | OpKind::Append(_) | OpKind::Increment(_) | OpKind::Expire(_)) => true,
-        Some(OpKind::CompareAndSet(cas)) => cas.new.is_some(),
-        Some(OpKind::Txn(txn)) => txn.ops().any(adds_data),
-    }
-}
-
 /// Returns whether a write to `shard` is for this group's disks. Otherwise it must get its redirect, because
 /// the shard's owner may have space.
 pub fn serves(machine: &ShardKv, shard: ShardId) -> bool {
@@ -250,7 +238,7 @@ pub fn serves(machine: &ShardKv, shard: ShardId) -> bool {
 
 /// Like [`write_refusal`], for one shard's part of a transaction. It returns `None` if that adds no data.
 pub fn txn_refusal(group: &Group<ShardKv>, shard: ShardId, part: &Txn) -> Option<Reply> {
-    write_refusal(group).filter(|_| serves(&group.machine(), shard) && part.ops().any(adds_data))
+    write_refusal(group).filter(|_| serves(&group.machine(), shard) && part.ops().any(Op::adds_data))
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.

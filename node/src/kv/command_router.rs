@@ -105,11 +105,7 @@ impl RoutedCommand {
     }
 
     fn is_write(&self) -> bool {
-        match &self.op.kind {
-            Some(OpKind::Get(_)) => false,
-            Some(OpKind::Txn(txn)) => !txn.is_read_only(),
-            _ => true,
-        }
+        !self.op.is_read_only()
     }
 }
 

@@ -160,17 +160,13 @@ impl ExpiryPacer {
 
 /// Returns the fraction of an `Expire` command that removing the keys written by `op` will take.
 fn commands_to_expire(op: &Op) -> f64 {
-    let value_bytes = match &op.kind {
-        Some(Kind::Put(put)) if put.ttl_ms > 0 || put.expires_at_ms > 0 => put.value.len(),
-        Some(Kind::CompareAndSet(cas)) if cas.ttl_ms > 0 => cas.new.as_ref().map_or(0, |new| new.len()),
-        // The size of the value is small or unknown.
-        Some(Kind::Increment(increment)) if increment.ttl_ms > 0 => 0,
-        Some(Kind::Expire(expire)) if expire.ttl_ms > 0 || expire.expires_at_ms > 0 => 0,
+    let [value, _] = match &op.kind {
         Some(Kind::Txn(txn)) => return txn.ops().map(commands_to_expire).sum(),
-        _ => return 0.0,
+        Some(kind) if kind.has_ttl() => kind.values(),
+        Some(_) | None => return 0.0,
     };
     let limits = KvLimits::default();
-    (value_bytes as f64 / limits.expire_bytes_max as f64).clamp(1.0 / limits.expire_keys_max as f64, 1.0)
+    (value.len() as f64 / limits.expire_bytes_max as f64).clamp(1.0 / limits.expire_keys_max as f64, 1.0)
 }
 
 #[cfg(test)]

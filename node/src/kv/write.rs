@@ -154,7 +154,7 @@ impl CommandRouter {
 
 /// Returns whether a write would add data to this group.
 fn is_new_data(machine: &ShardKv, routed: &RoutedCommand) -> bool {
-    crate::disk::serves(machine, routed.shard) && crate::disk::adds_data(&routed.op)
+    crate::disk::serves(machine, routed.shard) && routed.op.adds_data()
 }
 
 /// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
@@ -173,15 +173,8 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
 // Gets and transactions, which may contain gets, run on their own: their replies can be large, so the
 // stream must be able to send them one at a time.
 fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
-    match op {
-        OpKind::Get(_) | OpKind::Txn(_) => None,
-        OpKind::Put(_)
-        | OpKind::Append(_)
-        | OpKind::Delete(_)
-        | OpKind::CompareAndSet(_)
-        | OpKind::Increment(_)
-        | OpKind::Expire(_) => Some((gid, timeout_ms.checked_ilog2())),
-    }
+    let runs_alone = matches!(op, OpKind::Txn(_)) || op.is_read_only();
+    (!runs_alone).then_some((gid, timeout_ms.checked_ilog2()))
 }
 
 /// Returns the batches of two or more items with the same key, and passes every other item to `single`.

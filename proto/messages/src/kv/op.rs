@@ -1,10 +1,14 @@
 //! Operations on keys.
+//!
+//! The methods of [`Kind`] describe an operation to the client, the node and access control. Their matches
+//! list every kind, so that a new operation does not compile until it has all of its properties.
 
 use bytes::Bytes;
 
 pub use super::generated::compare_and_set::Expected;
 pub use super::generated::op::Kind;
 pub use super::generated::{Append, CompareAndSet, Delete, Expire, Get, Increment, Op, Put};
+use crate::ctrl::access::Permission;
 
 impl Op {
     /// Returns the key that decides where the operation is sent: its only key, or
@@ -16,6 +20,16 @@ impl Op {
     /// Returns the key of an operation on one key, or `None` for a transaction or a missing kind.
     pub fn key(&self) -> Option<&Bytes> {
         self.kind.as_ref()?.key()
+    }
+
+    /// See [`Kind::is_read_only`]. False if the kind is missing.
+    pub fn is_read_only(&self) -> bool {
+        self.kind.as_ref().is_some_and(Kind::is_read_only)
+    }
+
+    /// See [`Kind::adds_data`]. False if the kind is missing.
+    pub fn adds_data(&self) -> bool {
+        self.kind.as_ref().is_some_and(Kind::adds_data)
     }
 }
 
@@ -39,6 +53,92 @@ impl Kind {
         match self {
             Self::Txn(txn) => txn.primary_key(),
             single => single.key(),
+        }
+    }
+
+    /// Returns the operation's name in error messages.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Get(_) => "get",
+            Self::Put(_) => "put",
+            Self::Append(_) => "append",
+            Self::Delete(_) => "delete",
+            Self::CompareAndSet(_) => "compare-and-set",
+            Self::Increment(_) => "increment",
+            Self::Expire(_) => "expire",
+            Self::Txn(_) => "transaction",
+        }
+    }
+
+    /// Returns the permissions that the caller needs on [`Kind::key`]. A transaction has no such key: check
+    /// each of its comparisons and operations instead.
+    pub fn permissions(&self) -> &'static [Permission] {
+        use Permission::{Read, Write};
+        match self {
+            Self::Get(_) => &[Read],
+            Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Expire(_) => &[Write],
+            Self::Increment(_) | Self::Txn(_) => &[Read, Write],
+            Self::CompareAndSet(cas) => match cas.expected {
+                // The reply tells whether a guess of the value was right.
+                Some(Expected::Value(_)) => &[Read, Write],
+                None | Some(Expected::Version(_) | Expected::Exists(_)) => &[Write],
+            },
+        }
+    }
+
+    /// Returns whether the operation is a get, or a transaction in which neither branch writes.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::Get(_) => true,
+            Self::Txn(txn) => txn.is_read_only(),
+            Self::Put(_)
+            | Self::Append(_)
+            | Self::Delete(_)
+            | Self::CompareAndSet(_)
+            | Self::Increment(_)
+            | Self::Expire(_) => false,
+        }
+    }
+
+    /// Returns whether the operation may store a key or a value.
+    pub fn adds_data(&self) -> bool {
+        match self {
+            Self::Get(_) | Self::Delete(_) => false,
+            // An expire rewrites the whole row.
+            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Expire(_) => true,
+            Self::CompareAndSet(cas) => cas.new.is_some(),
+            Self::Txn(txn) => txn.ops().any(Op::adds_data),
+        }
+    }
+
+    /// Returns whether the operation may give a key an expiry time.
+    pub fn has_ttl(&self) -> bool {
+        match self {
+            Self::Get(_) | Self::Append(_) | Self::Delete(_) => false,
+            Self::Put(put) => put.ttl_ms > 0 || put.expires_at_ms > 0,
+            Self::Expire(expire) => expire.ttl_ms > 0 || expire.expires_at_ms > 0,
+            Self::CompareAndSet(cas) => cas.ttl_ms > 0,
+            Self::Increment(increment) => increment.ttl_ms > 0,
+            Self::Txn(txn) => txn.ops().filter_map(|op| op.kind.as_ref()).any(Self::has_ttl),
+        }
+    }
+
+    /// Returns the bytes that the operation writes, and those that it expects. Each is empty if there are
+    /// none, and for a transaction.
+    pub fn values(&self) -> [&[u8]; 2] {
+        match self {
+            Self::Get(_) | Self::Delete(_) | Self::Increment(_) | Self::Expire(_) | Self::Txn(_) => {
+                [b"", b""]
+            }
+            Self::Put(put) => [&put.value, b""],
+            Self::Append(append) => [&append.suffix, b""],
+            Self::CompareAndSet(cas) => {
+                let expected: &[u8] = match &cas.expected {
+                    Some(Expected::Value(value)) => value,
+                    None | Some(Expected::Version(_) | Expected::Exists(_)) => b"",
+                };
+                [cas.new.as_deref().unwrap_or_default(), expected]
+            }
         }
     }
 }
