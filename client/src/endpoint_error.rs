@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotilla_env::connections::is_misdirected;
 use flotilla_env::net::is_connection_refused;
 use flotilla_env::tls::is_tls_failure;
-use flotilla_proto::identity::{is_protocol_refusal, is_wrong_port};
+use flotilla_proto::identity::Rejection;
 use tonic::Status;
 
 /// The category of an [`EndpointError`].
@@ -100,26 +100,25 @@ impl EndpointError {
     }
 
     /// Classifies a gRPC status. The request counts as sent unless the status proves that it was not
-    /// executed.
+    /// executed. The text of a status is never such a proof.
     pub fn from_status(endpoint: &str, status: &Status) -> Self {
+        if let Some(rejection) = Rejection::of(status) {
+            let kind = match rejection {
+                Rejection::WrongCluster | Rejection::OtherBootstrap => EndpointErrorKind::WrongCluster,
+                Rejection::WrongPort => EndpointErrorKind::PeerPort,
+                Rejection::Protocol => EndpointErrorKind::Incompatible,
+                Rejection::Denied => EndpointErrorKind::Denied,
+            };
+            return Self::unsent(endpoint, kind, status.message());
+        }
         let detail = describe_status(status);
         match status.code() {
-            _ if flotilla_proto::identity::is_denial(status) => {
-                Self::unsent(endpoint, EndpointErrorKind::Denied, status.message())
-            }
-            tonic::Code::FailedPrecondition if status.message().contains("wrong cluster") => {
-                Self::unsent(endpoint, EndpointErrorKind::WrongCluster, status.message())
-            }
-            _ if is_wrong_port(status.message()) => {
-                Self::unsent(endpoint, EndpointErrorKind::PeerPort, status.message())
-            }
-            _ if is_tls_failure(status.message()) => {
-                Self::unsent(endpoint, EndpointErrorKind::Tls, status.message())
-            }
+            // A node may also report a failed handshake of its own, with another node.
+            _ if is_tls_failure(status.message()) => Self {
+                sent: !is_connect_error(status),
+                ..Self::unsent(endpoint, EndpointErrorKind::Tls, status.message())
+            },
             _ if is_misdirected(status) => Self::unsent(endpoint, EndpointErrorKind::Unreachable, detail),
-            tonic::Code::FailedPrecondition if is_protocol_refusal(status.message()) => {
-                Self::unsent(endpoint, EndpointErrorKind::Incompatible, status.message())
-            }
             tonic::Code::Unimplemented => Self::unsent(endpoint, EndpointErrorKind::NotFlotilla, detail),
             // A status without a source comes from the node, not from the transport, so the node rejected the
             // request.
@@ -154,9 +153,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
 
 /// Returns whether `status` is a failure to connect, in which case the request was not sent.
 fn is_connect_error(status: &Status) -> bool {
-    status.message().starts_with("Service was not ready")
-        || is_connection_refused(status)
-        || causes(status).any(|cause| cause.is::<tonic::ConnectError>())
+    is_connection_refused(status) || causes(status).any(|cause| cause.is::<tonic::ConnectError>())
 }
 
 /// Joins the status message and its causes, omitting duplicates. If a cause is an I/O error, returns only
@@ -180,6 +177,8 @@ fn describe_status(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_proto::identity::{check_protocol, other_bootstrap_status, wrong_port_status};
+
     use super::*;
 
     #[test]
@@ -187,12 +186,29 @@ mod tests {
         let failure = |status: Status| EndpointError::from_status("a:1", &status);
         assert!(failure(Status::unavailable("connection reset")).sent);
         assert!(failure(Status::internal("h2 protocol error")).sent);
-        assert!(!failure(Status::unknown("Service was not ready: transport error")).sent);
         assert!(!failure(Status::resource_exhausted("too many pending requests")).sent);
-        assert!(!failure(Status::failed_precondition("wrong cluster: this is ...")).sent);
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let refused = failure(Status::from_error(Box::new(refused)));
         assert_eq!((refused.kind, refused.sent), (EndpointErrorKind::Unreachable, false));
         assert_eq!(failure(Status::unimplemented("")).kind, EndpointErrorKind::NotFlotilla);
+    }
+
+    #[test]
+    fn metadata_proves_a_rejection_and_text_does_not() {
+        use EndpointErrorKind::{Denied, Incompatible, PeerPort, WrongCluster};
+        let failure = |status: Status| EndpointError::from_status("a:1", &status);
+        for (status, kind) in [
+            (Rejection::WrongCluster.mark(Status::failed_precondition("wrong cluster")), WrongCluster),
+            (Rejection::Denied.mark(Status::permission_denied("access denied: no role")), Denied),
+            (other_bootstrap_status(1), WrongCluster),
+            (wrong_port_status("this is a peer address"), PeerPort),
+            (check_protocol(0).expect_err("an older version"), Incompatible),
+        ] {
+            assert!(failure(Status::new(status.code(), status.message())).sent, "{status}");
+            let response = status.into_http::<tonic::body::Body>();
+            let rejected = failure(Status::from_header_map(response.headers()).expect("a status"));
+            assert_eq!((rejected.kind, rejected.sent), (kind, false));
+        }
+        assert!(failure(Status::unknown("Service was not ready: transport error")).sent);
     }
 }

@@ -95,10 +95,7 @@ impl StreamWorker {
         while let Some(first) = self.queue.recv().await {
             let mut in_flight = InFlight::new(self.address.clone());
             in_flight.add(first);
-            let (status, sent) = self.run_stream(&mut in_flight).await;
-            let mut failure = EndpointError::from_status(&self.address, &status);
-            // If HTTP/2 never polled the first message, nothing was sent.
-            failure.sent &= sent;
+            let failure = self.run_stream(&mut in_flight).await;
             tracing::debug!(
                 address = %self.address,
                 %failure,
@@ -122,8 +119,8 @@ impl StreamWorker {
         request
     }
 
-    /// Runs one stream until it fails. Returns the failure and whether any message was passed to HTTP/2.
-    async fn run_stream(&mut self, in_flight: &mut InFlight) -> (Status, bool) {
+    /// Runs one stream until it fails, and returns the failure of the operations in flight.
+    async fn run_stream(&mut self, in_flight: &mut InFlight) -> EndpointError {
         let (outbox, body) = mpsc::channel::<CommandStreamRequest>(OUTBOX_CAPACITY);
         // The transport may poll the body after this function has returned. Whichever comes first decides, so
         // a message that has been reported as not sent is never handed out.
@@ -206,7 +203,12 @@ impl StreamWorker {
                 }
             }
         };
-        (status, *sent.get_or_init(|| false))
+        let mut failure = EndpointError::from_status(&self.address, &status);
+        // A node that accepted the stream may have executed its operations, whatever status ended it.
+        failure.sent |= replies.is_some();
+        // If HTTP/2 never polled the first message, nothing was sent.
+        failure.sent &= *sent.get_or_init(|| false);
+        failure
     }
 }
 

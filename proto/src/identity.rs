@@ -1,5 +1,5 @@
 //! The gRPC metadata that names a request's cluster, bootstrap and protocol version. All are optional, and a
-//! node rejects a mismatch with `FAILED_PRECONDITION`.
+//! node rejects a mismatch with `FAILED_PRECONDITION`. The status names its [`Rejection`] in metadata too.
 
 use std::cmp::Ordering;
 
@@ -13,8 +13,49 @@ pub const CLUSTER_METADATA: &str = "flotilla-cluster-id";
 /// The metadata key of the bootstrap id, whose value is the result of [`format_bootstrap_id`].
 pub const BOOTSTRAP_METADATA: &str = "flotilla-bootstrap-id";
 
-/// The start of the message with which a node rejects a request from another bootstrap.
-const OTHER_BOOTSTRAP: &str = "wrong cluster: the same cluster id, but created by another flotilla init";
+/// The response metadata that holds a [`Rejection`].
+const REJECTION_METADATA: &str = "flotilla-rejection";
+
+/// Why a node rejected a request without executing it. Callers decide by this, because the text of another
+/// error may quote that of a rejection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rejection {
+    /// The request names another cluster id.
+    WrongCluster,
+    /// The request names this cluster id, but another bootstrap id.
+    OtherBootstrap,
+    /// The request was meant for the node's other gRPC port.
+    WrongPort,
+    /// The request has another protocol version.
+    Protocol,
+    /// Access control denied the request.
+    Denied,
+}
+
+impl Rejection {
+    /// Returns `status` with this reason in its metadata.
+    pub fn mark(self, mut status: Status) -> Status {
+        status.metadata_mut().insert(REJECTION_METADATA, MetadataValue::from_static(self.name()));
+        status
+    }
+
+    /// Returns the reason with which `status` is marked, if any.
+    pub fn of(status: &Status) -> Option<Self> {
+        let name = status.metadata().get(REJECTION_METADATA)?;
+        let all = [Self::WrongCluster, Self::OtherBootstrap, Self::WrongPort, Self::Protocol, Self::Denied];
+        all.into_iter().find(|rejection| name == rejection.name())
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::WrongCluster => "wrong-cluster",
+            Self::OtherBootstrap => "other-bootstrap",
+            Self::WrongPort => "wrong-port",
+            Self::Protocol => "protocol",
+            Self::Denied => "denied",
+        }
+    }
+}
 
 /// Formats a bootstrap id as 16 lowercase hex digits.
 pub fn format_bootstrap_id(id: u64) -> String {
@@ -23,12 +64,14 @@ pub fn format_bootstrap_id(id: u64) -> String {
 
 /// Returns the status with which a node of bootstrap `own` rejects a request from another one.
 pub fn other_bootstrap_status(own: u64) -> Status {
-    Status::failed_precondition(format!("{OTHER_BOOTSTRAP} (bootstrap {own:016x})"))
+    Rejection::OtherBootstrap.mark(Status::failed_precondition(format!(
+        "wrong cluster: the same cluster id, but created by another flotilla init (bootstrap {own:016x})"
+    )))
 }
 
 /// Returns whether `status` came from [`other_bootstrap_status`].
 pub fn is_other_bootstrap(status: &Status) -> bool {
-    status.message().starts_with(OTHER_BOOTSTRAP)
+    Rejection::of(status) == Some(Rejection::OtherBootstrap)
 }
 
 /// The metadata key that marks a call as a node's, and so as meant for a peer port. It proves nothing.
@@ -39,10 +82,10 @@ const WRONG_PORT: &str = "wrong port: ";
 
 /// Returns the status with which a node rejects a request that was meant for its other gRPC port.
 pub fn wrong_port_status(explanation: &str) -> Status {
-    Status::failed_precondition(format!("{WRONG_PORT}{explanation}"))
+    Rejection::WrongPort.mark(Status::failed_precondition(format!("{WRONG_PORT}{explanation}")))
 }
 
-/// Returns whether `message` comes from [`wrong_port_status`].
+/// Returns whether `message` comes from [`wrong_port_status`]. Use it only to word a report.
 pub fn is_wrong_port(message: &str) -> bool {
     message.starts_with(WRONG_PORT)
 }
@@ -61,22 +104,23 @@ pub const PROTOCOL: u32 = 7;
 /// Checks the protocol version of a request.
 ///
 /// # Errors
-/// Returns a message for the sender if the version is not [`PROTOCOL`].
-pub fn check_protocol(found: u32) -> Result<(), String> {
-    match found.cmp(&PROTOCOL) {
-        Ordering::Equal => Ok(()),
-        Ordering::Greater => Err(format!(
+/// Returns a [`Rejection::Protocol`] if the version is not [`PROTOCOL`].
+pub fn check_protocol(found: u32) -> Result<(), Status> {
+    let message = match found.cmp(&PROTOCOL) {
+        Ordering::Equal => return Ok(()),
+        Ordering::Greater => format!(
             "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer \
              software first"
-        )),
-        Ordering::Less => Err(format!(
+        ),
+        Ordering::Less => format!(
             "protocol {found} is older than this node's, {PROTOCOL}: upgrade the client or node that sent \
              the request"
-        )),
-    }
+        ),
+    };
+    Err(Rejection::Protocol.mark(Status::failed_precondition(message)))
 }
 
-/// Returns whether `message` comes from [`check_protocol`], of this build or another.
+/// Returns whether `message` comes from [`check_protocol`]. Use it only to word a report.
 pub fn is_protocol_refusal(message: &str) -> bool {
     message.starts_with("protocol ") && message.contains(" than this node's, ")
 }
@@ -86,8 +130,7 @@ pub const ACCESS_DENIED: &str = "access denied: ";
 
 /// Returns whether `status` is a denial by access control. A denied request has not been executed.
 pub fn is_denial(status: &Status) -> bool {
-    matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
-        && status.message().starts_with(ACCESS_DENIED)
+    Rejection::of(status) == Some(Rejection::Denied)
 }
 
 /// Wraps `message` in a request with this build's protocol version and the id of `cluster`. With `None`, any
@@ -108,9 +151,9 @@ mod tests {
 
     #[test]
     fn other_protocol_version_is_refused_with_advice() {
-        assert!(check_protocol(PROTOCOL - 1).is_err_and(|message| message.contains("upgrade the client")));
-        assert_eq!(check_protocol(PROTOCOL), Ok(()));
-        let message = check_protocol(PROTOCOL + 1).expect_err("newer");
-        assert!(message.contains("newer software"), "{message}");
+        assert!(check_protocol(PROTOCOL - 1).is_err_and(|it| it.message().contains("upgrade the client")));
+        assert!(check_protocol(PROTOCOL).is_ok());
+        let status = check_protocol(PROTOCOL + 1).expect_err("newer");
+        assert!(status.message().contains("newer software"), "{status}");
     }
 }

@@ -29,7 +29,7 @@ async fn commands_report_a_node_with_another_protocol_version() {
     // Like a newer node, this server refuses only requests that state their version.
     let respond = |headers: tonic::codegen::http::HeaderMap| async move {
         let status = match check_protocol(0) {
-            Err(refusal) if headers.contains_key(PROTOCOL_METADATA) => Status::failed_precondition(refusal),
+            Err(refusal) if headers.contains_key(PROTOCOL_METADATA) => refusal,
             _ => Status::internal("the request does not state its protocol version"),
         };
         status.into_http::<tonic::body::Body>()

@@ -178,7 +178,12 @@ impl<'a> RetryState<'a> {
                 return Some(Ok(response));
             }
             RetryDecision::Refused { code: Code::PermissionDenied, message: detail, .. }
-            | RetryDecision::Failed(EndpointError { kind: EndpointErrorKind::Denied, detail, .. }) => {
+            | RetryDecision::Failed(EndpointError {
+                kind: EndpointErrorKind::Denied,
+                sent: false,
+                detail,
+                ..
+            }) => {
                 let denied = ClientError::Denied { endpoint: target.address.to_string(), detail };
                 return Some(Err(self.refusal_error(denied, operation())));
             }

@@ -8,9 +8,11 @@ use crate::fake::{
 };
 use flotilla_client::{CasResult, ClientError, ErrorKind, Expected, Ops};
 use flotilla_env::{Clock, Environment};
+use flotilla_proto::identity::Rejection;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, WriteId};
 use flotilla_types::Bytes;
+use tonic::Status;
 
 fn ids(received: &[CommandRequest]) -> Vec<WriteId> {
     received.iter().map(|command| command.id.expect("a write has an id")).collect()
@@ -146,6 +148,24 @@ async fn refusal_after_lost_attempt_is_indeterminate() {
         let error = client.put("k", "v").await.unwrap_err();
         assert!(error.is_indeterminate(), "{code:?} after a lost attempt: {error}");
         assert!(error.to_string().contains("injected refusal"), "the error includes the refusal: {error}");
+    }
+}
+
+#[tokio::test]
+async fn write_on_an_accepted_stream_is_indeterminate_whatever_status_ends_it() {
+    for status in [
+        Status::resource_exhausted("too many requests"),
+        Status::invalid_argument("too many commands in one message"),
+        Rejection::Denied.mark(Status::unauthenticated("the token has been revoked")),
+    ] {
+        let (_cluster, node) = FakeCluster::single().await;
+        let code = status.code();
+        node.on_command(move |nth, _| match nth {
+            0 => Behavior::EndStream(status.clone()),
+            _ => Behavior::Reply(refuse(Code::TooLarge, 1)),
+        });
+        let error = connect(&[&node]).await.put("k", "v").await.unwrap_err();
+        assert!(error.is_indeterminate(), "{code:?}: {error}");
     }
 }
 

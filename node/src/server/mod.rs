@@ -21,7 +21,7 @@ use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapServiceServ
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
 use flotilla_proto::identity::{
-    BOOTSTRAP_METADATA, CLUSTER_METADATA, PROTOCOL_METADATA, check_protocol, format_bootstrap_id,
+    BOOTSTRAP_METADATA, CLUSTER_METADATA, PROTOCOL_METADATA, Rejection, check_protocol, format_bootstrap_id,
     other_bootstrap_status,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
@@ -131,7 +131,7 @@ impl Interceptor for IdentityInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(protocol) = request.metadata().get(PROTOCOL_METADATA) {
             let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
-            check_protocol(number).map_err(Status::failed_precondition)?;
+            check_protocol(number)?;
         }
         let (identity, topology) = &*self.0;
         if let Some(requested) = request.metadata().get(CLUSTER_METADATA) {
@@ -139,7 +139,7 @@ impl Interceptor for IdentityInterceptor {
             if requested != own {
                 let message =
                     format!("wrong cluster: this node belongs to {own}, the request is for {requested}");
-                return Err(misdirected(Status::failed_precondition(message)));
+                return Err(misdirected(Rejection::WrongCluster.mark(Status::failed_precondition(message))));
             }
         }
         if let Some(requested) = request.metadata().get(BOOTSTRAP_METADATA) {

@@ -83,7 +83,7 @@ impl RaftServer {
     /// certificate names, if it has one.
     fn resolve(&self, route: Option<pb::Route>, certified: Option<NodeId>) -> Result<Recipient, Status> {
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
-        check_protocol(route.protocol).map_err(Status::failed_precondition)?;
+        check_protocol(route.protocol)?;
         let route = Route::from(route);
         if route.cluster != self.cluster {
             let message = format!("this node belongs to cluster {}, not {}", self.cluster, route.cluster);

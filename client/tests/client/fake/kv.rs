@@ -131,6 +131,7 @@ async fn serve(state: Arc<FakeNodeState>, mut requests: Streaming<CommandStreamR
                 Behavior::BreakStream => {
                     return drop(replies.send(Err(Status::unavailable("stream broken by the test"))).await);
                 }
+                Behavior::EndStream(status) => return drop(replies.send(Err(status)).await),
                 behavior => drop(tokio::spawn(execute(state, behavior, tag, replies))),
             }
         }
@@ -154,7 +155,7 @@ async fn execute(state: Arc<FakeNodeState>, behavior: Behavior, tag: u64, replie
             Some(reply)
         }
         // Keep the stream open until the client closes it.
-        Behavior::Hang | Behavior::BreakStream => return replies.closed().await,
+        Behavior::Hang | Behavior::BreakStream | Behavior::EndStream(_) => return replies.closed().await,
     };
     state.end_op();
     let replies_message = CommandStreamResponse { replies: vec![TaggedReply { tag, reply }] };

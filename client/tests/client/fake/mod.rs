@@ -40,6 +40,8 @@ pub enum Behavior {
     EmptyReply,
     /// Breaks the stream.
     BreakStream,
+    /// Ends the stream with this status.
+    EndStream(Status),
     /// Never replies.
     Hang,
 }
@@ -269,12 +271,13 @@ impl FakeNodeState {
     /// Rejects a request that carries the id of another cluster.
     pub fn check_cluster<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
         if self.cluster.is_newer.load(Ordering::SeqCst) {
-            flotilla_proto::identity::check_protocol(0).map_err(Status::failed_precondition)?;
+            flotilla_proto::identity::check_protocol(0)?;
         }
         let ours = self.cluster.id.to_string();
         match request.metadata().get("flotilla-cluster-id") {
             Some(theirs) if theirs.to_str().is_ok_and(|theirs| theirs != ours) => {
-                Err(Status::failed_precondition(format!("wrong cluster: this is {ours}")))
+                let status = Status::failed_precondition(format!("wrong cluster: this is {ours}"));
+                Err(flotilla_proto::identity::Rejection::WrongCluster.mark(status))
             }
             _ => Ok(()),
         }
