@@ -101,7 +101,7 @@ pub(crate) fn report(error: &anyhow::Error) -> u8 {
 /// outlived the statics that they use, the process would die of SIGABRT. No data is lost, because
 /// acknowledged writes are already on disk.
 pub(crate) fn exit_immediately(code: u8) -> ! {
-    crate::node::log::flush();
+    flotilla_node::logging::flush();
     signal_hook::low_level::exit(code.into())
 }
 

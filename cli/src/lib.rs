@@ -108,7 +108,7 @@ pub fn main() -> ExitCode {
     if is_node {
         exit::exit_immediately(code);
     }
-    node::log::flush();
+    flotilla_node::logging::flush();
     ExitCode::from(code)
 }
 

@@ -66,7 +66,7 @@ pub fn json(value: &Value) -> Result<()> {
 /// Writes a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub fn stderr_line(text: impl fmt::Display) {
     let text = text.to_string();
-    if !crate::node::log::queue_error(&text) {
+    if !flotilla_node::logging::queue_error(&text) {
         drop(io::stderr().lock().write_all(format!("{text}\n").as_bytes()));
     }
 }

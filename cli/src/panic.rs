@@ -42,7 +42,7 @@ mod tests {
         if let Ok(mode) = std::env::var(CHILD_VARIABLE) {
             if mode == "hook" {
                 exit_on_panic();
-                crate::node::log::init(false).unwrap();
+                crate::node::start_logging(flotilla_node::logging::Format::Text).unwrap();
             }
             let runtime = tokio::runtime::Runtime::new().unwrap();
             return drop(runtime.block_on(runtime.spawn(async { panic!("told to panic") })));

@@ -26,10 +26,11 @@
 //! |---|---|
 //! | `server` | the gRPC and HTTP listeners, health and status |
 //! | `metrics` | the Prometheus metrics |
+//! | [`logging`] | the log: its filter, rate limit, formats and history |
 //! | `kv` | clients' reads, writes and transactions |
 //! | `controller` | the controller's service and client, the topology cache, bootstrap and registration |
 //! | `replica` | opens and removes replicas, changes Raft membership, runs the reconciler |
-//! | `disk` | watches the free space, reclaims the space of deleted data, scrubs |
+//! | `disk` | watches the free space, reclaims the space of deleted data, scrubs, detects stalls |
 //! | `shard_move` | moves shards between groups |
 //! | `scheduler` | on the controller's leader: repairs groups and balances replicas, leaders and shards |
 //! | `clock` | reports clock excursions and resets the shards' time |
@@ -50,6 +51,7 @@ mod disk;
 mod error;
 mod kv;
 mod limits;
+pub mod logging;
 mod metrics;
 mod node;
 mod options;
@@ -69,8 +71,6 @@ pub use limits::{
 pub use node::Node;
 pub use options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
 pub use replica::Replicas;
-pub use server::http::DROPPED_LOG_LINES;
-pub use server::monitor::ProcessLog;
 
 /// The backoff between attempts of a node's background work.
 const BACKOFF: flotilla_env::Backoff =

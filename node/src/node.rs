@@ -2,7 +2,9 @@
 
 mod wiring;
 
+use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -208,10 +210,13 @@ impl Node {
         error.map_or(Ok(()), |error| Err(NodeError::Fatal(error)))
     }
 
-    /// Returns a function that identifies the write to the Raft log that is in progress, if any. While it
-    /// returns the same number, the disk has made no progress.
-    pub fn log_write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
-        self.store.log_write_in_flight()
+    /// Starts a thread that calls `exit` with the reason if a write to the Raft log in `dir` has not finished
+    /// after `limit`. With a limit of zero, the thread only logs a warning.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn start_disk_watchdog(&self, limit: Duration, dir: PathBuf, exit: fn(&str) -> !) -> io::Result<()> {
+        crate::disk::stall::watch(self.store.log_write_in_flight(), limit, dir, exit)
     }
 
     /// Returns roughly how many transactions the node is coordinating and how many requests wait for locks.

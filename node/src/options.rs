@@ -51,7 +51,7 @@ pub struct NodeOptions {
     /// commit does not recompile this crate.
     pub version: &'static str,
     /// The log of the process. With `None`, the node reports no recent events and has no log filter to set.
-    pub log: Option<std::sync::Arc<dyn crate::ProcessLog>>,
+    pub log: Option<crate::logging::Logger>,
     /// The tuning parameters.
     pub settings: NodeSettings,
 }
@@ -151,7 +151,7 @@ pub struct NodeSettings {
     /// `localhost` and the advertised host. `*` allows all.
     pub http_hosts: Vec<String>,
     /// The time after which an unfinished write to the Raft log ends the process: at least 1000, or 0 for
-    /// never. The program that runs the node enforces it, with [`crate::Node::log_write_in_flight`].
+    /// never. The program that runs the node enforces it, with [`crate::Node::start_disk_watchdog`].
     pub disk_stall_ms: u64,
     /// Whether to acknowledge writes without fsync, so that a power failure can lose them. For tests only.
     pub unsafe_no_fsync: bool,

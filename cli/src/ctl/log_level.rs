@@ -1,13 +1,13 @@
 //! `flotilla ctl log-level`: shows or changes the log filter of running nodes.
 
 use anyhow::Result;
+use flotilla_node::logging::Filter;
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::{GetLogFilterRequest, SetLogFilterRequest};
 use flotilla_types::NodeId;
 use futures::{StreamExt, stream};
 use serde_json::json;
 
-use crate::node::log::Filter;
 use crate::table::{self, table};
 use crate::{GlobalArgs, exit, monitor, output, probe};
 

@@ -6,13 +6,14 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use flotilla_node::logging::Format;
 use flotilla_objstore::{Credentials, MigrationStore, ServerOptions};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::target;
 use crate::GlobalArgs;
-use crate::node::log;
+use crate::node::start_logging;
 use crate::stop::ShutdownSignals;
 use crate::units::Unit;
 use crate::{duration, output};
@@ -50,7 +51,7 @@ pub struct StoreArgs {
 
 /// Runs `flotilla migration-store` until SIGTERM or SIGINT.
 pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
-    log::init(args.log_json)?;
+    start_logging(if args.log_json { Format::Json } else { Format::Text })?;
     let credentials =
         Credentials::load(args.credentials_file.as_deref()).map_err(|error| target::to_exit_error(&error))?;
     let options = ServerOptions { url_ttl: args.url_ttl, ..ServerOptions::new(args.bucket) };

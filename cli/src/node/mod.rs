@@ -1,10 +1,7 @@
 //! `flotilla node`: runs one node in the foreground until it receives a signal or fails.
 
 mod allocator;
-mod disk_stall;
 mod limits;
-pub mod log;
-mod log_queue;
 mod security;
 mod settings;
 mod systemd;
@@ -15,14 +12,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_env::Environment;
+use flotilla_node::logging::{self, Filter, Format, Logger};
 use flotilla_node::{Node, NodeError};
 use serde_json::json;
 
-use crate::exit;
+use crate::exit::{self, ExitStatus};
+use crate::output;
 use crate::stop::{self, ShutdownSignals};
 
 pub use limits::share_memory;
 pub use settings::SettingFlags;
+
+/// The environment variable that holds the log filter.
+const LOG_FILTER_VARIABLE: &str = "FLOTILLA_LOG";
 
 const AFTER_HELP: &str = "\
 A flag overrides its environment variable, which overrides the file given with --settings. Example file:
@@ -131,9 +133,9 @@ impl NodeArgs {
 
 /// Runs `flotilla node`.
 pub async fn run(args: NodeArgs) -> Result<()> {
-    let log_json = args.log_json;
+    let log_format = if args.log_json { Format::Json } else { Format::Text };
     let (mut options, tls) = settings::options(args)?;
-    options.log = Some(log::init(log_json)?);
+    options.log = Some(start_logging(log_format)?);
     stop::ignore_harmless_signals()?;
     limits::detect(&mut options.settings)?;
     allocator::purge_near_limit(options.settings.memory_limit_bytes)?;
@@ -155,9 +157,10 @@ pub async fn run(args: NodeArgs) -> Result<()> {
         }
     };
     let (address, peer_address, pid) = (node.address(), node.peer_address(), std::process::id());
-    log::stdout_line(json!({ "node": id, "address": address, "peer_address": peer_address, "pid": pid }));
+    logging::stdout_line(json!({ "node": id, "address": address, "peer_address": peer_address, "pid": pid }));
     systemd::notify_started();
-    disk_stall::watch(node.log_write_in_flight(), stall_limit, dir)?;
+    node.start_disk_watchdog(stall_limit, dir, exit_after_disk_stall)
+        .context("cannot start the thread that detects disk stalls")?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
             Ok(()) => Err(exit::failure(format!("node {id} stopped unexpectedly"))),
@@ -171,7 +174,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     // Stop the node after a failure too, so that the process does not exit with its databases open.
     tokio::select! {
         () = node.stop() => {
-            log::report_suppressed();
+            logging::report_suppressed();
             tracing::info!(event = "node_stopped", node = id.get(), "node {id} has stopped");
             result
         }
@@ -179,6 +182,19 @@ pub async fn run(args: NodeArgs) -> Result<()> {
             Err(exit::failure(format!("received {signal} during shutdown; node {id} exits immediately")))
         }
     }
+}
+
+/// Starts the log of a server process, with the filter from the environment.
+pub fn start_logging(format: Format) -> Result<Logger> {
+    let filter = Filter::parse(&std::env::var(LOG_FILTER_VARIABLE).unwrap_or_default())
+        .map_err(|reason| exit::usage_error(format!("invalid {LOG_FILTER_VARIABLE}: {reason}")))?;
+    logging::init(filter, format).context("cannot start logging")
+}
+
+fn exit_after_disk_stall(reason: &str) -> ! {
+    // The output is queued, so this does not block if stderr is a file on the stalled disk.
+    output::stderr_line(format_args!("error: {reason}"));
+    exit::exit_immediately(ExitStatus::Failure as u8)
 }
 
 fn startup_error(id: u64, error: NodeError) -> anyhow::Error {

@@ -21,7 +21,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{Instrument, info, info_span, warn};
 
 use super::dumper::{self, DumpError, Dumper};
 use super::job_cache::{JobCache, JobsSnapshot};
@@ -139,7 +139,8 @@ impl MigrationWorker {
             let stop = self.env.spawner.token().child_token();
             running.insert(key, stop.clone());
             let assignment = Assignment { worker: self.clone(), key, stop, target_health: Mutex::default() };
-            self.env.spawner.spawn(assignment.run());
+            let (migration, gid, _) = key;
+            self.env.spawner.spawn(assignment.run().instrument(info_span!("migration", migration, gid)));
         }
     }
 

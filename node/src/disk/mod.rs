@@ -13,6 +13,7 @@
 //! Reads, deletes, expiry and the controller's commands are never refused.
 
 mod scrub;
+pub mod stall;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

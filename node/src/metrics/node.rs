@@ -45,7 +45,7 @@ pub fn encode(
     page.counter(
         "flotilla_node_dropped_log_lines_total",
         "Log lines that could not be written.",
-        load(&crate::DROPPED_LOG_LINES),
+        load(&crate::logging::DROPPED_LINES),
     )?;
     let ca_expires_ms = status.tls.as_ref().and_then(flotilla_env::tls::Tls::ca_not_after_ms);
     let certificates = [("node", report.certificate_expires_ms), ("ca", ca_expires_ms)].into_iter();

@@ -27,7 +27,7 @@ use flotilla_shardkv::{ShardKv, api as kv};
 use flotilla_types::{ConfigNum, DiskId, GroupId, MemberId, NodeId, StateMachine};
 use futures::future::BoxFuture;
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::{Instrument, error, info, info_span, warn};
 
 use super::reconciler::{ActionError, ActionExecutor, reconcile};
 use super::{HostedReplica, Replicas, RunningReplica, membership};
@@ -326,14 +326,17 @@ impl ReplicaManager {
     ) -> RunningReplica {
         let tasks = self.env.spawner.child();
         let recheck = self.replicas.recheck.subscribe();
-        tasks.spawn(reconcile(group.clone(), executor, recheck.clone(), self.env.clone()));
-        tasks.spawn(membership::reconcile(
+        let span = info_span!("group", gid = replica.gid.get());
+        let reconcile_actions = reconcile(group.clone(), executor, recheck.clone(), self.env.clone());
+        tasks.spawn(reconcile_actions.instrument(span.clone()));
+        let reconcile_members = membership::reconcile(
             group.clone(),
             self.topology.clone(),
             self.controller.clone(),
             recheck,
             self.env.failpoints.clone(),
-        ));
+        );
+        tasks.spawn(reconcile_members.instrument(span));
         let (replicas, watched) = (self.replicas.clone(), group.clone());
         tasks.spawn(async move {
             let reason = watched.stopped().await;

@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Extension, State};
@@ -25,9 +24,6 @@ use crate::metrics::Metrics;
 
 /// The largest JSON request body, which holds a URL and a few numbers. The gateway has its own limit.
 const BODY_BYTES_MAX: usize = 64 * 1024;
-
-/// The number of log lines that this process could not write. The logger increments it.
-pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// The settings of the HTTP port, and the sources of the readiness and metrics pages.
 #[derive(Clone)]

@@ -1,38 +1,18 @@
 //! `MonitorService`: a node's recent events, its diagnostics and its log filter.
 
-use std::sync::Arc;
-
 use flotilla_auth::{Caller, audit};
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
 use flotilla_proto::monitor_v1::{
-    Event, GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
+    GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
     GetLogFilterRequest, LogFilter, SetLogFilterRequest,
 };
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use super::dashboard::TrafficHistory;
+use crate::logging::Logger;
 use crate::options::NodeOptions;
 use crate::scheduler::load::LoadTracker;
-
-/// The log of the process that runs a node. The node only emits `tracing` events; the program that installs
-/// the subscriber implements this trait.
-pub trait ProcessLog: std::fmt::Debug + Send + Sync {
-    /// Returns up to `count` of the most recent events, newest first.
-    fn recent_events(&self, count: usize) -> Vec<Event>;
-
-    /// Returns the most recent lines, oldest first.
-    fn recent_lines(&self) -> String;
-
-    /// Returns the filter in effect.
-    fn filter(&self) -> String;
-
-    /// Changes the filter. An empty one restores the filter that the process started with.
-    ///
-    /// # Errors
-    /// Returns the reason if `filter` is invalid. The filter in effect then stays.
-    fn set_filter(&self, filter: &str) -> Result<(), String>;
-}
 
 /// Serves `MonitorService`.
 pub struct MonitorHandler {
@@ -44,7 +24,7 @@ pub struct MonitorHandler {
 }
 
 impl MonitorHandler {
-    fn log(&self) -> Result<&Arc<dyn ProcessLog>, Status> {
+    fn log(&self) -> Result<&Logger, Status> {
         let missing = || Status::failed_precondition("this node runs in a program that manages its own log");
         self.options.log.as_ref().ok_or_else(missing)
     }

@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -38,8 +38,6 @@ pub struct RaftServer {
     /// Set when the last replica is unregistered. This ends the shared streams, which would
     /// otherwise block the server's graceful shutdown.
     is_empty: Arc<watch::Sender<bool>>,
-    /// When a rejected message was last logged.
-    warned_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl std::fmt::Debug for RaftServer {
@@ -51,7 +49,7 @@ impl std::fmt::Debug for RaftServer {
 impl RaftServer {
     /// Creates a server with no replicas. It rejects requests from any cluster other than `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, groups: Arc::default(), is_empty: Arc::default(), warned_at: Arc::default() }
+        Self { cluster, groups: Arc::default(), is_empty: Arc::default() }
     }
 
     /// Starts routing requests to `group`.
@@ -99,7 +97,7 @@ impl RaftServer {
         if let Some(certified) = certified {
             check_node(&handler, route.from, certified)?;
         }
-        Ok(Recipient { handler, from: route.from, warned_at: self.warned_at.clone() })
+        Ok(Recipient { handler, from: route.from })
     }
 
     /// Returns `replies`, cut off when the last replica is unregistered.
@@ -176,7 +174,6 @@ impl Drop for IncomingStream {
 struct Recipient {
     handler: Arc<GroupHandler>,
     from: MemberId,
-    warned_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Recipient {
@@ -202,14 +199,10 @@ impl Recipient {
         Ok(request)
     }
 
-    /// Logs a malformed message, at a limited rate, and returns the reply to it.
+    /// Logs a malformed message and returns the reply to it. The node's log limits the rate of these lines.
     fn reject(&self, error: &MalformedError) -> Status {
-        let mut warned_at = self.warned_at.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
-            *warned_at = Some(Instant::now());
-            let (replica, sender) = (self.handler.replica.id(), self.from);
-            tracing::warn!(%replica, %sender, %error, "rejected a Raft message");
-        }
+        let replica = self.handler.replica.id();
+        tracing::warn!(%replica, sender = %self.from, %error, "rejected a Raft message");
         Status::invalid_argument(error.to_string())
     }
 }
@@ -237,8 +230,6 @@ fn check_node(handler: &GroupHandler, member: MemberId, certified: NodeId) -> Re
     }
 }
 
-/// The minimum interval between warnings about rejected messages.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new stream may stay open without sending a route.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// When a stream closes, only replicas that got a request on it this recently are notified. The others follow

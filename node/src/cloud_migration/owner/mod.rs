@@ -26,6 +26,7 @@ use flotilla_raft_store::Store;
 use flotilla_types::NodeId;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, info_span};
 
 use super::job_client::JobClient;
 use super::metrics::MigrationMetrics;
@@ -62,7 +63,7 @@ impl OwnerSupervisor {
                 let supervisor = self.clone();
                 self.env.spawner.spawn(async move {
                     let _done_guard = done.drop_guard();
-                    run::run_owner(&supervisor, id).await;
+                    run::run_owner(&supervisor, id).instrument(info_span!("migration", migration = id)).await;
                 });
             }
             sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;

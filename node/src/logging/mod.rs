@@ -1,9 +1,15 @@
 //! A node's output: the log on stderr, as text or JSON, and the startup line on stdout.
 //!
 //! ```text
-//!   tracing::info!(..) --> filter --> rate limiter --> line --+--> LogQueue --> stderr
-//!                                                             `--> recent lines and events, for RPCs
+//!   tracing::info!(..) --> Filter --> rate limit --> Line --+--> LogQueue --> stderr
+//!                                                           `--> History, for RPCs
 //! ```
+//!
+//! The subscriber is the registry of `tracing-subscriber` with two layers: a reloadable [`Filter`] and the
+//! [`Logger`]. The program that runs the node installs it with [`init`].
+//!
+//! Long-lived tasks run in spans, such as `group` and `migration`, whose fields are added to their lines.
+//! Flotilla's `info` spans are enabled under any filter, so do not create one for each request.
 //!
 //! An *event* is a line with the field `event`, which names a change that operators care about, such as
 //! `leader_elected`. Its message is a sentence that stands alone, because the dashboard shows nothing else.
@@ -11,28 +17,27 @@
 //! limit applies to call sites.
 
 mod filter;
+mod history;
 mod limiter;
 mod line;
 mod logger;
+mod queue;
 #[cfg(test)]
 mod tests;
 
-use std::io::{stderr, stdout};
-use std::sync::{Arc, OnceLock};
+use std::io::{self, stderr, stdout};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use flotilla_node::ProcessLog;
 use tracing::Level;
 
 pub use self::filter::Filter;
+pub use self::line::Format;
 use self::line::Line;
-use self::logger::Logger;
-use super::log_queue::LogQueue;
-use crate::exit;
+pub use self::logger::Logger;
+pub(crate) use self::queue::DROPPED_LINES;
+use self::queue::LogQueue;
 
-/// The environment variable that holds the [`Filter`].
-const FILTER_ENV_VAR: &str = "FLOTILLA_LOG";
 /// How long an exiting process waits for each destination to take the queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the numbers of suppressed lines are logged.
@@ -41,19 +46,19 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 static OUTPUT: OnceLock<Output> = OnceLock::new();
 
 struct Output {
-    logger: Arc<Logger>,
+    logger: Logger,
     stderr: LogQueue,
     stdout: LogQueue,
-    json: bool,
+    format: Format,
 }
 
 /// Queues the error with which the process exits for stderr. Returns false if [`init`] has not run.
 pub fn queue_error(text: &str) -> bool {
     let Some(output) = OUTPUT.get() else { return false };
     // The panic hook calls this, so it must not take the logger's locks.
-    let line = match output.json {
-        true => Line::new(Level::ERROR, module_path!(), text.to_owned()).to_json(),
-        false => format!("{text}\n"),
+    let line = match output.format {
+        Format::Json => Line::new(Level::ERROR, module_path!(), text.to_owned()).to_json(),
+        Format::Text => format!("{text}\n"),
     };
     output.stderr.push(line.as_bytes());
     true
@@ -86,32 +91,30 @@ fn dropped_notice(count: u64) -> Line {
 
 /// Starts the queues and installs the global tracing subscriber. The process must call [`flush`] before it
 /// exits.
-pub fn init(json: bool) -> Result<Arc<dyn ProcessLog>> {
-    let filter = Filter::parse(&std::env::var(FILTER_ENV_VAR).unwrap_or_default())
-        .map_err(|reason| exit::usage_error(format!("invalid {FILTER_ENV_VAR}: {reason}")))?;
-    let notice: fn(u64) -> String = match json {
-        true => |count| dropped_notice(count).to_json(),
-        false => |count| dropped_notice(count).to_text(),
+///
+/// # Errors
+/// Fails if a thread cannot be started, or if the process already has a subscriber.
+pub fn init(filter: Filter, format: Format) -> io::Result<Logger> {
+    let notice: fn(u64) -> String = match format {
+        Format::Json => |count| dropped_notice(count).to_json(),
+        Format::Text => |count| dropped_notice(count).to_text(),
     };
-    let stderr = LogQueue::start(stderr(), notice).context("cannot start logging")?;
-    let stdout = LogQueue::start(stdout(), notice).context("cannot start logging")?;
+    let stderr = LogQueue::start(stderr(), notice)?;
+    let stdout = LogQueue::start(stdout(), notice)?;
     let queue = stderr.clone();
-    let write = move |level, line: &str| match level > tracing::Level::INFO {
+    let write = move |level, line: &str| match level > Level::INFO {
         true => queue.push_expendable(line.as_bytes()),
         false => queue.push(line.as_bytes()),
     };
-    let logger = Arc::new(Logger::new(filter, json, write));
-    tracing::subscriber::set_global_default(logger.clone()).context("cannot start logging")?;
-    OUTPUT.get_or_init(|| Output { logger: logger.clone(), stderr, stdout, json });
+    let (logger, subscriber) = Logger::new(filter, format, Box::new(write));
+    tracing::dispatcher::set_global_default(subscriber).map_err(io::Error::other)?;
+    OUTPUT.get_or_init(|| Output { logger: logger.clone(), stderr, stdout, format });
     let summarize = || {
         loop {
             std::thread::sleep(SUMMARY_INTERVAL);
             report_suppressed();
         }
     };
-    std::thread::Builder::new()
-        .name("flotilla-log".into())
-        .spawn(summarize)
-        .context("cannot start logging")?;
+    std::thread::Builder::new().name("flotilla-log".into()).spawn(summarize)?;
     Ok(logger)
 }

@@ -6,11 +6,12 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use flotilla_node::DROPPED_LOG_LINES;
+/// The number of log lines that this process could not write.
+pub static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// The capacity of the queue: tens of thousands of typical lines.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -34,7 +35,7 @@ struct State {
 impl State {
     fn count_dropped(&mut self) {
         self.dropped += 1;
-        DROPPED_LOG_LINES.fetch_add(1, Ordering::Relaxed);
+        DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
     }
 }
 

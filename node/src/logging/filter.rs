@@ -4,7 +4,12 @@
 //! the text itself.
 
 use tracing::level_filters::LevelFilter;
+use tracing::{Level, Metadata};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::Context;
+use tracing_subscriber::{Layer, Registry};
+
+use super::line::EVENT_FIELD;
 
 /// The target of the audit log.
 pub const AUDIT_TARGET: &str = "audit";
@@ -34,7 +39,10 @@ pub struct Filter {
 impl Filter {
     /// Parses a filter. A bare level, `info` by default, applies to Flotilla. Libraries log only warnings and
     /// errors unless a directive names them.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    ///
+    /// # Errors
+    /// Returns the reason if the filter is malformed.
+    pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(format!(
                 "the log filter has {} bytes, but the limit is {TEXT_BYTES_MAX}",
@@ -82,6 +90,25 @@ impl Filter {
     pub fn unknown_targets(text: &str) -> impl Iterator<Item = &str> {
         let targets = directives(text).filter_map(|directive| parse_directive(directive)?.0);
         targets.filter(|target| !KNOWN_TARGETS.iter().any(|known| target.starts_with(known)))
+    }
+}
+
+impl Layer<Registry> for Filter {
+    // `tracing` caches the result for each call site, so a disabled line or span costs one atomic load.
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, Registry>) -> bool {
+        // openraft and h2 create spans for each message. Their fields may hold values, which must not reach
+        // the history as part of one of Flotilla's lines.
+        if metadata.is_span() && !metadata.target().starts_with(OWN_TARGET) {
+            return false;
+        }
+        // Under any filter, the dashboard shows the events, and a line has the fields of its spans.
+        let is_always_needed = metadata.is_span() || metadata.fields().field(EVENT_FIELD).is_some();
+        (is_always_needed && *metadata.level() <= Level::INFO)
+            || self.targets.would_enable(metadata.target(), metadata.level())
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        self.targets.iter().map(|(_, level)| level).chain([LevelFilter::INFO]).max()
     }
 }
 

@@ -7,14 +7,12 @@
 //!
 //! The watchdog is a thread, because the stall may have blocked every thread of the runtime.
 
+use std::io;
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-
-use crate::exit::{self, ExitStatus};
-use crate::{duration, output};
+use flotilla_health::format;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration of a stall after which a warning is logged.
@@ -26,24 +24,23 @@ pub fn watch(
     write_in_flight: impl Fn() -> Option<u64> + Send + 'static,
     limit: Duration,
     dir: PathBuf,
-) -> Result<()> {
+    exit: fn(&str) -> !,
+) -> io::Result<()> {
     let run = move || {
         let mut stall = Stall::default();
         loop {
             thread::sleep(POLL_INTERVAL);
             let stalled = stall.observe(write_in_flight());
             if !limit.is_zero() && stalled >= limit {
-                // The output is queued, so this does not block if stderr is a file on the stalled disk.
-                output::stderr_line(format_args!(
-                    "error: the disk has stalled: a write to the Raft log in {} has not finished after {} \
+                exit(&format!(
+                    "the disk has stalled: a write to the Raft log in {} has not finished after {} \
                      (--disk-stall-ms); check the disk, then restart the node",
                     dir.display(),
-                    duration::format(stalled),
+                    format::duration(stalled),
                 ));
-                exit::exit_immediately(ExitStatus::Failure as u8);
             }
             if stalled == WARN_AFTER {
-                let (dir, stalled) = (dir.display(), duration::format(stalled));
+                let (dir, stalled) = (dir.display(), format::duration(stalled));
                 tracing::warn!(
                     event = "disk_stalled",
                     %dir,
@@ -52,8 +49,7 @@ pub fn watch(
             }
         }
     };
-    let spawned = thread::Builder::new().name("flotilla-stall".to_owned()).spawn(run);
-    spawned.map(drop).context("cannot start the thread that detects disk stalls")
+    thread::Builder::new().name("flotilla-stall".to_owned()).spawn(run).map(drop)
 }
 
 /// Measures for how long one write has been in flight. It counts polls instead of reading a clock, so that a

@@ -3,25 +3,25 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use flotilla_node::ProcessLog;
 use serde_json::{Value, json};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, info, info_span, warn};
 
 use super::filter::Filter;
+use super::history::{RECENT_EVENTS_MAX, RECENT_LINES_BYTES_MAX};
 use super::limiter::{Budget, Limiter};
-use super::line::TEXT_BYTES_MAX;
-use super::logger::{Logger, RECENT_EVENTS_MAX, RECENT_LINES_BYTES_MAX};
+use super::line::{Format, TEXT_BYTES_MAX};
+use super::logger::Logger;
 
 /// Runs `log` under a new logger, and returns what it wrote.
-fn capture(filter: &str, json: bool, log: impl FnOnce(&Logger)) -> String {
+fn capture(filter: &str, format: Format, log: impl FnOnce(&Logger)) -> String {
     // The cache of enabled call sites belongs to the process.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock();
+    static EXCLUSIVE: Mutex<()> = Mutex::new(());
+    let _guard = EXCLUSIVE.lock();
     let written = Arc::new(Mutex::new(String::new()));
     let destination = written.clone();
     let write = move |_, line: &str| destination.lock().unwrap().push_str(line);
-    let logger = Arc::new(Logger::new(Filter::parse(filter).unwrap(), json, write));
-    tracing::subscriber::with_default(logger.clone(), || log(&logger));
+    let (logger, subscriber) = Logger::new(Filter::parse(filter).unwrap(), format, Box::new(write));
+    tracing::dispatcher::with_default(&subscriber, || log(&logger));
     written.lock().unwrap().clone()
 }
 
@@ -31,16 +31,40 @@ fn text_and_json_have_one_line_per_event_whatever_its_values_hold() {
         let hostile = "a\nb\u{1b}[2J";
         warn!(event = "peer_lost", gid = 3, peer = %hostile, message = hostile, "lost {hostile}");
     };
-    let text = capture("", false, log);
-    let expected = "Z  WARN flotilla_cli::node::log::tests: lost a\\nb\\u{1b}[2J event=peer_lost gid=3 \
+    let text = capture("", Format::Text, log);
+    let expected = "Z  WARN flotilla_node::logging::tests: lost a\\nb\\u{1b}[2J event=peer_lost gid=3 \
                     peer=a\\nb\\u{1b}[2J reason=\"a\\nb\\u001b[2J\"\n";
     assert!(text.ends_with(expected) && text.lines().count() == 1, "{text}");
-    let line: Value = serde_json::from_str(&capture("", true, log)).unwrap();
+    let line: Value = serde_json::from_str(&capture("", Format::Json, log)).unwrap();
     let value = "a\nb\u{1b}[2J";
     let message = format!("lost {value}");
     let fields =
         json!({ "event": "peer_lost", "gid": 3, "peer": value, "reason": value, "message": message });
     assert_eq!((&line["level"], &line["fields"]), (&json!("WARN"), &fields));
+}
+
+#[test]
+fn line_has_each_field_of_its_spans_once_under_any_filter() {
+    let log = |_: &Logger| {
+        let _outer = info_span!("outer", gid = 1, migration = 7, url = %"a\nb").entered();
+        let _inner = info_span!("inner", gid = 2, shard = 3).entered();
+        warn!(shard = 4, "failed");
+    };
+    let text = capture("warn", Format::Text, log);
+    assert!(text.ends_with(": failed shard=4 gid=2 migration=7 url=a\\nb\n"), "{text}");
+    let line: Value = serde_json::from_str(&capture("warn", Format::Json, log)).unwrap();
+    let fields = json!({ "message": "failed", "shard": 4, "gid": 2, "migration": 7, "url": "a\nb" });
+    assert_eq!(line["fields"], fields);
+}
+
+#[test]
+fn spans_of_libraries_are_never_created() {
+    for filter in ["", "trace,openraft=trace"] {
+        capture(filter, Format::Text, |_| {
+            assert!(tracing::error_span!(target: "openraft::core", "library").is_disabled());
+            assert!(!info_span!("own").is_disabled());
+        });
+    }
 }
 
 #[test]
@@ -55,7 +79,7 @@ fn bucket_admits_a_burst_and_then_one_line_per_interval() {
 
 #[test]
 fn flood_is_counted_exactly_and_suppresses_neither_other_lines_nor_the_audit_log() {
-    let text = capture("", false, |logger| {
+    let text = capture("", Format::Text, |logger| {
         for _ in 0..1000 {
             warn!(event = "slow_thing", "crawling");
             info!(target: "audit", "audited");
@@ -80,7 +104,7 @@ fn filter_changes_at_run_time_and_an_invalid_one_changes_nothing() {
         error!(target: "openraft::raft", "openraft {round};");
         info!(target: "audit", "audit {round};");
     };
-    let text = capture("warn", false, |logger| {
+    let text = capture("warn", Format::Text, |logger| {
         probe(0);
         logger.set_filter("debug").unwrap();
         for invalid in ["degub", "info,=debug", "a b=info", "h2=loud", "audit=off", &"info,".repeat(300)] {
@@ -100,7 +124,7 @@ fn filter_changes_at_run_time_and_an_invalid_one_changes_nothing() {
 
 #[test]
 fn recent_events_are_kept_under_any_filter_but_debug_and_library_lines_never() {
-    let text = capture("off,h2=trace,flotilla_x=trace", false, |logger| {
+    let text = capture("off,h2=trace,flotilla_x=trace", Format::Text, |logger| {
         info!(event = "first", "one");
         warn!(event = "second", "two");
         warn!(target: "h2", "secret");
@@ -115,7 +139,7 @@ fn recent_events_are_kept_under_any_filter_but_debug_and_library_lines_never() {
 
 #[test]
 fn recent_lines_and_events_are_bounded_and_keep_the_newest() {
-    capture("", false, |logger| {
+    capture("", Format::Text, |logger| {
         let long = "x".repeat(2 * TEXT_BYTES_MAX);
         (0..=RECENT_EVENTS_MAX).for_each(|index| info!(target: "audit", event = "e", index, "{long}"));
         let (events, lines) = (logger.recent_events(usize::MAX), logger.recent_lines());

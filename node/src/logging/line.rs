@@ -13,6 +13,15 @@ pub const EVENT_FIELD: &str = "event";
 /// The length at which a message or a value is cut. Either may quote a request.
 pub const TEXT_BYTES_MAX: usize = 4096;
 
+/// The form in which lines are written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    /// The time, the level, the target and the message, followed by `name=value` for each field.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
 /// A line of the log.
 pub struct Line {
     at: SystemTime,
@@ -38,6 +47,15 @@ impl Line {
 
     pub fn add(&mut self, name: &'static str, value: impl Into<Value>) {
         self.fields.push((name, value.into(), true));
+    }
+
+    /// Adds the fields of `span` that this line does not have yet.
+    pub fn inherit_fields(&mut self, span: &Self) {
+        for field @ (name, ..) in &span.fields {
+            if self.fields.iter().all(|(own_name, ..)| own_name != name) {
+                self.fields.push(field.clone());
+            }
+        }
     }
 
     /// Returns the text form, with a newline. Control characters are escaped, so that a value which a client
