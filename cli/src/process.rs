@@ -2,11 +2,11 @@
 //! because pids are reused, by its command line.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
+use flotilla_env::platform;
+use rustix::process::{Pid, Signal};
 
 /// The process of a node.
 #[derive(Clone, Debug)]
@@ -28,7 +28,8 @@ impl NodeProcess {
 
     /// Returns whether the process is running. A zombie is not.
     pub fn is_alive(&self) -> bool {
-        is_node_process(self.pid, &self.data)
+        Pid::from_raw(self.pid)
+            .is_some_and(|pid| platform::runs_command(pid, "node", "--dir", self.data.as_os_str()))
     }
 
     /// Sends SIGTERM. Succeeds if the process has already exited.
@@ -49,16 +50,8 @@ impl NodeProcess {
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(()) };
-        // The node may have exited since it was found. A pidfd keeps referring to the process that is checked
-        // here, even if its pid is reused before the signal is sent. Old kernels have no pidfds.
-        let pidfd = pidfd_open(pid, PidfdFlags::empty());
-        if !self.is_alive() {
-            return Ok(());
-        }
-        match pidfd.and_then(|pidfd| pidfd_send_signal(pidfd, signal)).or_else(|error| match error {
-            rustix::io::Errno::SRCH => Ok(()),
-            _ => kill_process(pid, signal),
-        }) {
+        // The node may have exited since it was found.
+        match platform::signal_if(pid, signal, &|| self.is_alive()) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -102,14 +95,6 @@ pub fn remove_pid_file(node_dir: &Path) -> Result<()> {
 /// Returns whether the node was stopped deliberately or never started.
 pub fn has_no_pid_file(node_dir: &Path) -> bool {
     !pid_file(node_dir).exists()
-}
-
-/// Returns whether process `pid` is a `node` command with the data directory `data`.
-fn is_node_process(pid: i32, data: &Path) -> bool {
-    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
-    let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).skip(1).collect();
-    let dir_flag: [&[u8]; 2] = [b"--dir", data.as_os_str().as_bytes()];
-    arguments.first() == Some(&&b"node"[..]) && arguments.windows(2).any(|pair| pair == dir_flag)
 }
 
 #[cfg(test)]

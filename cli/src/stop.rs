@@ -41,10 +41,7 @@ impl ShutdownSignals {
     /// # Errors
     /// Fails if the signal handler cannot be installed.
     pub fn with_hangup(self) -> Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        // The mask has one bit per signal, and SIGHUP is the lowest.
-        if ignored.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1)) {
+        if flotilla_env::platform::is_hangup_ignored() {
             return Ok(self);
         }
         let hangup = signal(SignalKind::hangup()).context("cannot listen for signals")?;

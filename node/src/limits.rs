@@ -3,12 +3,9 @@
 //! The caches and queues add up to half of a small limit and about a quarter of a large one. The rest is for
 //! requests and replies in flight, the allocator and the page cache, which a container's limit includes.
 
-mod memory;
-
 use std::collections::BTreeMap;
 
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-pub use memory::{MemoryLimit, detect as detect_memory_limit};
 
 use crate::options::NodeSettings;
 

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use flotilla_env::platform;
 
 /// How often the resident memory is measured while it is below half of the limit, and while it is above.
 const RELAXED_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,7 +24,7 @@ pub fn purge_near_limit(limit_bytes: usize) -> Result<()> {
     }
     let run = move || {
         loop {
-            let resident = resident_bytes().unwrap_or(0);
+            let resident = platform::resident_bytes().unwrap_or(0) as usize;
             if resident > limit_bytes / 4 * 3 {
                 purge();
             }
@@ -32,12 +33,6 @@ pub fn purge_near_limit(limit_bytes: usize) -> Result<()> {
     };
     let spawned = thread::Builder::new().name("flotilla-memory".to_owned()).spawn(run);
     spawned.map(drop).context("cannot start the thread that watches the memory usage")
-}
-
-fn resident_bytes() -> Option<usize> {
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: usize = statm.split(' ').nth(1)?.parse().ok()?;
-    Some(pages * rustix::param::page_size())
 }
 
 /// Releases the free pages of all arenas.

@@ -1,10 +1,10 @@
 //! Reads the process's limits on memory and open files into the node settings.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
-use flotilla_node::{MEMORY_LIMIT_BYTES_MIN, NodeSettings, budgets, detect_memory_limit};
+use flotilla_env::platform;
+use flotilla_node::{MEMORY_LIMIT_BYTES_MIN, NodeSettings, budgets};
 use rustix::process::{Resource, getrlimit};
 
 use crate::exit;
@@ -18,7 +18,7 @@ pub fn detect(settings: &mut NodeSettings) -> Result<()> {
     settings.open_files_limit = getrlimit(Resource::Nofile).current;
     let format = |bytes: usize| Unit::Bytes.format(bytes as u64);
     let mut source = "--memory-limit-bytes".to_owned();
-    match detect_memory_limit(Path::new("/")) {
+    match platform::memory_limit() {
         Some(found) if settings.memory_limit_bytes == 0 => {
             source = found.source.display().to_string();
             if found.bytes < MEMORY_LIMIT_BYTES_MIN {
@@ -48,7 +48,7 @@ pub fn detect(settings: &mut NodeSettings) -> Result<()> {
 /// limit in the environment takes precedence.
 pub fn share_memory(command: &mut Command, nodes: u32) {
     if std::env::var_os(MEMORY_LIMIT_VARIABLE).is_none()
-        && let Some(found) = detect_memory_limit(Path::new("/"))
+        && let Some(found) = platform::memory_limit()
     {
         let share = round_down(found.bytes / nodes.max(1) as usize).max(MEMORY_LIMIT_BYTES_MIN);
         command.env(MEMORY_LIMIT_VARIABLE, share.to_string());

@@ -2,9 +2,10 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use flotilla_env::platform;
 
 /// Completes `systemctl start`, if the node runs in a unit with `Type=notify`.
 ///
@@ -20,7 +21,7 @@ pub fn notify_started() {
 
 fn send(socket: &OsStr, message: &[u8]) -> io::Result<usize> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => platform::abstract_socket_address(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     UnixDatagram::unbound()?.send_to_addr(message, &address)

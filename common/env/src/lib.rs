@@ -11,6 +11,7 @@
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
 //! * [`quota`] shares a node's memory and CPU among its client connections.
 //! * [`histogram`] counts latencies for the metrics.
+//! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
 //!
 //! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
@@ -27,6 +28,7 @@ pub mod http_server;
 pub mod leader;
 pub mod net;
 pub mod pausable_process;
+pub mod platform;
 pub mod quota;
 mod rate_limiter;
 pub mod redis_listener;

@@ -43,7 +43,7 @@ impl NodeStatus {
     /// Returns the status of the node and all its replicas, or only of the replica of `gid` if given.
     pub fn full_report(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
-            memory_bytes: memory_bytes(),
+            memory_bytes: flotilla_env::platform::resident_bytes().unwrap_or(0),
             budgets: (*self.budgets).clone(),
             storage_bytes: self.store.recent_directory_bytes(),
             setting_fallbacks: SETTINGS
@@ -252,12 +252,4 @@ pub fn role_name(role: Role) -> &'static str {
         Role::Learner => "learner",
         Role::Stopped => "stopped",
     }
-}
-
-/// Returns the resident memory of this process in bytes, or 0 if the operating system does not report it.
-fn memory_bytes() -> u64 {
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return 0 };
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
 }

@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
-use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::keys::SST;
 
@@ -263,7 +262,7 @@ fn write_file(path: &Path, bytes: &[u8], fsync: bool) -> io::Result<()> {
 /// Writes a file with direct I/O, which costs less CPU than filling the page cache. Does not fsync it.
 fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut file = File::create(path)?;
-    fcntl_setfl(&file, OFlags::DIRECT)?;
+    flotilla_env::platform::enable_direct_io(&file)?;
     let padded = bytes.len().next_multiple_of(SECTOR_BYTES);
     let mut buffer: Vec<u8> = Vec::with_capacity(padded + SECTOR_BYTES);
     let begin = buffer.as_ptr().addr().wrapping_neg() % SECTOR_BYTES;

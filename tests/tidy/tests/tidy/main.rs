@@ -3,6 +3,7 @@
 //! * `dependencies`: the crate graph is the one in `wiki/Architecture.md`.
 //! * `sources`: no shared source files, one integration-test binary per crate, no oversized files.
 //! * `pages`: the paths and links in the documentation exist.
+//! * `platform`: the product makes Linux-only calls in one module.
 //! * `events`: the documentation lists every event that nodes log.
 //! * `regression_seeds`: every simulator seed that found a bug is in the regression corpus.
 //!
@@ -11,6 +12,7 @@
 mod dependencies;
 mod events;
 mod pages;
+mod platform;
 mod regression_seeds;
 mod repo;
 mod sources;

@@ -1,0 +1,118 @@
+//! The implementation for Linux.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use procfs::FromRead;
+use procfs::process::{Process, Stat, StatM};
+use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, PidfdFlags, Resource, Signal, getrlimit, kill_process, pidfd_open, pidfd_send_signal,
+};
+
+use super::{MemoryLimit, ProcessStats, cgroup};
+
+/// Returns the memory that this process may use, or `None` if the operating system reports no limit.
+pub fn memory_limit() -> Option<MemoryLimit> {
+    cgroup::detect(Path::new("/"))
+}
+
+/// Returns the resident memory of this process, or `None` if the operating system does not report it.
+pub fn resident_bytes() -> Option<u64> {
+    Some(StatM::from_file("/proc/self/statm").ok()?.resident * procfs::page_size())
+}
+
+/// Returns the resources that this process uses.
+pub fn process_stats() -> ProcessStats {
+    let stat = own_stat();
+    let stat = stat.as_ref();
+    let boot_time = procfs::boot_time_secs().ok();
+    let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
+    ProcessStats {
+        cpu_seconds: stat.map(|stat| seconds(stat.utime + stat.stime)),
+        virtual_bytes: stat.map(|stat| stat.vsize),
+        threads: stat.map(|stat| stat.num_threads),
+        start_time_seconds: stat.zip(boot_time).map(|(stat, boot)| boot as f64 + seconds(stat.starttime)),
+        open_files: Process::myself().and_then(|process| process.fd_count()).ok(),
+        open_files_max: getrlimit(Resource::Nofile).current,
+    }
+}
+
+/// Returns whether this process ignores SIGHUP, as it does under `nohup`.
+pub fn is_hangup_ignored() -> bool {
+    // The mask has one bit per signal, and SIGHUP is the lowest.
+    own_stat().is_some_and(|stat| stat.sigignore & 1 == 1)
+}
+
+fn own_stat() -> Option<Stat> {
+    Stat::from_file("/proc/self/stat").ok()
+}
+
+/// Returns whether process `pid` is running with `subcommand` as its first argument, and with `flag` followed
+/// by `value`. A zombie is not running.
+pub fn runs_command(pid: Pid, subcommand: &str, flag: &str, value: &OsStr) -> bool {
+    // `procfs` cannot read a command line that is not UTF-8.
+    let Ok(line) = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())) else { return false };
+    let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).skip(1).collect();
+    let option = [flag.as_bytes(), value.as_bytes()];
+    arguments.first() == Some(&subcommand.as_bytes()) && arguments.windows(2).any(|pair| pair == option)
+}
+
+/// Sends `signal` to process `pid`, if `is_expected` confirms that no other process has reused the pid.
+///
+/// # Errors
+/// Fails with [`Errno::SRCH`] if the process has exited. Also fails without permission to signal it.
+pub fn signal_if(pid: Pid, signal: Signal, is_expected: &dyn Fn() -> bool) -> Result<(), Errno> {
+    // A pidfd keeps referring to the process that is checked here, even if its pid is reused before the
+    // signal is sent. Old kernels have no pidfds.
+    let pidfd = pidfd_open(pid, PidfdFlags::empty());
+    if !is_expected() {
+        return Ok(());
+    }
+    match pidfd.and_then(|pidfd| pidfd_send_signal(pidfd, signal)) {
+        Err(error) if error != Errno::SRCH => kill_process(pid, signal),
+        result => result,
+    }
+}
+
+/// Makes the reads and writes of `file` bypass the page cache. They must then be aligned to sectors.
+///
+/// # Errors
+/// Fails if the file system does not support direct I/O.
+pub fn enable_direct_io(file: &File) -> io::Result<()> {
+    Ok(fcntl_setfl(file, OFlags::DIRECT)?)
+}
+
+/// Returns the address of a Unix socket in the abstract namespace.
+///
+/// # Errors
+/// Fails if `name` is too long.
+pub fn abstract_socket_address(name: &[u8]) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(name)
+}
+
+/// A temporary file in memory, for a library that can only write to a path. Dropping it deletes it.
+#[derive(Debug)]
+pub struct ScratchFile(OwnedFd);
+
+impl ScratchFile {
+    /// Creates an empty file. `name` labels it in the list of open files.
+    ///
+    /// # Errors
+    /// Fails if the process is out of memory or file descriptors.
+    pub fn create(name: &str) -> io::Result<Self> {
+        Ok(Self(memfd_create(name, MemfdFlags::CLOEXEC)?))
+    }
+
+    /// Returns the path at which this process can open the file.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}

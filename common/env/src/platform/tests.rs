@@ -1,0 +1,81 @@
+//! Runs this system's implementation beside the fallbacks.
+
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use rustix::process::{Pid, Signal, getpid};
+
+use super::*;
+
+#[test]
+fn scratch_file_is_written_and_read_through_its_path() {
+    let native = ScratchFile::create("test").unwrap();
+    let fallback = portable::ScratchFile::create("test").unwrap();
+    for path in [native.path(), fallback.path()] {
+        fs::write(&path, "contents").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"contents");
+    }
+    let path = fallback.path();
+    drop(fallback);
+    assert!(!path.exists());
+}
+
+#[test]
+fn only_the_expected_process_is_signalled() {
+    for send in [signal_if, portable::signal_if] {
+        for is_expected in [false, true] {
+            let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            send(Pid::from_child(&child), Signal::KILL, &|| is_expected).unwrap();
+            // `wait` closes the input, so `cat` exits by itself unless it was killed.
+            assert_eq!(child.wait().unwrap().signal(), is_expected.then_some(Signal::KILL.as_raw()));
+        }
+    }
+}
+
+#[test]
+fn command_matches_only_with_its_subcommand_and_its_whole_value() {
+    let matches = |line| portable::has_arguments(line, "node", "--dir", "/my data".as_ref());
+    assert!(matches("/bin/flotilla node --dir /my data\n"));
+    assert!(matches("/bin/flotilla node --node 1 --dir /my data --zone a\n"));
+    for line in ["", "<defunct>\n", "flotilla up --dir /my data\n", "flotilla node --dir /my data2\n"] {
+        assert!(!matches(line), "{line}");
+    }
+    for runs in [runs_command, portable::runs_command] {
+        assert!(!runs(getpid(), "node", "--dir", "/my data".as_ref()));
+    }
+}
+
+/// Runs itself as a child process, because a whole process ignores a signal.
+#[test]
+fn ignored_hangup_is_detected() {
+    const CHILD_VARIABLE: &str = "HANGUP_TEST_CHILD";
+    assert_eq!(is_hangup_ignored(), portable::is_hangup_ignored());
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        assert!(is_hangup_ignored());
+        return;
+    }
+    let mut child = Command::new("nohup");
+    child.arg(std::env::current_exe().unwrap()).arg("ignored_hangup_is_detected").env(CHILD_VARIABLE, "1");
+    let output = child.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+}
+
+#[test]
+fn fallbacks_report_what_they_cannot_do() {
+    assert_eq!(portable::memory_limit(), None);
+    assert_eq!(portable::resident_bytes(), None);
+    assert_eq!(portable::process_stats().cpu_seconds, None);
+    let file = tempfile::tempfile().unwrap();
+    assert_eq!(portable::enable_direct_io(&file).unwrap_err().kind(), io::ErrorKind::Unsupported);
+    assert_eq!(portable::abstract_socket_address(b"a").unwrap_err().kind(), io::ErrorKind::Unsupported);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn linux_reports_the_resources_of_the_process() {
+    let stats = process_stats();
+    assert!(stats.threads > Some(0) && stats.open_files > Some(0), "{stats:?}");
+    assert!(resident_bytes() > Some(0));
+    assert!(memory_limit().is_some());
+}
