@@ -9,6 +9,8 @@
 
 use std::fmt;
 
+use hex::FromHex;
+
 /// The byte order mark of UTF-8. `import` drops it from the start of a line, unless it is escaped.
 pub(crate) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -88,13 +90,10 @@ fn escape_byte(text: &mut Vec<u8>, byte: u8) {
 }
 
 fn push_hex(text: &mut Vec<u8>, byte: u8) {
+    let mut digits = [0; 2];
+    hex::encode_to_slice([byte], &mut digits).expect("a byte has two digits");
     text.extend(b"\\x");
-    text.extend(hex_digits(byte));
-}
-
-fn hex_digits(byte: u8) -> [u8; 2] {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]
+    text.extend(digits);
 }
 
 /// Reverses [`escape`].
@@ -121,25 +120,14 @@ fn parse_escape(after: &[u8]) -> Result<(u8, usize), EscapeError> {
         [b't', ..] => Ok((b'\t', 1)),
         [b'n', ..] => Ok((b'\n', 1)),
         [b'r', ..] => Ok((b'\r', 1)),
-        [b'x', high, low, ..] => Ok((parse_hex_digit(*high)? << 4 | parse_hex_digit(*low)?, 3)),
+        [b'x', high, low, ..] => {
+            let [byte] = <[u8; 1]>::from_hex([*high, *low]).map_err(|_| EscapeError::InvalidHex)?;
+            Ok((byte, 3))
+        }
         [b'x', ..] => Err(EscapeError::InvalidHex),
         [other, ..] => Err(EscapeError::Unknown(*other)),
         [] => Err(EscapeError::TrailingBackslash),
     }
-}
-
-fn parse_hex_digit(byte: u8) -> Result<u8, EscapeError> {
-    match byte {
-        b'0'..=b'9' => Ok(byte - b'0'),
-        b'a'..=b'f' => Ok(byte - b'a' + 10),
-        b'A'..=b'F' => Ok(byte - b'A' + 10),
-        _ => Err(EscapeError::InvalidHex),
-    }
-}
-
-/// Encodes `bytes` as lowercase hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|byte| hex_digits(*byte)).map(char::from).collect()
 }
 
 #[cfg(test)]

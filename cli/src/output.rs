@@ -76,7 +76,7 @@ pub fn stderr_line(text: impl fmt::Display) {
 pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_hex"), escape::hex(bytes).into()),
+        Err(_) => object.insert(format!("{name}_hex"), hex::encode(bytes).into()),
     };
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::hex::Digest;
+use super::digest::Digest;
 use super::position::Position;
 use super::sums::Sums;
 

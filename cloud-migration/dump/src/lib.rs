@@ -28,10 +28,10 @@
 //! the files, and `flotilla-shardkv` interprets the rows.
 
 mod block;
+mod digest;
 mod error;
 mod footer;
 mod header;
-mod hex;
 mod index;
 mod manifest;
 mod plan;
@@ -46,10 +46,10 @@ mod varint;
 mod writer;
 
 pub use block::Codec;
+pub use digest::{Digest, FileHasher};
 pub use error::{DumpError, FileSection};
 pub use footer::Footer;
 pub use header::{FORMAT, FileHeader, ShardMetadata};
-pub use hex::{Digest, FileHasher};
 pub use index::IndexEntry;
 pub use manifest::{MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, ManifestFile};
 pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::digest::Digest;
 use super::header::FORMAT;
-use super::hex::{self, Digest};
 use super::plan::position_range;
 use super::position::Position;
 use super::sums::Sums;
@@ -67,7 +67,7 @@ impl ManifestAccess {
     /// [`ManifestError::Inconsistent`] if they do not match their digest.
     pub fn bytes(&self) -> Result<Vec<u8>, ManifestError> {
         let corrupt = || ManifestError::Inconsistent("the access rules do not match their digest".to_owned());
-        hex::decode(&self.rules).filter(|rules| Digest::of(rules) == self.blake3).ok_or_else(corrupt)
+        hex::decode(&self.rules).ok().filter(|rules| Digest::of(rules) == self.blake3).ok_or_else(corrupt)
     }
 }
 

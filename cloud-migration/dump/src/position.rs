@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::hex;
 use super::row::RowKind;
 
 /// A position in the order of a shard's rows: the [`RowKind`] byte followed by the key.
@@ -53,7 +52,7 @@ impl Serialize for Position {
 impl<'de> Deserialize<'de> for Position {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let bytes = hex::decode(&text).ok_or_else(|| {
+        let bytes = hex::decode(&text).map_err(|_| {
             de::Error::custom(format!("{text:?} is not a valid position: expected hexadecimal digits"))
         })?;
         Ok(Self(bytes))

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use super::digest::FileHasher;
 use super::error::{DumpError, FileSection};
 use super::footer::{Footer, TAIL_BYTES, encode_tail};
 use super::header::{FORMAT, FileHeader, MAGIC};
-use super::hex::FileHasher;
 use super::index::{self, IndexEntry};
 use super::position::Position;
 use super::row::{self, Row};

@@ -5,10 +5,10 @@ use std::io::{self, Write};
 use serde::{Deserialize, Serialize};
 
 use super::block::{BLOCK_TARGET_BYTES_MAX, BlockCompressor};
+use super::digest::{Digest, FileHasher};
 use super::error::DumpError;
 use super::footer::{Footer, encode_tail};
 use super::header::{FORMAT, FileHeader, MAGIC};
-use super::hex::{Digest, FileHasher};
 use super::index::{self, IndexEntry};
 use super::position::Position;
 use super::row::{ROW_BYTES_MAX, RowRef};

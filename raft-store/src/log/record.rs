@@ -88,7 +88,10 @@ pub(crate) fn encode_record(key: &[u8], message: &impl Message) -> Bytes {
 /// decode.
 pub(crate) fn decode_record<T: Message + Default>(key: &[u8], stored: &Bytes) -> io::Result<T> {
     let corrupt = |detail: &str| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("the record under key {} {detail}", hex(key)))
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("the record under key {} {detail}", hex::encode(key)),
+        )
     };
     let Some((crc, body)) = stored.split_first_chunk::<CRC_BYTES>() else {
         return Err(corrupt("is too short"));
@@ -97,10 +100,6 @@ pub(crate) fn decode_record<T: Message + Default>(key: &[u8], stored: &Bytes) ->
         return Err(corrupt("fails its checksum"));
     }
     T::decode(stored.slice(CRC_BYTES..)).map_err(|error| corrupt(&format!("does not decode: {error}")))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

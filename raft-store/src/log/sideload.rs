@@ -280,14 +280,11 @@ pub(crate) fn is_sst_key(key: &[u8]) -> bool {
 }
 
 fn file_name(key: &[u8]) -> String {
-    let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-    hex + SUFFIX
+    hex::encode(key) + SUFFIX
 }
 
 fn key_from_file_name(name: &str) -> Option<Bytes> {
-    let hex = name.strip_suffix(SUFFIX)?;
-    let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
-    bytes.collect::<Option<Vec<u8>>>().map(Bytes::from)
+    hex::decode(name.strip_suffix(SUFFIX)?).ok().map(Bytes::from)
 }
 
 #[cfg(test)]

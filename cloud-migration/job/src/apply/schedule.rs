@@ -13,6 +13,8 @@
 //! * `now_ms` is the leader's timestamp as it was sent, which can go back. It is 0 if the leader does not
 //!   trust its clock.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use crate::apply::{ApplyResult, lifecycle, termination, truncate_utf8};
 use crate::command::{BackupDeleted, RunSchedule, SetSchedule};
 use crate::job::{Job, JobFailure};
@@ -201,15 +203,22 @@ fn check_clock(now_ms: u64) -> Result<(), Refusal> {
     if now_ms == 0 { Err(Refusal::refused(message)) } else { Ok(()) }
 }
 
-/// Formats a Unix time as `20261230T050127Z`, with Howard Hinnant's `civil_from_days` algorithm.
+/// Formats a Unix time as `20261230T050127Z`.
 fn format_utc(unix_ms: u64) -> String {
-    let (days, seconds) = (unix_ms / 86_400_000 + 719_468, unix_ms / 1000 % 86_400);
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let months_since_march = (5 * day_of_year + 2) / 153;
-    let (month, day) =
-        ((months_since_march + 2) % 12 + 1, day_of_year - (153 * months_since_march + 2) / 5 + 1);
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    format!("{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+    /// The end of the year 9999. `humantime` cannot format a later time.
+    const UNIX_MS_MAX: u64 = 253_402_300_799_999;
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(UNIX_MS_MAX));
+    humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::format_utc;
+
+    #[test]
+    fn any_time_can_name_a_backup() {
+        assert_eq!(format_utc(0), "19700101T000000Z");
+        assert_eq!(format_utc(951_782_400_999), "20000229T000000Z");
+        assert_eq!(format_utc(u64::MAX), "99991231T235959Z");
+    }
 }

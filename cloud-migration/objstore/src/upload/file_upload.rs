@@ -9,7 +9,7 @@ use http::header::{HeaderName, HeaderValue};
 use super::body::{FileRange, body};
 use super::events::{MultipartUpload, UploadEvents};
 use super::file_system::LocalFile;
-use super::fingerprint::{BackgroundHasher, base64, hex, unquote_etag};
+use super::fingerprint::{BackgroundHasher, content_md5, unquote_etag};
 use super::{ResumeState, UploadJob, Uploader};
 use crate::error::ObjstoreError;
 use crate::http::Request;
@@ -265,12 +265,12 @@ impl FileUpload<'_> {
     ) -> Result<String, RequestFailure> {
         let _permit = self.uploader.concurrency.acquire().await;
         let _in_flight = InFlightGuard::new(self);
-        let header = HeaderValue::from_str(&base64(&md5)).expect("Base64 is a valid header value");
+        let header = HeaderValue::from_str(&content_md5(&md5)).expect("Base64 is a valid header value");
         let body = body(range, self.uploader.rate.clone(), Arc::clone(&self.events));
         let customize =
             |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
         let etag = self.uploader.target.put_once(&self.job.key, op, refresh_url, customize).await?;
-        if unquote_etag(&etag) != hex(&md5) {
+        if unquote_etag(&etag) != hex::encode(md5) {
             let message = format!("the returned ETag {etag:?} is not the MD5 of the data sent");
             return Err(RequestFailure {
                 class: FailureClass::ChecksumMismatch,

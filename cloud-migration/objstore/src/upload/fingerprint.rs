@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use flotilla_dump::{Digest as Blake3, FileHasher};
 use futures::FutureExt;
 use md5::{Digest, Md5};
@@ -87,7 +88,7 @@ impl BackgroundHasher {
 
     /// Returns true if `etag` equals the MD5 of part `number`.
     pub async fn matches_part_etag(&self, number: u32, etag: &str) -> Result<bool, ObjstoreError> {
-        Ok(unquote_etag(etag) == hex(&self.part_md5(number).await?))
+        Ok(unquote_etag(etag) == hex::encode(self.part_md5(number).await?))
     }
 
     async fn wait_for<T>(&self, extract: impl Fn(&HashProgress) -> Option<T>) -> Result<T, ObjstoreError> {
@@ -151,7 +152,7 @@ impl Fingerprint {
     /// Returns true if `etag` is this file's multipart ETag or, for a file of one part, its plain MD5.
     pub fn matches_object_etag(&self, etag: &str) -> bool {
         let etag = unquote_etag(etag);
-        etag == self.multipart_etag() || (self.parts.len() == 1 && etag == hex(&self.parts[0]))
+        etag == self.multipart_etag() || (self.parts.len() == 1 && etag == hex::encode(self.parts[0]))
     }
 
     /// Returns the ETag that S3 gives a multipart object: the MD5 of the concatenated part MD5s, a hyphen and
@@ -160,7 +161,7 @@ impl Fingerprint {
         let mut digest = Md5::new();
         self.parts.iter().for_each(|part| digest.update(part));
         let digest: [u8; 16] = digest.finalize().into();
-        format!("{}-{}", hex(&digest), self.parts.len())
+        format!("{}-{}", hex::encode(digest), self.parts.len())
     }
 }
 
@@ -169,24 +170,9 @@ pub fn unquote_etag(etag: &str) -> &str {
     etag.trim_matches('"')
 }
 
-/// Encodes bytes as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Encodes an MD5 digest as Base64 for the `Content-MD5` header.
-pub fn base64(bytes: &[u8; 16]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::with_capacity(24);
-    for three in bytes.chunks(3) {
-        let number = three.iter().fold(0_u32, |number, byte| number << 8 | u32::from(*byte))
-            << (8 * (3 - three.len()));
-        for at in 0..4 {
-            let digit = DIGITS[(number >> (18 - 6 * at)) as usize & 63];
-            out.push(if at <= three.len() { char::from(digit) } else { '=' });
-        }
-    }
-    out
+/// Returns the value of the `Content-MD5` header for a digest.
+pub fn content_md5(digest: &[u8; 16]) -> String {
+    BASE64_STANDARD.encode(digest)
 }
 
 #[cfg(test)]
@@ -210,7 +196,7 @@ mod tests {
         assert!(
             empty.fingerprint().await.unwrap().matches_object_etag("\"d41d8cd98f00b204e9800998ecf8427e\"")
         );
-        assert_eq!(base64(&empty.part_md5(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
+        assert_eq!(content_md5(&empty.part_md5(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
         assert_eq!(empty.part_md5(2).await.unwrap_err().code(), "local_damaged");
         // The parts are "hello", " worl" and "d". The expected digests are from md5sum(1).
         let mut hello = job(path, b"hello world");

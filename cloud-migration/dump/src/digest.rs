@@ -1,28 +1,9 @@
-//! Hexadecimal encoding, and the BLAKE3 digest of a file.
+//! The BLAKE3 digest of a file.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-
-/// Encodes `bytes` as lower-case hex digits.
-pub fn encode(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(digit).collect()
-}
-
-fn digit(nibble: u8) -> char {
-    char::from(b"0123456789abcdef"[usize::from(nibble)])
-}
-
-/// Decodes hex digits. Returns `None` if the length is odd or a character is not a hex digit.
-pub fn decode(text: &str) -> Option<Vec<u8>> {
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    if !rest.is_empty() {
-        return None;
-    }
-    let nibble = |byte: u8| char::from(byte).to_digit(16).map(|value| value as u8);
-    pairs.iter().map(|[high, low]| Some(nibble(*high)? << 4 | nibble(*low)?)).collect()
-}
 
 /// A BLAKE3 digest. It is displayed and serialized as 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,7 +18,7 @@ impl Digest {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&encode(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -51,7 +32,7 @@ impl FromStr for Digest {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bytes = decode(text).and_then(|bytes| bytes.try_into().ok());
+        let bytes = hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         bytes
             .map(Self)
             .ok_or_else(|| format!("{text:?} is not a valid digest: expected 64 hexadecimal digits"))
