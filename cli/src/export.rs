@@ -13,6 +13,7 @@ use tempfile::NamedTempFile;
 
 use crate::GlobalArgs;
 use crate::lines::{self, HEADER, TRAILER, TRAILER_INCOMPLETE};
+use crate::output::Existing;
 use crate::progress::Progress;
 use crate::stop::ShutdownSignals;
 use crate::{connect, data, duration, exit, output, probe, table};
@@ -71,7 +72,8 @@ pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
 async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs) -> Result<Totals> {
     let (path, name) = (&args.file, args.file.display().to_string());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let permissions = check_destination(path, args.overwrite)?;
+    let existing = if args.overwrite { Existing::Replace } else { Existing::Keep };
+    let permissions = check_destination(path, existing)?;
     let mut signals = ShutdownSignals::listen()?.with_hangup()?;
     let mut builder = tempfile::Builder::new();
     builder.prefix("flotilla-export-").suffix(".partial").permissions(permissions);
@@ -83,7 +85,9 @@ async fn copy_to_file(scan: &mut Scan, expected: Option<u64>, args: &ExportArgs)
         }
     };
     file.as_file().sync_all().with_context(|| format!("cannot write to {name}"))?;
-    if let Err(error) = publish(file, path, args.overwrite && scan.missing_shards().is_empty()) {
+    // An incomplete export never replaces a file.
+    let existing = if scan.missing_shards().is_empty() { existing } else { Existing::Keep };
+    if let Err(error) = publish(file, path, existing) {
         data::ensure_complete(scan).context(error.to_string())?;
         return Err(error);
     }
@@ -98,20 +102,19 @@ fn ignore_unsupported(error: io::Error) -> io::Result<()> {
 }
 
 /// Checks that the export may be written to `path`, and returns the permissions for it, before the umask.
-fn check_destination(path: &Path, overwrite: bool) -> Result<Permissions> {
+fn check_destination(path: &Path, existing: Existing) -> Result<Permissions> {
     let problem = match path.symlink_metadata() {
         Err(_) => return Ok(Permissions::from_mode(0o666)),
         Ok(found) if !found.is_file() => "is not a regular file; specify a file, or - for stdout",
-        Ok(found) if overwrite => return Ok(found.permissions()),
+        Ok(found) if existing == Existing::Replace => return Ok(found.permissions()),
         Ok(_) => "already exists; choose another name, or pass --overwrite to replace it",
     };
     Err(exit::usage_error(format!("{} {problem}", path.display())))
 }
 
 /// Gives the finished export its name. If that fails, the export keeps its temporary name.
-fn publish(file: NamedTempFile, path: &Path, overwrite: bool) -> Result<()> {
-    let published = if overwrite { file.persist(path) } else { file.persist_noclobber(path) };
-    let Err(failed) = published else { return Ok(()) };
+fn publish(file: NamedTempFile, path: &Path, existing: Existing) -> Result<()> {
+    let Err(failed) = existing.persist(file, path) else { return Ok(()) };
     let (_, kept) = failed.file.keep()?;
     let (path, kept) = (path.display(), kept.display());
     Err(exit::failure(format!("{path} was left unchanged ({}), and the export is in {kept}", failed.error)))

@@ -1,10 +1,13 @@
-//! Writes results to stdout and diagnostics to stderr.
+//! Writes results to stdout or to a file, and diagnostics to stderr.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 
 use anyhow::Result;
 use serde_json::{Map, Value};
+use tempfile::{NamedTempFile, PersistError};
 
 use crate::escape;
 
@@ -33,6 +36,25 @@ impl fmt::Display for StdoutError {
 }
 
 impl std::error::Error for StdoutError {}
+
+/// What to do with a file that already has the name of a new one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Existing {
+    /// Leave it unchanged, and fail.
+    Keep,
+    /// Replace it, as `--overwrite` asks.
+    Replace,
+}
+
+impl Existing {
+    /// Atomically renames the finished `file` to `path`.
+    pub fn persist(self, file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
+        match self {
+            Self::Keep => file.persist_noclobber(path),
+            Self::Replace => file.persist(path),
+        }
+    }
+}
 
 /// Writes `parts` to stdout and flushes it.
 ///

@@ -19,6 +19,7 @@ use time::OffsetDateTime;
 use x509_parser::pem::parse_x509_pem;
 
 use crate::exit;
+use crate::output::Existing;
 
 /// How far in the past the validity of a certificate starts, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(24 * 3600);
@@ -71,8 +72,8 @@ impl CertsDir {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.with_context(|| format!("cannot create {}", self.dir.display()))?;
         let (cert, key) = new_ca(lifetime)?;
-        write(&self.ca_key, &key, KEY_MODE, false)?;
-        write(&self.ca_cert(), &cert, CERT_MODE, false)?;
+        write(&self.ca_key, &key, KEY_MODE, Existing::Keep)?;
+        write(&self.ca_cert(), &cert, CERT_MODE, Existing::Keep)?;
         Ok(files)
     }
 
@@ -83,16 +84,16 @@ impl CertsDir {
         let kept = self.ca_key.with_added_extension(&previous.serial);
         // After an interruption at any point, the key belongs to a CA in the bundle.
         if fs::read_to_string(&kept).ok() != Some(previous.key.serialize_pem()) {
-            write(&kept, &previous.key.serialize_pem(), KEY_MODE, false)?;
+            write(&kept, &previous.key.serialize_pem(), KEY_MODE, Existing::Keep)?;
         }
-        write(&self.ca_cert(), &format!("{cert}{bundle}"), CERT_MODE, true)?;
-        write(&self.ca_key, &key, KEY_MODE, true)?;
+        write(&self.ca_cert(), &format!("{cert}{bundle}"), CERT_MODE, Existing::Replace)?;
+        write(&self.ca_key, &key, KEY_MODE, Existing::Replace)?;
         Ok(vec![self.ca_cert(), self.ca_key.clone(), kept])
     }
 
     /// Removes all but the current CA from the bundle.
     pub fn retire_ca(&self) -> Result<Vec<PathBuf>> {
-        write(&self.ca_cert(), &self.current_ca()?.pem, CERT_MODE, true)?;
+        write(&self.ca_cert(), &self.current_ca()?.pem, CERT_MODE, Existing::Replace)?;
         Ok(vec![self.ca_cert()])
     }
 
@@ -107,11 +108,11 @@ impl CertsDir {
         subject: &Subject,
         hosts: &[String],
         lifetime: Duration,
-        overwrite: bool,
+        existing: Existing,
     ) -> Result<Vec<PathBuf>> {
         let (cert_path, key_path) = self.files_of(subject);
         let files = vec![cert_path.clone(), key_path.clone()];
-        if !overwrite {
+        if existing == Existing::Keep {
             ensure_absent(&files, "pass --overwrite to replace it")?;
         }
         let ca = self.current_ca()?;
@@ -132,8 +133,8 @@ impl CertsDir {
         }
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &Issuer::from_ca_cert_pem(&ca.pem, ca.key)?)?;
-        write(&key_path, &key.serialize_pem(), KEY_MODE, overwrite)?;
-        write(&cert_path, &cert.pem(), CERT_MODE, overwrite)?;
+        write(&key_path, &key.serialize_pem(), KEY_MODE, existing)?;
+        write(&cert_path, &cert.pem(), CERT_MODE, existing)?;
         Ok(files)
     }
 
@@ -197,14 +198,14 @@ fn read(path: &Path) -> Result<String> {
 }
 
 /// Writes a file atomically and durably. It never has more permissions than `mode`, whatever the umask is.
-fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> Result<()> {
+fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.as_file().set_permissions(Permissions::from_mode(mode))?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
-        if overwrite { file.persist(path) } else { file.persist_noclobber(path) }?;
+        existing.persist(file, path)?;
         File::open(dir)?.sync_all()
     };
     write().with_context(|| format!("cannot write {}", path.display()))

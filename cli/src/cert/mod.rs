@@ -12,6 +12,7 @@ use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::access::{ROOT, check_user_name};
 use serde_json::json;
 
+use crate::output::Existing;
 use crate::{GlobalArgs, duration, exit, output};
 
 pub use authority::CertsDir;
@@ -91,6 +92,12 @@ struct IssueArgs {
     overwrite: bool,
 }
 
+impl IssueArgs {
+    fn existing(&self) -> Existing {
+        if self.overwrite { Existing::Replace } else { Existing::Keep }
+    }
+}
+
 fn parse_host(text: &str) -> Result<String, String> {
     let host = text.trim().trim_matches(['[', ']']);
     let is_label = |label: &str| {
@@ -121,11 +128,11 @@ pub fn run(global: &GlobalArgs, args: CertArgs) -> Result<()> {
             (dir.create_ca(lifetime)?, "next, run `flotilla cert create-node` for each node")
         }
         CertCommand::CreateNode { node, hosts, options } => (
-            dir.issue(&Subject::Node(node), &hosts, options.lifetime, options.overwrite)?,
+            dir.issue(&Subject::Node(node), &hosts, options.lifetime, options.existing())?,
             "copy both files and ca.crt to the node's --certs-dir; a running node reloads them",
         ),
         CertCommand::CreateClient { user, options } => (
-            dir.issue(&Subject::User(user), &[], options.lifetime, options.overwrite)?,
+            dir.issue(&Subject::User(user), &[], options.lifetime, options.existing())?,
             "pass them as --cert and --key, and ca.crt as --ca-cert",
         ),
         CertCommand::RotateCa(CaArgs { lifetime }) => (

@@ -129,7 +129,7 @@ pub async fn run(global: &GlobalArgs, command: MigrationCommand) -> Result<()> {
         MigrationCommand::Thaw => thaw::run(global, &client).await,
         MigrationCommand::Retry { id, wait } => retry(global, &client, id.unwrap_or(0), wait).await,
         MigrationCommand::List => list(global, &client).await,
-        MigrationCommand::Forget { id, force } => forget(global, &client, id, force).await,
+        MigrationCommand::Forget { id, force } => forget(global, &client, ForgetRequest { id, force }).await,
         MigrationCommand::Verify(args) => verify::run(global, args).await,
         MigrationCommand::Restore(args) => restore::run(global, &client, args).await,
         MigrationCommand::Gc(args) => gc::run(global, &client, args).await,
@@ -181,8 +181,8 @@ async fn list(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     output::raw(&[show::list(&response.jobs).as_bytes()])
 }
 
-async fn forget(global: &GlobalArgs, client: &MigrationClient, id: u64, force: bool) -> Result<()> {
-    let request = ForgetRequest { id, force };
+async fn forget(global: &GlobalArgs, client: &MigrationClient, request: ForgetRequest) -> Result<()> {
+    let id = request.id;
     ensure_accepted(client.call_leader(|mut grpc| async move { grpc.forget(request).await }).await?)?;
     if global.json {
         output::json(&json!({ "forgotten": id }))

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
-use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyEvents, VerifyReport};
+use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyDepth, VerifyEvents, VerifyReport};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs};
@@ -42,14 +42,14 @@ impl VerifyEvents for VerifyProgress {
 pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = VerifyProgress(Progress::bytes(None).into());
+    let depth = if args.deep { VerifyDepth::Deep } else { VerifyDepth::Shallow };
     let verified =
-        target.verify(args.deep, &progress).await.map_err(|error| explain_error(&args.target.url, &error))?;
+        target.verify(depth, &progress).await.map_err(|error| explain_error(&args.target.url, &error))?;
     drop(progress);
     if global.json {
         output::json(&as_json(&verified))?
     } else {
-        let has_etags = !matches!(target.address(), TargetAddress::Directory { .. });
-        output::raw(&[as_text(&verified, has_etags).as_bytes()])?
+        output::raw(&[as_text(&verified, target.address()).as_bytes()])?
     }
     if verified.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
@@ -87,7 +87,7 @@ fn as_json(verified: &VerifyReport) -> Value {
     })
 }
 
-fn as_text(verified: &VerifyReport, has_etags: bool) -> String {
+fn as_text(verified: &VerifyReport, address: &TargetAddress) -> String {
     let VerifyReport { manifest, damaged, sums } = verified;
     let mut text = format!(
         "backup of cluster {}, migration {} (attempt {}), config {}, {} shards\n",
@@ -104,7 +104,7 @@ fn as_text(verified: &VerifyReport, has_etags: bool) -> String {
     );
     let method = if sums.is_some() {
         "every byte was read"
-    } else if has_etags {
+    } else if !matches!(address, TargetAddress::Directory { .. }) {
         "sizes and ETags were compared; --deep reads every byte"
     } else {
         "only sizes were compared; --deep reads every byte"

@@ -56,20 +56,28 @@ fn node_table(view: &ClusterView) -> String {
             Ok(status) => {
                 let uptime = duration::format(Duration::from_millis(status.uptime_ms));
                 let (memory, disk) = (format_bytes(status.memory_bytes), format_bytes(status.storage_bytes));
-                let (state, version) = (node_state(view, *node, true), status.version.clone());
+                let (state, version) = (node_state(view, *node, Contact::Reachable), status.version.clone());
                 let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
                 nodes.add_row([id, address.clone(), state, uptime, memory, disk, free, scrubbed, version]);
             }
             Err(_) => {
-                nodes.add_row([id, address.clone(), node_state(view, *node, false)]);
+                nodes.add_row([id, address.clone(), node_state(view, *node, Contact::Unreachable)]);
             }
         }
     }
     table::render(&nodes)
 }
 
+/// Whether a node has answered this command's request for its status.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contact {
+    Reachable,
+    Unreachable,
+}
+
 /// Formats the state of a node: `up`, `up, draining` or `stopped, drained`.
-fn node_state(view: &ClusterView, node: u64, is_reachable: bool) -> String {
+fn node_state(view: &ClusterView, node: u64, contact: Contact) -> String {
+    let is_reachable = contact == Contact::Reachable;
     let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, node));
     let label = if is_reachable { "up" } else { "unreachable" };
     let state = match liveness.map(show::health_text).as_deref() {
@@ -233,15 +241,18 @@ mod tests {
     fn node_state_shows_a_drain_and_a_clean_stop() {
         let mut view = ClusterView::default();
         view.registry.nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
-        assert_eq!([true, false].map(|is_up| node_state(&view, 1, is_up)), ["up", "unreachable"]);
+        assert_eq!(
+            [Contact::Reachable, Contact::Unreachable].map(|contact| node_state(&view, 1, contact)),
+            ["up", "unreachable"]
+        );
         view.registry.nodes[0].drained = true;
         let replicas = vec![Replica { node: 1, member: 1, disk: 1 }];
         view.registry.groups = vec![GroupRecord { replicas, ..GroupRecord::default() }];
-        assert_eq!(node_state(&view, 1, true), "up, draining");
+        assert_eq!(node_state(&view, 1, Contact::Reachable), "up, draining");
         view.registry.groups.clear();
         let nodes = vec![Node { node: 1, health: "alive".into(), stopping: true, ..Node::default() }];
         view.scheduler = Some(GetSchedulerStatusResponse { nodes, ..Default::default() });
-        assert_eq!(node_state(&view, 1, true), "up, stopping, drained");
-        assert_eq!(node_state(&view, 1, false), "stopped, drained");
+        assert_eq!(node_state(&view, 1, Contact::Reachable), "up, stopping, drained");
+        assert_eq!(node_state(&view, 1, Contact::Unreachable), "stopped, drained");
     }
 }

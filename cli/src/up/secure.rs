@@ -9,6 +9,7 @@ use flotilla_proto::ctrl_v1::access::ROOT;
 
 use crate::cert::CertsDir;
 use crate::cluster_dir::{ClusterDir, CreationStage, write_atomically};
+use crate::output::Existing;
 
 /// The certificates of a local cluster are never renewed, so they last ten years.
 const LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -47,9 +48,9 @@ fn create_certificates(dir: &ClusterDir) -> Result<()> {
     let certs = CertsDir::new(staging.path().join("certs"), None);
     certs.create_ca(LIFETIME)?;
     for node in dir.nodes() {
-        certs.issue(&Subject::Node(node.into()), &HOSTS.map(str::to_owned), LIFETIME, false)?;
+        certs.issue(&Subject::Node(node.into()), &HOSTS.map(str::to_owned), LIFETIME, Existing::Keep)?;
     }
-    certs.issue(&Subject::User(ROOT.to_owned()), &[], LIFETIME, false)?;
+    certs.issue(&Subject::User(ROOT.to_owned()), &[], LIFETIME, Existing::Keep)?;
     std::fs::rename(certs.path(), dir.certs_dir()).with_context(context)
 }
 

@@ -17,6 +17,7 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::retry::RequestFailure;
+use crate::target::WriteMode;
 use crate::xml::parse_s3_error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,7 +87,7 @@ pub struct Request {
     pub body: Body,
     /// Whether this is a conditional write, for which 409 and 412 mean that the object already exists. The
     /// caller adds the `If-None-Match` header.
-    pub create_only: bool,
+    pub mode: WriteMode,
     /// The request fails if the response body is larger than this.
     pub response_bytes_max: u64,
 }
@@ -144,7 +145,7 @@ impl Request {
     /// Creates a request without a body.
     pub fn new(method: Method, url: Url) -> Self {
         let (headers, body, response_bytes_max) = (Vec::new(), Body::Empty, RESPONSE_BYTES_MAX);
-        Self { method, url, headers, body, create_only: false, response_bytes_max }
+        Self { method, url, headers, body, mode: WriteMode::Overwrite, response_bytes_max }
     }
 
     /// Sets the body.
@@ -185,15 +186,14 @@ impl HttpClient {
 
     /// Sends a request and reads the whole response. An S3 error in the body of a 200 response is a failure.
     pub async fn send(&self, request: Request) -> Result<HttpResponse, RequestFailure> {
-        let (activity, create_only, is_head) =
-            (request.activity(), request.create_only, request.method == Method::HEAD);
+        let (activity, mode, is_head) = (request.activity(), request.mode, request.method == Method::HEAD);
         let bytes_max = request.response_bytes_max;
         let work = async {
             let response = self.execute(request).await?;
             let (status, etag, length) =
                 (response.status(), header(&response, &ETAG), content_length(&response));
             let body = if is_head { Bytes::new() } else { read_body(response, &activity, bytes_max).await? };
-            check_response(status, etag, length, body, create_only)
+            check_response(status, etag, length, body, mode)
         };
         tokio::select! {
             result = work => result,
@@ -213,7 +213,7 @@ impl HttpClient {
                 return Ok(response);
             }
             let body = read_body(response, &ActivityTracker::default(), RESPONSE_BYTES_MAX).await?;
-            Err(RequestFailure::from_response(status, &body, false))
+            Err(RequestFailure::from_response(status, &body, WriteMode::Overwrite))
         };
         match tokio::time::timeout(self.idle_timeout, send).await {
             Ok(result) => result,
@@ -272,10 +272,10 @@ fn check_response(
     etag: String,
     length: Option<u64>,
     body: Bytes,
-    create_only: bool,
+    mode: WriteMode,
 ) -> Result<HttpResponse, RequestFailure> {
     if !status.is_success() {
-        return Err(RequestFailure::from_response(status, &body, create_only));
+        return Err(RequestFailure::from_response(status, &body, mode));
     }
     // `CompleteMultipartUpload` can take minutes, so S3 sends status 200 immediately and reports a later
     // failure in the response body.

@@ -74,12 +74,12 @@ pub use gc::Orphans;
 pub use http::InProcessService;
 pub use retry::{FailureClass, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
-pub use target::{Download, Location, ObjectMeta, Registration, RequestOptions, Target};
+pub use target::{Download, Location, ObjectMeta, Registration, RequestOptions, Target, WriteMode};
 pub use upload::{
     LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX,
     ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader, part_bytes,
 };
-pub use verify::{NoopVerifyEvents, VerifyEvents, VerifyReport};
+pub use verify::{NoopVerifyEvents, VerifyDepth, VerifyEvents, VerifyReport};
 #[doc(hidden)]
 pub use xml::fuzz as fuzz_xml;
 pub use xml::{ListedObject, ListedPart, ListedUpload};

@@ -6,6 +6,7 @@ use flotilla_env::{Backoff, ThreadRandom};
 use http::StatusCode;
 
 use crate::error::ObjstoreError;
+use crate::target::WriteMode;
 use crate::xml::{StoreError, parse_error_body};
 
 /// The class of a failed request, which determines whether and how it is retried.
@@ -50,11 +51,11 @@ impl RequestFailure {
         Self { class: FailureClass::Busy, message: detail.into(), no_response: true }
     }
 
-    /// Classifies an error response. `create_only` is true if the request was a create-only write.
-    pub fn from_response(status: StatusCode, body: &[u8], create_only: bool) -> Self {
+    /// Classifies an error response to a request with this `mode`.
+    pub fn from_response(status: StatusCode, body: &[u8], mode: WriteMode) -> Self {
         let error = parse_error_body(body);
         Self {
-            class: classify(status, &error.code, create_only),
+            class: classify(status, &error.code, mode),
             message: safe_message(status, &error),
             no_response: false,
         }
@@ -98,13 +99,13 @@ impl RequestFailure {
     }
 }
 
-fn classify(status: StatusCode, code: &str, create_only: bool) -> FailureClass {
+fn classify(status: StatusCode, code: &str, mode: WriteMode) -> FailureClass {
     match (status.as_u16(), code) {
         (501, _) => FailureClass::NotImplemented,
         // The bucket rejected the migration store's own credentials.
         (502, "StoreDenied") => FailureClass::Denied,
         (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => FailureClass::Busy,
-        (409 | 412, _) if create_only => FailureClass::AlreadyExists,
+        (409 | 412, _) if mode == WriteMode::CreateOnly => FailureClass::AlreadyExists,
         (412, _)
         | (
             400,
@@ -166,32 +167,31 @@ mod tests {
 
     #[test]
     fn classifies_status_and_error_code() {
-        let class_of = |status: u16, code: &str, create_only| {
+        let class_of = |status: u16, code: &str, mode| {
             let body = format!("<Error><Code>{code}</Code><Message>m</Message></Error>");
-            RequestFailure::from_response(StatusCode::from_u16(status).unwrap(), body.as_bytes(), create_only)
-                .class
+            RequestFailure::from_response(StatusCode::from_u16(status).unwrap(), body.as_bytes(), mode).class
         };
         let cases = [
-            (503, "SlowDown", false, FailureClass::Busy),
-            (500, "InternalError", false, FailureClass::Busy),
-            (429, "", false, FailureClass::Busy),
-            (400, "RequestTimeout", false, FailureClass::Busy),
-            (403, "AccessDenied", false, FailureClass::Denied),
-            (400, "ExpiredToken", false, FailureClass::Denied),
-            (412, "PreconditionFailed", false, FailureClass::ChecksumMismatch),
-            (412, "PreconditionFailed", true, FailureClass::AlreadyExists),
-            (409, "ConditionalRequestConflict", true, FailureClass::AlreadyExists),
-            (409, "Sealed", false, FailureClass::Sealed),
-            (400, "BadDigest", false, FailureClass::ChecksumMismatch),
-            (404, "NoSuchUpload", false, FailureClass::NoSuchUpload),
-            (404, "NoSuchBucket", false, FailureClass::NoSuchBucket),
-            (404, "NoSuchKey", false, FailureClass::NoSuchKey),
-            (400, "EntityTooSmall", false, FailureClass::Refused),
-            (301, "PermanentRedirect", false, FailureClass::Refused),
-            (501, "NotImplemented", false, FailureClass::NotImplemented),
+            (503, "SlowDown", WriteMode::Overwrite, FailureClass::Busy),
+            (500, "InternalError", WriteMode::Overwrite, FailureClass::Busy),
+            (429, "", WriteMode::Overwrite, FailureClass::Busy),
+            (400, "RequestTimeout", WriteMode::Overwrite, FailureClass::Busy),
+            (403, "AccessDenied", WriteMode::Overwrite, FailureClass::Denied),
+            (400, "ExpiredToken", WriteMode::Overwrite, FailureClass::Denied),
+            (412, "PreconditionFailed", WriteMode::Overwrite, FailureClass::ChecksumMismatch),
+            (412, "PreconditionFailed", WriteMode::CreateOnly, FailureClass::AlreadyExists),
+            (409, "ConditionalRequestConflict", WriteMode::CreateOnly, FailureClass::AlreadyExists),
+            (409, "Sealed", WriteMode::Overwrite, FailureClass::Sealed),
+            (400, "BadDigest", WriteMode::Overwrite, FailureClass::ChecksumMismatch),
+            (404, "NoSuchUpload", WriteMode::Overwrite, FailureClass::NoSuchUpload),
+            (404, "NoSuchBucket", WriteMode::Overwrite, FailureClass::NoSuchBucket),
+            (404, "NoSuchKey", WriteMode::Overwrite, FailureClass::NoSuchKey),
+            (400, "EntityTooSmall", WriteMode::Overwrite, FailureClass::Refused),
+            (301, "PermanentRedirect", WriteMode::Overwrite, FailureClass::Refused),
+            (501, "NotImplemented", WriteMode::Overwrite, FailureClass::NotImplemented),
         ];
-        for (status, code, create_only, expected) in cases {
-            assert_eq!(class_of(status, code, create_only), expected, "{status} {code}");
+        for (status, code, mode, expected) in cases {
+            assert_eq!(class_of(status, code, mode), expected, "{status} {code}");
         }
     }
 
@@ -199,7 +199,7 @@ mod tests {
     fn message_omits_echoed_signature() {
         let body = b"<Error><Code>AccessDenied</Code><Message>no X-Amz-Signature=hush</Message>\
             <StringToSign>hush</StringToSign></Error>";
-        let failure = RequestFailure::from_response(StatusCode::FORBIDDEN, body, false);
+        let failure = RequestFailure::from_response(StatusCode::FORBIDDEN, body, WriteMode::Overwrite);
         assert_eq!(failure.message, "403 AccessDenied");
     }
 

@@ -12,6 +12,24 @@ const HEAD_CONCURRENCY: usize = 16;
 /// The number of files that are downloaded concurrently.
 const READ_CONCURRENCY: usize = 4;
 
+/// What [`Target::verify`] compares with the manifest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum VerifyDepth {
+    /// Each object's size and ETag.
+    Shallow,
+    /// The digest, row counts and row checksums of each file, which it downloads.
+    Deep,
+}
+
+/// Whether a check of metadata covers ETags.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Etags {
+    /// The sizes and the ETags must match.
+    Compare,
+    /// Only the sizes must match.
+    Ignore,
+}
+
 /// Progress callbacks for [`Target::verify`].
 pub trait VerifyEvents: Sync {
     /// Called for each verified block, with the total size of its keys and values. Deep verification only.
@@ -44,18 +62,20 @@ pub struct VerifyReport {
 impl Target {
     /// Verifies every file of the dump and reports all that are missing or corrupt.
     ///
-    /// A shallow verification compares each object's size and ETag with the manifest. With `deep`, it instead
-    /// downloads every file and compares digests, row counts and row checksums.
-    ///
     /// # Errors
     /// Fails only if verification cannot be carried out: with an error of [`Self::get_manifest`], or with an
     /// error for which [`ObjstoreError::is_corruption`] is false. Damaged files are listed in the report.
-    pub async fn verify(&self, deep: bool, events: &dyn VerifyEvents) -> Result<VerifyReport, ObjstoreError> {
+    pub async fn verify(
+        &self,
+        depth: VerifyDepth,
+        events: &dyn VerifyEvents,
+    ) -> Result<VerifyReport, ObjstoreError> {
+        let deep = depth == VerifyDepth::Deep;
         let manifest = self.get_manifest().await?;
         let (mut damaged, mut sums) = (Vec::new(), Sums::default());
         // Each future owns its `ManifestFile`. If it borrowed one, the enclosing future would not be `Send`.
         let check = |file: ManifestFile| async move {
-            let result = self.verify_file(&file, deep, events).await;
+            let result = self.verify_file(&file, depth, events).await;
             (file, result)
         };
         let checks: Vec<_> = manifest.files.iter().cloned().map(check).collect();
@@ -92,7 +112,7 @@ impl Target {
     /// Returns [`ObjstoreError::NotFound`] or [`ObjstoreError::ManifestMismatch`] for the first file that is
     /// missing or differs, or a [request error](ObjstoreError#request-errors).
     pub async fn check_lengths(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
-        self.check_metadata(manifest, false).await
+        self.check_metadata(manifest, Etags::Ignore).await
     }
 
     /// Checks that every file in `manifest` exists with the listed size and ETag.
@@ -100,15 +120,15 @@ impl Target {
     /// # Errors
     /// Fails as [`Self::check_lengths`] does.
     pub async fn check_lengths_and_etags(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
-        self.check_metadata(manifest, true).await
+        self.check_metadata(manifest, Etags::Compare).await
     }
 
-    async fn check_metadata(&self, manifest: &Manifest, with_etags: bool) -> Result<(), ObjstoreError> {
+    async fn check_metadata(&self, manifest: &Manifest, etags: Etags) -> Result<(), ObjstoreError> {
         let checks: Vec<_> = manifest
             .files
             .iter()
             .cloned()
-            .map(|file| async move { self.check_file_metadata(&file, with_etags).await })
+            .map(|file| async move { self.check_file_metadata(&file, etags).await })
             .collect();
         let mut checks = futures::stream::iter(checks).buffered(HEAD_CONCURRENCY);
         while let Some(result) = checks.next().await {
@@ -117,10 +137,10 @@ impl Target {
         Ok(())
     }
 
-    async fn check_file_metadata(&self, file: &ManifestFile, with_etag: bool) -> Result<(), ObjstoreError> {
+    async fn check_file_metadata(&self, file: &ManifestFile, etags: Etags) -> Result<(), ObjstoreError> {
         let stat = self.head(&file.key).await?;
         let stat = stat.ok_or_else(|| ObjstoreError::NotFound { key: file.key.clone() })?;
-        let with_etag = with_etag && self.directory().is_none();
+        let with_etag = etags == Etags::Compare && self.directory().is_none();
         let detail = if stat.length != file.length {
             format!("the size is {} bytes, but the manifest lists {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {
@@ -134,13 +154,13 @@ impl Target {
     async fn verify_file(
         &self,
         file: &ManifestFile,
-        deep: bool,
+        depth: VerifyDepth,
         events: &dyn VerifyEvents,
     ) -> Result<Sums, ObjstoreError> {
         let mismatch =
             |detail: String| Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail });
-        if !deep {
-            self.check_file_metadata(file, true).await?;
+        if depth == VerifyDepth::Shallow {
+            self.check_file_metadata(file, Etags::Compare).await?;
             return Ok(file.sums);
         }
         // Ignore the ETag: it depends on how the object was uploaded, so a valid copy may have a different

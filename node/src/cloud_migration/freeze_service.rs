@@ -24,7 +24,7 @@ use crate::replica::Replicas;
 const FREEZE_ID_LEAD_MAX: u64 = 1 << 32;
 /// How long a request waits for a frozen group to finish its transactions. It is below the caller's timeout.
 const INTENTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it looks. Most intents finish within a few commits.
+/// How often the request polls the group. Most intents finish within a few commits.
 const INTENTS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The server side of `FreezeService`.

@@ -37,16 +37,15 @@ pub async fn run(
     let validation = target.validate().and_then(|()| options.validate());
     let mut checks = vec![check_result(
         "options",
-        validation.map_err(|refusal| init_failure("options_invalid", false, refusal.message)),
+        validation.map_err(|refusal| permanent_failure("options_invalid", refusal.message)),
     )];
     if checks[0].ok {
         let directory = target.is_directory().then(|| target.url.clone());
         let job = Job { target: Some(target), ..Job::default() };
         let result = timeout(TARGET_TIMEOUT, check_target(env, &job)).await;
         let timed_out = |_| {
-            Err(init_failure(
+            Err(retryable_failure(
                 "target_unreachable",
-                true,
                 format!("the object store did not respond within {} s", TARGET_TIMEOUT.as_secs()),
             ))
         };
@@ -87,8 +86,17 @@ fn check_result(name: &str, result: Result<(), JobFailure>) -> PreflightCheck {
     PreflightCheck { name: name.to_owned(), ok: failure.is_none(), message, failure }
 }
 
-fn init_failure(code: &str, retryable: bool, message: impl Into<String>) -> JobFailure {
-    JobFailure { code: code.to_owned(), phase: JobState::Init.into(), message: message.into(), retryable }
+fn retryable_failure(code: &str, message: impl Into<String>) -> JobFailure {
+    JobFailure { retryable: true, ..permanent_failure(code, message) }
+}
+
+fn permanent_failure(code: &str, message: impl Into<String>) -> JobFailure {
+    JobFailure {
+        code: code.to_owned(),
+        phase: JobState::Init.into(),
+        message: message.into(),
+        retryable: false,
+    }
 }
 
 async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
@@ -123,9 +131,8 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
         cached.registry.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
     let live: Vec<u64> = live.map(|group| group.gid).collect();
     if live.is_empty() {
-        return Err(init_failure(
+        return Err(permanent_failure(
             "no_group",
-            false,
             "no group has joined, so there is nothing to back up; add one with `flotilla ctl join`",
         ));
     }
@@ -136,14 +143,14 @@ fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> 
     }
     let groups = flotilla_health::format::groups(leaderless);
     let message = format!("no leader of {groups} is reachable; bring a quorum of the nodes back online");
-    Err(init_failure("no_leader", true, message))
+    Err(retryable_failure("no_leader", message))
 }
 
 /// Fails if a shard move is stuck. The migration waits for moves to finish, so it would only time out.
 fn check_moves(nodes: &[GetWorkerStatusResponse]) -> Result<(), JobFailure> {
     match nodes.iter().flat_map(|node| &node.groups).find(|group| !group.stuck_move.is_empty()) {
         Some(HostedGroup { stuck_move, .. }) => {
-            Err(init_failure("moves_stuck", true, format!("{stuck_move}; see `flotilla status`")))
+            Err(retryable_failure("moves_stuck", format!("{stuck_move}; see `flotilla status`")))
         }
         None => Ok(()),
     }
@@ -164,9 +171,8 @@ fn check_disks(
     if shortages.is_empty() {
         return Ok(());
     }
-    Err(init_failure(
+    Err(permanent_failure(
         "no_space",
-        false,
         format!("{} to stage the dump until it is uploaded: free some disk space", shortages.join(", ")),
     ))
 }
@@ -220,6 +226,6 @@ mod tests {
         assert_eq!(check_with_free(200), Ok(()));
         let expected = "node 2 has 199 bytes to spare and may need 200 to stage the dump until it is \
             uploaded: free some disk space";
-        assert_eq!(check_with_free(199), Err(init_failure("no_space", false, expected)));
+        assert_eq!(check_with_free(199), Err(permanent_failure("no_space", expected)));
     }
 }

@@ -49,6 +49,20 @@ const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// object store client.
 pub const PREFLIGHTS_MAX: usize = 64;
 
+/// How recent a read of the controller must be.
+#[derive(Clone, Copy)]
+enum Consistency {
+    Linearizable,
+    Stale,
+}
+
+impl Consistency {
+    /// Converts the field `stale` of a request.
+    fn stale_if(stale: bool) -> Self {
+        if stale { Self::Stale } else { Self::Linearizable }
+    }
+}
+
 /// The server side of `MigrationService`.
 pub struct MigrationHandler {
     pub env: Environment,
@@ -148,9 +162,12 @@ impl MigrationHandler {
 
     /// Reads from the local controller replica. Returns `None` if the caller must be redirected to the
     /// leader.
-    async fn read(&self, query: Query, stale: bool) -> Result<Option<QueryResult>, Status> {
+    async fn read(&self, query: Query, consistency: Consistency) -> Result<Option<QueryResult>, Status> {
         let Some(group) = self.replicas.controller() else { return Ok(None) };
-        let result = if stale { group.read_local(query) } else { group.read(query).await };
+        let result = match consistency {
+            Consistency::Stale => group.read_local(query),
+            Consistency::Linearizable => group.read(query).await,
+        };
         match result {
             Ok(result) => Ok(Some(result)),
             Err(ReadError::NotLeader { .. } | ReadError::Stopped) => Ok(None),
@@ -163,8 +180,8 @@ impl MigrationHandler {
 
     /// Reads all jobs, like [`Self::read`]. The result's `revision`, `last_id` and `latest_restore` are not
     /// set.
-    async fn read_jobs(&self, stale: bool) -> Result<Option<JobsSnapshot>, Status> {
-        let Some(QueryResult::Migrations(jobs)) = self.read(Query::Migrations, stale).await? else {
+    async fn read_jobs(&self, consistency: Consistency) -> Result<Option<JobsSnapshot>, Status> {
+        let Some(QueryResult::Migrations(jobs)) = self.read(Query::Migrations, consistency).await? else {
             return Ok(None);
         };
         Ok(Some(JobsSnapshot { is_loaded: true, jobs, ..JobsSnapshot::default() }))
@@ -253,7 +270,7 @@ impl MigrationService for MigrationHandler {
         // Skip the preflight checks while a migration is active: the controller's response about that
         // migration takes precedence over any problem with the target.
         let active = self
-            .read_jobs(true)
+            .read_jobs(Consistency::Stale)
             .await?
             .and_then(|cached| cached.jobs.values().find(|job| !job.state().is_terminal()).map(|job| job.id));
         if !skip_preflight && active.is_none() {
@@ -297,7 +314,7 @@ impl MigrationService for MigrationHandler {
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let (quota, GetRequest { id, stale }) = (ClientQuota::of(&request), request.into_inner());
-        let Some(cached) = self.read_jobs(stale).await? else {
+        let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetResponse { leader: redirect, ..GetResponse::default() }));
         };
@@ -329,7 +346,7 @@ impl MigrationService for MigrationHandler {
                 restore: machine.latest_restore().map(|record| (**record).clone()),
             }));
         }
-        let Some(cached) = self.read_jobs(stale).await? else {
+        let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(ListResponse { leader: redirect, ..ListResponse::default() }));
         };
@@ -374,7 +391,8 @@ impl MigrationService for MigrationHandler {
         let _turn = quota.turn(Work::FanOut).await;
         let FilesRequest { id, from, limit, stale } = request.into_inner();
         let page_size = if limit == 0 { PAGE_FILES_MAX } else { limit.min(PAGE_FILES_MAX) };
-        Ok(Response::new(match self.read(Query::MigrationFiles(id, from, page_size), stale).await? {
+        let query = Query::MigrationFiles(id, from, page_size);
+        Ok(Response::new(match self.read(query, Consistency::stale_if(stale)).await? {
             Some(QueryResult::MigrationFiles(files)) => FilesResponse { leader: None, files },
             _ => FilesResponse { leader: Some(self.leader_hint()), files: Vec::new() },
         }))
@@ -384,10 +402,12 @@ impl MigrationService for MigrationHandler {
         let quota = ClientQuota::of(&request);
         let _turn = quota.turn(Work::FanOut).await;
         let PartsRequest { id, file } = request.into_inner();
-        Ok(Response::new(match self.read(Query::MigrationParts(id, file), false).await? {
-            Some(QueryResult::MigrationParts(parts)) => PartsResponse { leader: None, parts },
-            _ => PartsResponse { leader: Some(self.leader_hint()), parts: Vec::new() },
-        }))
+        Ok(Response::new(
+            match self.read(Query::MigrationParts(id, file), Consistency::Linearizable).await? {
+                Some(QueryResult::MigrationParts(parts)) => PartsResponse { leader: None, parts },
+                _ => PartsResponse { leader: Some(self.leader_hint()), parts: Vec::new() },
+            },
+        ))
     }
 
     async fn set_schedule(
@@ -414,7 +434,7 @@ impl MigrationService for MigrationHandler {
         request: Request<GetBackupsRequest>,
     ) -> Result<Response<GetBackupsResponse>, Status> {
         // The state machine is at least as recent as the read that comes first.
-        let is_readable = self.read_jobs(request.get_ref().stale).await?.is_some();
+        let is_readable = self.read_jobs(Consistency::stale_if(request.get_ref().stale)).await?.is_some();
         let Some(group) = self.replicas.controller().filter(|_| is_readable) else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetBackupsResponse { leader: redirect, ..Default::default() }));

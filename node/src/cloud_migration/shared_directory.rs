@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use flotilla_cloud_migration::{JobFailure, JobState};
 use flotilla_env::Environment;
-use flotilla_objstore::{ObjstoreError, Target};
+use flotilla_objstore::{ObjstoreError, Target, WriteMode};
 use flotilla_proto::migration_v1::CheckDirectoryRequest;
 
 use super::job_client::JobClient;
@@ -25,7 +25,7 @@ pub async fn check_on_all_nodes(
     let to_failure = |error| target::job_failure(&error, JobState::Init);
     let request = CheckDirectoryRequest { url: url.to_owned(), probe: env.random.next_u64() };
     let (directory, name) = (open(env, url).map_err(to_failure)?, probe_name(&request));
-    directory.put(&name, Bytes::new(), true).await.map_err(to_failure)?;
+    directory.put(&name, Bytes::new(), WriteMode::CreateOnly).await.map_err(to_failure)?;
     // A task of its own deletes the file, so that it also does if the caller goes away.
     let (job_client, (done, result)) = (job_client.clone(), tokio::sync::oneshot::channel());
     env.spawner.spawn(async move {

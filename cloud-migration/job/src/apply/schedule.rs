@@ -177,7 +177,7 @@ fn record_failure(backups: &mut Backups, schedule: &BackupSchedule, failure: Job
     backups.last_failure = Some(failure);
 }
 
-/// Records the outcome of deleting an expired backup. After a failure, the others get their turn first.
+/// Records the outcome of deleting an expired backup. After a failure, the others are tried first.
 pub(super) fn record_deletion(
     store: &mut impl JobStore,
     id: u64,

@@ -17,7 +17,7 @@ use crate::protocol::{
     CompleteRequest, CompleteResponse, CreateMigrationResponse, MultipartRequest, MultipartResponse, OpKind,
     UrlRequest, UrlResponse,
 };
-use crate::target::S3Op;
+use crate::target::{S3Op, WriteMode};
 use crate::upload::PARTS_MAX;
 
 /// The marker object that records that a store migration exists.
@@ -49,7 +49,7 @@ pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<C
     let id = format!("{:032x}", rand::rng().random::<u128>());
     // The id is unique, so an unconditional write is safe. A create-only write would fail if it were retried
     // after a lost response.
-    store.inner.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), false).await?;
+    store.inner.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), WriteMode::Overwrite).await?;
     cache_id(&store.inner.known_ids, &id);
     let upload_url = store.sign(&S3Op::Put, &id, SINGLE_FILE_NAME).await?;
     tracing::info!("store migration created");
@@ -145,7 +145,7 @@ pub async fn seal(
         let detail = format!("cannot seal the upload: upload {MANIFEST_NAME} or {SINGLE_FILE_NAME} first");
         return Err(ApiError::new(StatusCode::CONFLICT, "Incomplete", detail));
     }
-    match target.put(&format!("{id}/{SEALED_MARKER}"), "{}".into(), true).await {
+    match target.put(&format!("{id}/{SEALED_MARKER}"), "{}".into(), WriteMode::CreateOnly).await {
         Ok(_) | Err(ObjstoreError::Exists { .. }) => {}
         Err(error) => return Err(error.into()),
     }

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, PLAN_NAME};
 use tokio::sync::Semaphore;
 
-use super::ObjectMeta;
+use super::{ObjectMeta, WriteMode};
 use crate::error::ObjstoreError;
 use crate::xml::{ListedObject, ListedUpload};
 
@@ -157,16 +157,16 @@ impl Directory {
         .await
     }
 
-    /// Writes a small file. With `create_only`, an existing file is an error.
-    pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<(), ObjstoreError> {
+    /// Writes a small file.
+    pub async fn put(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<(), ObjstoreError> {
         let write = move |root: &Path, path| {
             let mut partial = PartialFile::create(root, path)?;
             partial.write(&bytes)?;
-            partial.publish(create_only)
+            partial.publish(mode)
         };
         match self.run_at("write", key, write).await {
             Err(ObjstoreError::Directory { source, .. })
-                if create_only && source.kind() == ErrorKind::AlreadyExists =>
+                if mode == WriteMode::CreateOnly && source.kind() == ErrorKind::AlreadyExists =>
             {
                 Err(ObjstoreError::Exists { key: key.to_owned() })
             }
@@ -300,13 +300,13 @@ impl PartialFile {
     }
 
     /// Makes the file durable under its final name. Blocks.
-    pub fn publish(mut self, create_only: bool) -> io::Result<()> {
+    pub fn publish(mut self, mode: WriteMode) -> io::Result<()> {
         self.file().sync_all()?;
         // Unlike a rename, a hard link never replaces a file, even on NFS. Where there are no hard links, as
         // on many SMB and FUSE mounts, a check before the rename has to do.
-        if create_only && fs::hard_link(&self.temporary, &self.path).is_ok() {
+        if mode == WriteMode::CreateOnly && fs::hard_link(&self.temporary, &self.path).is_ok() {
             fs::remove_file(&self.temporary)?;
-        } else if create_only && ignore_missing(self.path.symlink_metadata())?.is_some() {
+        } else if mode == WriteMode::CreateOnly && ignore_missing(self.path.symlink_metadata())?.is_some() {
             fs::remove_file(&self.temporary)?;
             return Err(ErrorKind::AlreadyExists.into());
         } else {

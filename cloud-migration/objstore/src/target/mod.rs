@@ -70,6 +70,24 @@ impl Default for RequestOptions {
     }
 }
 
+/// What a write does if its object or file already exists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteMode {
+    /// It replaces the existing one.
+    Overwrite,
+    /// It fails and changes nothing.
+    CreateOnly,
+}
+
+/// Whether a request may use a presigned URL that was obtained earlier.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UrlCache {
+    /// It may.
+    Use,
+    /// It needs a new URL, because the previous one was rejected.
+    Bypass,
+}
+
 /// A client for the bucket prefix, directory or migration store that holds one dump. Clones share
 /// connections.
 ///
@@ -286,13 +304,8 @@ impl Target {
         failure.into_error(&op.describe(key), key, self.host())
     }
 
-    /// Returns a presigned URL for `op`. `refresh_url` bypasses cached URLs after one was rejected.
-    pub(crate) async fn url(
-        &self,
-        op: &S3Op<'_>,
-        key: &str,
-        refresh_url: bool,
-    ) -> Result<Url, RequestFailure> {
+    /// Returns a presigned URL for `op`.
+    pub(crate) async fn url(&self, op: &S3Op<'_>, key: &str, cache: UrlCache) -> Result<Url, RequestFailure> {
         match &self.inner.urls {
             UrlSource::S3(bucket) => bucket.url(op, key).await,
             UrlSource::Directory(_) => Err(RequestFailure {
@@ -300,7 +313,7 @@ impl Target {
                 message: "a directory has no multipart uploads or presigned URLs".to_owned(),
                 no_response: false,
             }),
-            UrlSource::MigrationStore(store) => store.url(self.http(), op, key, refresh_url).await,
+            UrlSource::MigrationStore(store) => store.url(self.http(), op, key, cache).await,
         }
     }
 
@@ -313,9 +326,10 @@ impl Target {
         customize: impl Fn(Request) -> Request,
     ) -> Result<HttpResponse, RequestFailure> {
         let retries = self.retries();
-        let (mut attempts, mut denied) = (0, false);
+        let mut attempts = 0;
+        let mut cache = UrlCache::Use;
         loop {
-            let failure = match self.request_once(&op, key, &customize, denied).await {
+            let failure = match self.request_once(&op, key, &customize, cache).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -323,7 +337,7 @@ impl Target {
             let retryable = match failure.class {
                 FailureClass::Busy | FailureClass::ChecksumMismatch => true,
                 // The URL may have expired, so retry once with a new one. A second denial is final.
-                FailureClass::Denied => !std::mem::replace(&mut denied, true),
+                FailureClass::Denied => std::mem::replace(&mut cache, UrlCache::Bypass) == UrlCache::Use,
                 _ => false,
             };
             if !retryable || attempts > retries.retries_max {
@@ -338,9 +352,9 @@ impl Target {
         op: &S3Op<'_>,
         key: &str,
         customize: &impl Fn(Request) -> Request,
-        refresh_url: bool,
+        cache: UrlCache,
     ) -> Result<HttpResponse, RequestFailure> {
-        let url = self.url(op, key, refresh_url).await?;
+        let url = self.url(op, key, cache).await?;
         self.http().send(customize(Request::new(op.method(), url))).await
     }
 }

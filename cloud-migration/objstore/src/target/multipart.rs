@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{S3Op, Target, UrlSource};
+use super::{S3Op, Target, UrlCache, UrlSource};
 use crate::error::ObjstoreError;
 use crate::http::{Body, HttpResponse, Request};
 use crate::retry::{FailureClass, RequestFailure};
@@ -42,7 +42,7 @@ impl Target {
         number: u32,
     ) -> Result<reqwest::Url, ObjstoreError> {
         let op = S3Op::Part { upload, number };
-        self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))
+        self.url(&op, key, UrlCache::Use).await.map_err(|failure| self.to_error(failure, &op, key))
     }
 
     /// Sends one PUT of a part or a whole object, without retrying, and returns the verbatim ETag.
@@ -50,10 +50,10 @@ impl Target {
         &self,
         key: &str,
         op: S3Op<'_>,
-        refresh_url: bool,
+        cache: UrlCache,
         customize: impl FnOnce(Request) -> Request,
     ) -> Result<String, RequestFailure> {
-        let url = self.url(&op, key, refresh_url).await?;
+        let url = self.url(&op, key, cache).await?;
         let response = self.http().send(customize(Request::new(op.method(), url))).await?;
         Ok(response.etag)
     }
@@ -106,7 +106,7 @@ impl Target {
             return store.complete(self.http(), key, upload, etags).await;
         }
         let op = S3Op::Complete { upload };
-        let url = self.url(&op, key, false).await?;
+        let url = self.url(&op, key, UrlCache::Use).await?;
         let body = Body::Bytes(xml::complete_request_body(etags).into());
         let response = self.http().send(Request::new(op.method(), url).body(body)).await?;
         let completed: xml::CompleteMultipartUploadResult = parse_xml(&response)?;

@@ -6,7 +6,7 @@ use http::header::{ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use rand::Rng;
 
 use super::directory::FileReader;
-use super::{S3Op, Target};
+use super::{S3Op, Target, UrlCache, WriteMode};
 use crate::error::ObjstoreError;
 use crate::http::{Body, Request, header, transport_failure};
 use crate::retry::FailureClass;
@@ -80,18 +80,22 @@ impl Target {
     /// Writes a small object in one request.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Exists`] if `create_only` is set and the object exists, which includes the
+    /// Returns [`ObjstoreError::Exists`] if `mode` is `CreateOnly` and the object exists, which includes the
     /// case that an attempt whose response was lost created it. Otherwise returns a [request
     /// error](ObjstoreError#request-errors).
-    pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<ObjectMeta, ObjstoreError> {
+    pub async fn put(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<ObjectMeta, ObjstoreError> {
         let length = bytes.len() as u64;
         if let Some(directory) = self.directory() {
-            directory.put(key, bytes, create_only).await?;
+            directory.put(key, bytes, mode).await?;
             return Ok(ObjectMeta { length, etag: String::new() });
         }
         let customize = |request: Request| {
-            let request = Request { create_only, ..request }.body(Body::Bytes(bytes.clone()));
-            if create_only { request.header(IF_NONE_MATCH, HeaderValue::from_static("*")) } else { request }
+            let request = Request { mode, ..request }.body(Body::Bytes(bytes.clone()));
+            if mode == WriteMode::CreateOnly {
+                request.header(IF_NONE_MATCH, HeaderValue::from_static("*"))
+            } else {
+                request
+            }
         };
         let response = self.request(S3Op::Put, key, customize).await;
         let response = response.map_err(|failure| self.to_error(failure, &S3Op::Put, key))?;
@@ -125,7 +129,8 @@ impl Target {
             return Ok(Download { source, target: self.clone(), key: key.to_owned() });
         }
         let op = S3Op::Get;
-        let url = self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))?;
+        let url =
+            self.url(&op, key, UrlCache::Use).await.map_err(|failure| self.to_error(failure, &op, key))?;
         let mut request = Request::new(op.method(), url);
         if from > 0 {
             let range = HeaderValue::from_str(&format!("bytes={from}-"))
@@ -197,7 +202,7 @@ impl Target {
     pub(crate) async fn probe_write(&self) -> Result<(), ObjstoreError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");
-        self.put(&probe, written.clone(), false).await?;
+        self.put(&probe, written.clone(), WriteMode::Overwrite).await?;
         let read = self.get(&probe).await;
         self.delete(&probe).await?;
         if read? != written {
@@ -234,7 +239,9 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn put_plan(&self, prefix: &str, json: &[u8]) -> Result<(), ObjstoreError> {
-        self.put(&format!("{prefix}/{PLAN_NAME}"), Bytes::copy_from_slice(json), false).await.map(drop)
+        self.put(&format!("{prefix}/{PLAN_NAME}"), Bytes::copy_from_slice(json), WriteMode::Overwrite)
+            .await
+            .map(drop)
     }
 
     /// Writes the manifest, which commits the dump. Succeeds if an identical manifest already exists, so it
@@ -247,7 +254,9 @@ impl Target {
         // Check with HEAD first, because some stores ignore `If-None-Match`.
         let found = match self.head(MANIFEST_NAME).await? {
             Some(_) => Err(ObjstoreError::Exists { key: MANIFEST_NAME.to_owned() }),
-            None => self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), true).await.map(drop),
+            None => {
+                self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), WriteMode::CreateOnly).await.map(drop)
+            }
         };
         match found {
             Err(ObjstoreError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => {

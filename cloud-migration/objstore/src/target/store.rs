@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde::de::DeserializeOwned;
 
-use super::{S3Op, Target, UrlSource};
+use super::{S3Op, Target, UrlCache, UrlSource};
 use crate::address::STORE_PATH;
 use crate::error::ObjstoreError;
 use crate::http::{Body, HttpClient, Request};
@@ -138,10 +138,10 @@ impl StoreClient {
         http: &HttpClient,
         op: &S3Op<'_>,
         key: &str,
-        refresh_url: bool,
+        cache: UrlCache,
     ) -> Result<Url, RequestFailure> {
         if let S3Op::Part { upload, number } = op {
-            return self.part_url(http, key, upload, *number, refresh_url).await;
+            return self.part_url(http, key, upload, *number, cache).await;
         }
         let response: UrlResponse = self
             .call(http, Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key))
@@ -155,14 +155,14 @@ impl StoreClient {
         key: &str,
         upload: &str,
         number: u32,
-        refresh_url: bool,
+        cache: UrlCache,
     ) -> Result<Url, RequestFailure> {
         let cached = self.part_urls.lock().remove(&(upload.to_owned(), number));
-        if let (Some(url), false) = (cached, refresh_url) {
+        if let (Some(url), UrlCache::Use) = (cached, cache) {
             return Ok(url);
         }
         let batch_end = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
-        let last = if refresh_url { number } else { batch_end };
+        let last = if cache == UrlCache::Bypass { number } else { batch_end };
         let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
         self.cache_part_urls(&urls)?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));

@@ -12,7 +12,7 @@ use super::file_system::LocalFile;
 use super::{UploadJob, UploadedObject, Uploader};
 use crate::error::ObjstoreError;
 use crate::http::ActivityTracker;
-use crate::target::Directory;
+use crate::target::{Directory, WriteMode};
 
 impl Uploader {
     /// Copies `file` to `directory`, unless an identical copy is there. The copy gets its final name only if
@@ -44,7 +44,7 @@ impl Uploader {
             let detail = "the BLAKE3 digest has changed since the file was written".to_owned();
             return Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail });
         }
-        directory.run("write", &job.key, move || partial.publish(false)).await?;
+        directory.run("write", &job.key, move || partial.publish(WriteMode::Overwrite)).await?;
         Ok(copied)
     }
 }

@@ -14,7 +14,7 @@ use super::{ResumeState, UploadJob, Uploader};
 use crate::error::ObjstoreError;
 use crate::http::Request;
 use crate::retry::{FailureClass, RequestFailure};
-use crate::target::S3Op;
+use crate::target::{S3Op, UrlCache};
 
 /// The maximum number of attempts per file when the store loses the multipart upload or some of its parts.
 const UPLOAD_ATTEMPTS_MAX: u32 = 3;
@@ -227,10 +227,11 @@ impl FileUpload<'_> {
         length: u64,
     ) -> Result<String, RequestFailure> {
         let retries = self.uploader.target.retries();
-        let (mut attempts, mut denied) = (0, false);
+        let mut attempts = 0;
+        let mut cache = UrlCache::Use;
         loop {
             let range = FileRange { file: self.file.clone(), offset, length };
-            let failure = match self.put_once(op, md5, range, denied).await {
+            let failure = match self.put_once(op, md5, range, cache).await {
                 Ok(etag) => return Ok(etag),
                 Err(failure) => failure,
             };
@@ -241,7 +242,7 @@ impl FileUpload<'_> {
                     true
                 }
                 FailureClass::ChecksumMismatch => true,
-                FailureClass::Denied => !std::mem::replace(&mut denied, true),
+                FailureClass::Denied => std::mem::replace(&mut cache, UrlCache::Bypass) == UrlCache::Use,
                 _ => false,
             };
             if !retryable || attempts > retries.retries_max {
@@ -261,7 +262,7 @@ impl FileUpload<'_> {
         op: S3Op<'_>,
         md5: [u8; 16],
         range: FileRange,
-        refresh_url: bool,
+        cache: UrlCache,
     ) -> Result<String, RequestFailure> {
         let _permit = self.uploader.concurrency.acquire().await;
         let _in_flight = InFlightGuard::new(self);
@@ -269,7 +270,7 @@ impl FileUpload<'_> {
         let body = body(range, self.uploader.rate.clone(), Arc::clone(&self.events));
         let customize =
             |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
-        let etag = self.uploader.target.put_once(&self.job.key, op, refresh_url, customize).await?;
+        let etag = self.uploader.target.put_once(&self.job.key, op, cache, customize).await?;
         if unquote_etag(&etag) != hex::encode(md5) {
             let message = format!("the returned ETag {etag:?} is not the MD5 of the data sent");
             return Err(RequestFailure {

@@ -9,7 +9,7 @@ use crate::support::{
     BUCKET, MIB, MODES, Mode, credentials, fast_retries, job, open, open_with, random_bytes, recorder,
     upload_and_verify,
 };
-use flotilla_objstore::{Location, RequestOptions, RetryPolicy, Target, UploadLimits, Uploader};
+use flotilla_objstore::{Location, RequestOptions, RetryPolicy, Target, UploadLimits, Uploader, WriteMode};
 use tokio_util::sync::CancellationToken;
 
 fn multipart_limits(parallel_parts: usize) -> UploadLimits {
@@ -227,12 +227,12 @@ async fn manifest_is_never_overwritten() {
         assert_eq!((error.code(), error.is_retryable()), ("target_exists", false), "{mode:?}: {error}");
         assert_eq!(target.check_writable().await.unwrap_err().code(), "target_exists", "{mode:?}");
         // The conditional PUT alone, without the HEAD in `put_manifest`, also prevents the overwrite.
-        let error = target.put("MANIFEST.json", "{}".into(), true).await.unwrap_err();
+        let error = target.put("MANIFEST.json", "{}".into(), WriteMode::CreateOnly).await.unwrap_err();
         assert_eq!(error.code(), "target_exists", "{mode:?}: {error}");
         target.seal().await.unwrap();
         target.seal().await.unwrap();
         if mode == Mode::Store {
-            let sealed = target.put("m1-a1/more.kvd", "x".into(), false).await.unwrap_err();
+            let sealed = target.put("m1-a1/more.kvd", "x".into(), WriteMode::Overwrite).await.unwrap_err();
             assert!(sealed.to_string().contains("sealed"), "{sealed}");
         }
     }
@@ -271,13 +271,13 @@ async fn migration_store_requires_token_and_urls_expire() {
     let other = Location { external_id: Some("0".repeat(32)), ..location };
     let has_manifest = with("open sesame", &other).has_manifest().await.unwrap_or(false);
     assert!(!has_manifest);
-    assert!(with("open sesame", &other).put("x", "x".into(), false).await.is_err());
+    assert!(with("open sesame", &other).put("x", "x".into(), WriteMode::Overwrite).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefix_with_special_characters_is_not_escaped() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let target = crate::support::open_bucket(&server.endpoint(), "~bob/[a]*", fast_retries());
-    target.put("m1-a1/x", "x".into(), false).await.unwrap();
+    target.put("m1-a1/x", "x".into(), WriteMode::Overwrite).await.unwrap();
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1);
 }

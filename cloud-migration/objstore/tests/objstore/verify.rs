@@ -12,7 +12,8 @@ use flotilla_dump::{
     ShardMetadata, Sums,
 };
 use flotilla_objstore::{
-    DumpItem, NoopVerifyEvents, ObjstoreError, Target, UploadJob, UploadLimits, Uploader, VerifyEvents,
+    DumpItem, NoopVerifyEvents, ObjstoreError, Target, UploadJob, UploadLimits, Uploader, VerifyDepth,
+    VerifyEvents, WriteMode,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -128,18 +129,18 @@ async fn intact_dump_verifies() {
         let fake = crate::support::fake_s3::start().await;
         let target = open(mode, &fake.endpoint).await;
         assert_eq!(
-            target.verify(false, &NoopVerifyEvents).await.unwrap_err().code(),
+            target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap_err().code(),
             "object_missing",
             "{mode:?}"
         );
         target.check_writable().await.unwrap();
         let manifest = upload_dump(&target).await;
         let events = VerifiedBytes::default();
-        for deep in [false, true] {
-            let verified = target.verify(deep, &events).await.unwrap();
+        for depth in [VerifyDepth::Shallow, VerifyDepth::Deep] {
+            let verified = target.verify(depth, &events).await.unwrap();
             assert!(verified.damaged.is_empty(), "{mode:?}: {:?}", verified.damaged);
             assert_eq!(verified.manifest, manifest);
-            assert_eq!(verified.sums, deep.then_some(manifest.sums));
+            assert_eq!(verified.sums, (depth == VerifyDepth::Deep).then_some(manifest.sums));
         }
         assert_eq!(events.0.load(Ordering::SeqCst), manifest.sums.data.bytes, "{mode:?}");
     }
@@ -165,9 +166,9 @@ async fn corruption_is_detected_and_names_the_file() {
         if case == "another file" {
             corrupt_object(&fake, &key(1), |bytes| bytes.extend_from_slice(b"longer"));
         }
-        let found = target.verify(false, &NoopVerifyEvents).await.unwrap().damaged;
+        let found = target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged;
         assert_eq!(found.len(), usize::from(shallow), "{case}: {found:?}");
-        let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
+        let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
         let [(damaged, error)] = &found[..] else { panic!("{case}: {found:?}") };
         assert_eq!(*damaged, key(1));
         assert_eq!((error.code(), error.is_retryable()), ("dump_damaged", false), "{case}: {error}");
@@ -188,7 +189,7 @@ async fn missing_or_swapped_file_is_reported() {
         *bytes = other;
         bytes.resize(length, 0)
     });
-    let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
+    let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
     let keys: Vec<&str> = found.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(keys, [key(1), key(2)], "{found:?}");
 }
@@ -214,7 +215,7 @@ async fn valid_file_under_wrong_key_is_detected() {
     let forged = Manifest { files, sums, bytes, ..manifest }.to_json();
     corrupt_object(&fake, &key(2), |bytes| *bytes = dump_file(0).0);
     corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = forged);
-    let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
+    let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
     let [(first, digest), (second, header)] = &found[..] else { panic!("{found:?}") };
     assert_eq!((first, second), (&key(1), &key(2)));
     assert!(
@@ -235,8 +236,8 @@ async fn copy_with_different_etags_passes_deep_verify() {
             object.1 = "\"0123-2\"".to_owned();
         });
     assert!(copied.is_some());
-    assert_eq!(target.verify(false, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
-    assert_eq!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
+    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
+    assert_eq!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -259,7 +260,7 @@ async fn newer_corrupt_or_forged_manifest_is_rejected() {
     ];
     for (text, code) in cases {
         corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = text.clone().into_bytes());
-        let error = target.verify(true, &NoopVerifyEvents).await.unwrap_err();
+        let error = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap_err();
         assert_eq!((error.code(), error.is_retryable()), (code, false), "{error}");
     }
 }
@@ -280,7 +281,7 @@ async fn interrupted_download_resumes_at_offset() {
             *count += u32::from(is_file);
             if is_file && *count <= 2 { Fault::TruncateReply } else { Fault::Pass }
         });
-        let verified = target.verify(true, &NoopVerifyEvents).await.unwrap();
+        let verified = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap();
         assert!(
             verified.damaged.is_empty() && proxy.faults_injected() == 6,
             "{mode:?}: {} {:?}",
@@ -331,7 +332,7 @@ async fn gc_deletes_only_orphans() {
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let small = |key: &'static str| {
         let target = target.clone();
-        async move { target.put(key, "x".into(), false).await.map(drop) }
+        async move { target.put(key, "x".into(), WriteMode::Overwrite).await.map(drop) }
     };
     for key in [
         "m1-a0/g1/s00000-0000.kvd",
@@ -356,7 +357,7 @@ async fn gc_deletes_only_orphans() {
     );
     target.delete_orphans(&orphans).await.unwrap();
     assert_eq!(target.find_orphans(&active).await.unwrap(), flotilla_objstore::Orphans::default());
-    assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
+    assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
     assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload must be kept");
     corrupt_object(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
     assert!(
@@ -392,10 +393,10 @@ async fn delete_objects_removes_only_its_own_manifest() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     upload_dump(&target).await;
-    target.put("m2-a1/g1/s00000-0000.kvd", "x".into(), false).await.unwrap();
+    target.put("m2-a1/g1/s00000-0000.kvd", "x".into(), WriteMode::Overwrite).await.unwrap();
     assert_eq!(target.delete_objects("m2-a1").await.unwrap(), 1);
     assert!(
-        target.verify(false, &NoopVerifyEvents).await.unwrap().damaged.is_empty(),
+        target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.is_empty(),
         "the dump of migration 1 must stay intact"
     );
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), u64::from(SHARDS) + 1);
@@ -413,7 +414,7 @@ async fn sealed_dump_is_not_deleted() {
     upload_dump(&target).await;
     assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1);
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 0);
-    assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
+    assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
 }
 
 /// The endpoint is supplied by the user and is untrusted, so the size of its responses must be bounded.
@@ -440,7 +441,7 @@ async fn futures_are_send() {
     let (active, orphans, cancel) =
         (BTreeSet::new(), flotilla_objstore::Orphans::default(), CancellationToken::new());
     is_send(uploader.upload(&job, recorder(), &cancel));
-    is_send(target.verify(true, &NoopVerifyEvents));
+    is_send(target.verify(VerifyDepth::Deep, &NoopVerifyEvents));
     is_send(target.find_orphans(&active));
     is_send(target.delete_orphans(&orphans));
     is_send(target.abort_uploads("x"));

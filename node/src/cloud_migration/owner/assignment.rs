@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::stall::StallDetector;
-use super::tasks::{JobOwner, TaskOutcome, job_failure};
+use super::tasks::{JobOwner, TaskOutcome, retryable_failure};
 
 /// Multiplies the node timeout after the thaw. Writes are no longer blocked then, and the unresponsive node
 /// may hold the only copy of the files, so a longer wait is worthwhile.
@@ -150,7 +150,7 @@ impl JobOwner {
     }
 
     async fn fail_node_lost(&self, job: &Job, message: String) {
-        if let Err(error) = self.propose(Kind::Fail(job_failure("node_lost", job, message, true))).await {
+        if let Err(error) = self.propose(Kind::Fail(retryable_failure("node_lost", job, message))).await {
             tracing::debug!(%error, "cannot record the failure in the job");
         }
     }
@@ -167,7 +167,7 @@ impl JobOwner {
         let (OwnerTask::VerifyFreeze(gid) | OwnerTask::Assign(gid)) = task else { return None };
         let message =
             format!("group {gid} has been unresponsive for {} s: {reason}", unresponsive_for.as_secs());
-        (unresponsive_for > node_lost_timeout(job)).then(|| job_failure("node_lost", job, message, true))
+        (unresponsive_for > node_lost_timeout(job)).then(|| retryable_failure("node_lost", job, message))
     }
 }
 

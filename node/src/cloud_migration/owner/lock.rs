@@ -6,7 +6,7 @@ use flotilla_cloud_migration::Job;
 use flotilla_shardctrler::api::command::{Kind, Lock, Unlock};
 use flotilla_shardctrler::api::{Code, Command, Response};
 
-use super::tasks::{JobOwner, TaskOutcome, job_failure};
+use super::tasks::{JobOwner, TaskOutcome, retryable_failure};
 
 const LOCK_NAME: &str = flotilla_shardctrler::api::access::MIGRATION_LOCK;
 /// The lock's time to live. It is longer than a job owner failover, so the migration keeps the lock across
@@ -26,7 +26,7 @@ impl JobOwner {
             Err(reason) => {
                 let message =
                     format!("could not acquire the lock {LOCK_NAME:?} within {ACQUIRE_TIMEOUT:?}: {reason}");
-                Some(TaskOutcome::Fail(job_failure("locked", job, message, true)))
+                Some(TaskOutcome::Fail(retryable_failure("locked", job, message)))
             }
         }
     }

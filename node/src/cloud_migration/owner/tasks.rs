@@ -210,7 +210,7 @@ impl JobOwner {
                     return TaskOutcome::Retry(message);
                 }
                 let message = format!("shard moves did not finish within {timeout_ms} ms: {message}");
-                TaskOutcome::Fail(job_failure("drain_timeout", job, message, true))
+                TaskOutcome::Fail(retryable_failure("drain_timeout", job, message))
             }
             Err(error) => error.into(),
         }
@@ -241,7 +241,7 @@ impl JobOwner {
                 let groups = unfrozen.join(", ");
                 let message =
                     format!("groups {groups} did not become read-only within {timeout_ms} ms: {reason}");
-                TaskOutcome::Fail(job_failure("freeze_timeout", job, message, true))
+                TaskOutcome::Fail(retryable_failure("freeze_timeout", job, message))
             }
         }
     }
@@ -277,7 +277,7 @@ impl JobOwner {
                     "group {gid} was thawed or written to during the freeze: the dump would not be \
                      consistent; retry the migration"
                 );
-                TaskOutcome::Fail(job_failure("freeze_broken", job, message, true))
+                TaskOutcome::Fail(retryable_failure("freeze_broken", job, message))
             }
             Err(reason) => TaskOutcome::Retry(reason.to_string()),
         }
@@ -312,7 +312,7 @@ impl JobOwner {
         let access = (rules.revision > 0).then(|| ManifestAccess::new(&rules.to_bytes()));
         let manifest = match Manifest::from_job(job, &files) {
             Ok(manifest) => Manifest { access, ..manifest },
-            Err(error) => return TaskOutcome::Fail(job_failure("manifest", job, error.to_string(), false)),
+            Err(error) => return TaskOutcome::Fail(permanent_failure("manifest", job, error.to_string())),
         };
         let put = async {
             // Best effort: leftover empty uploads are no reason to fail a complete dump.
@@ -339,7 +339,7 @@ impl JobOwner {
                     "an uploaded object is missing or was changed ({error}): check what else writes to or \
                      deletes from the target, then retry"
                 );
-                TaskOutcome::Fail(job_failure(error.code(), job, message, true))
+                TaskOutcome::Fail(retryable_failure(error.code(), job, message))
             }
             Err(error) => self.target_error_outcome(job, &error, waited),
         }
@@ -424,8 +424,12 @@ fn is_freeze_lease_expired(compensation: &Compensation, waited: Duration) -> boo
     compensation.kind() == CompensationKind::Thaw && waited >= 2 * FREEZE_LEASE
 }
 
-pub(super) fn job_failure(code: &str, job: &Job, message: String, retryable: bool) -> JobFailure {
-    JobFailure { code: code.to_owned(), phase: job.state, message, retryable }
+pub(super) fn retryable_failure(code: &str, job: &Job, message: String) -> JobFailure {
+    JobFailure { retryable: true, ..permanent_failure(code, job, message) }
+}
+
+fn permanent_failure(code: &str, job: &Job, message: String) -> JobFailure {
+    JobFailure { code: code.to_owned(), phase: job.state, message, retryable: false }
 }
 
 #[cfg(test)]

@@ -207,7 +207,7 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
         )));
     }
     let importer = Importer { restorer: restorer.clone(), id: restore, config, dumped_shards: shards };
-    // This fails unless the restore is open, so a stray request cannot make the node contact an object store.
+    // This fails unless the restore is open, so no other request can make the node contact an object store.
     let Some(repartitioner) = Repartitioner::begin(&importer, index, &file).await? else { return Ok(()) };
     // Fail fast: the driver falls back to reading the file itself, with the full retry policy.
     let target =

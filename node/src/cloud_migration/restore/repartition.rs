@@ -40,6 +40,13 @@ struct ShardBuffer {
     bytes: usize,
 }
 
+/// Whether a batch is the last one that a file has for a shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchPosition {
+    Intermediate,
+    Last,
+}
+
 /// The state of one file's import.
 pub(super) struct Repartitioner<'r> {
     importer: &'r Importer,
@@ -104,7 +111,7 @@ impl<'r> Repartitioner<'r> {
                 DumpItem::Header(header) => self.facts = header.facts,
                 DumpItem::Rows(block) => self.add_block(block).await?,
                 // The file is verified only at its end, so only now can the last batches be marked as such.
-                DumpItem::End(_) => self.send_all(true).await?,
+                DumpItem::End(_) => self.send_all(BatchPosition::Last).await?,
             }
         }
         Ok(())
@@ -115,7 +122,7 @@ impl<'r> Repartitioner<'r> {
             // Session rows come last and get their own batches, because a batch that contains one cannot be
             // replicated as an SST.
             if row.kind == RowKind::Session && !std::mem::replace(&mut self.in_sessions, true) {
-                self.send_all(false).await?;
+                self.send_all(BatchPosition::Intermediate).await?;
             }
             let (kind, shards): (_, Vec<ShardId>) = match row.kind {
                 RowKind::Data => (KvRowKind::Data, vec![shard_of_key(&row.key, self.shards)]),
@@ -146,25 +153,26 @@ impl<'r> Repartitioner<'r> {
             RestoreRows { rows: vec![row], ..RestoreRows::default() }.encode_raw(&mut buffer.encoded);
         }
         if buffer.bytes >= BATCH_BYTES {
-            self.send(shard, false).await
+            self.send(shard, BatchPosition::Intermediate).await
         } else if self.buffered_bytes >= BUFFERED_BYTES_MAX {
             let fullest = self.buffers.iter().max_by_key(|(_, buffer)| buffer.bytes);
             let fullest = fullest.map_or(shard, |(shard, _)| *shard);
-            self.send(fullest, false).await
+            self.send(fullest, BatchPosition::Intermediate).await
         } else {
             Ok(())
         }
     }
 
-    async fn send_all(&mut self, is_last: bool) -> Result<(), RestoreError> {
-        let due = self.buffers.iter().filter(|(_, buffer)| is_last || buffer.bytes > 0);
+    async fn send_all(&mut self, position: BatchPosition) -> Result<(), RestoreError> {
+        let due =
+            self.buffers.iter().filter(|(_, buffer)| position == BatchPosition::Last || buffer.bytes > 0);
         for shard in due.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            self.send(shard, is_last).await?;
+            self.send(shard, position).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, shard: ShardId, is_last: bool) -> Result<(), RestoreError> {
+    async fn send(&mut self, shard: ShardId, position: BatchPosition) -> Result<(), RestoreError> {
         let Some(buffer) = self.buffers.get_mut(&shard) else { return Ok(()) };
         let (mut encoded, batch_index, gid) =
             (std::mem::take(&mut buffer.encoded), buffer.batch_index, buffer.gid);
@@ -178,7 +186,7 @@ impl<'r> Repartitioner<'r> {
             shard: shard.get(),
             file: self.index,
             batch: batch_index,
-            last: is_last,
+            last: position == BatchPosition::Last,
             counter: self.facts.counter,
             time_ms: self.facts.time_ms,
             floor_ms: self.facts.floor_ms,
